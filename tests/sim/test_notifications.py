@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 
 import pytest
 
@@ -137,6 +138,34 @@ def test_a_failing_receiver_is_a_finding_and_a_missing_leader_is_reported_once()
         await watched.until("finding", "no-leader", ["firing", "resolved"])
         await watched.until("service", "web", ["firing"])
         assert {each["Sender"] for each in receiver.about("finding", "no-leader")} == {survivor.name}
+
+    run(scenario)
+
+
+@pytest.mark.heavy
+def test_a_leader_that_cannot_commit_is_reported_although_no_incident_can_be_stored():
+    async def scenario(watched):
+        disks = [node.host.disk for node in watched.site.cluster.servers]
+        for disk in disks:
+            disk.sync_delay_s = math.inf
+        await watched.set("fail")
+        await watched.until("finding", "commits-stalled", ["firing"])
+        for disk in disks:
+            disk.sync_delay_s = 0.0
+        await watched.until("finding", "commits-stalled", ["firing", "resolved"])
+        await watched.until("service", "web", ["firing"])
+
+    run(scenario)
+
+
+@pytest.mark.heavy
+def test_a_service_that_goes_from_critical_to_a_warning_is_not_called_recovered():
+    async def scenario(watched):
+        await watched.set("fail")
+        await watched.until("service", "web", ["firing"])
+        await watched.set("warn")
+        await watched.until("service", "web", ["firing", "resolved"])
+        assert "still warning: Service web is failing on 1 of 1" in watched.receiver.accepted[-1]["Summary"]
 
     run(scenario)
 

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 
 from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import replace
@@ -21,7 +22,7 @@ from pyconsul_agent.server.notifications.messages import Message, render
 from pyconsul_agent.server.notifications.problems import is_worse, problems_for, resolution_of
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL
-from pyconsul_agent.structs.notifications import FINDING, FIRING, RESOLVED, Incident, Problem, Receiver
+from pyconsul_agent.structs.notifications import FIRING, RESOLVED, Incident, Problem, Receiver
 from pyconsul_agent.wire.go.gotime import format_time
 
 Post = Callable[[str, Message], Awaitable[str]]
@@ -30,7 +31,7 @@ Post = Callable[[str, Message], Awaitable[str]]
 POLL_S = 1.0
 RETRY_S, RETRY_S_MAX = 1.0, 60.0
 INCIDENTS_MAX = 1000
-LEADERLESS_S_MIN = 15.0
+STANDSTILL_S_MIN = 15.0
 """Longer than an ordinary election."""
 
 
@@ -46,32 +47,34 @@ class Channel:
         self._episodes = Episodes(receiver.after_s)
         self._writing = asyncio.Lock()
         """Held from reading a row to storing its change, so that delivery and tracking lose none of each other's."""
-        self._lost_leader: Incident | None = None
-        """Kept in memory, since nothing can be stored without a leader."""
+        self._standstill: Incident | None = None
+        """Kept in memory, since nothing can be stored without a leader that commits."""
         self._error = ""
-        self._failures: Counter[str] = Counter()
+        self._problems: Sequence[Problem] = ()
+        """The latest, before the receiver's filters."""
 
     @property
     def error(self) -> str:
         """Why the last message was not delivered, while this server still has one to deliver."""
-        return self._error if self._undelivered() else ""
+        return self._error if _undelivered([*self._in_memory(), *self._stored()]) else ""
 
     def observe(self, problems: Sequence[Problem]) -> None:
         """Advance the timers."""
+        self._problems = problems
         reported = [incident.problem for incident in self.rows.all() if not incident.resolved_at]
         wanted = problems_for(self.receiver, problems, self._core.store)
         self._episodes.update(wanted, reported, self._core.env.clock.monotonic())
 
-    def observe_leader(self, leaderless_s: float, *, is_reporter: bool) -> None:
-        """Open or resolve the incident about a missing leader. `leaderless_s` is 0 while there is one."""
-        incident, name = self._lost_leader, self._core.config.node_name
-        if incident is None and is_reporter and leaderless_s >= max(self.receiver.after_s, LEADERLESS_S_MIN):
-            summary = f"The server {name} knows no leader. Nothing can be written, and failing checks go unnoticed."
-            details = ("Run `troubleshoot` on a server.",)
-            problem = Problem(kind=FINDING, name="no-leader", severity=CRITICAL, summary=summary, details=details)
-            self._lost_leader = self.new_incident(problem, leaderless_s)
-        elif incident is not None and not incident.resolved_at and not leaderless_s:
-            self._lost_leader = replace(incident, resolved_at=self._time(), resolution="There is a leader again.")
+    def observe_standstill(self, problem: Problem | None, lasted_s: float, *, is_reporter: bool) -> None:
+        """Open or resolve the incident about a cluster that cannot write. `problem` is None while it can."""
+        incident = self._standstill
+        if problem is None:
+            if incident is not None and not incident.resolved_at:
+                self._standstill = replace(
+                    incident, resolved_at=self._time(), resolution="There is a working leader again."
+                )
+        elif incident is None and is_reporter and lasted_s >= max(self.receiver.after_s, STANDSTILL_S_MIN):
+            self._standstill = self.new_incident(problem, lasted_s)
 
     async def record(self) -> None:
         """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
@@ -84,7 +87,7 @@ class Channel:
                 if current is not None and is_worse(current.severity, incident.problem.severity):
                     await self.rows.put(replace(incident, problem=current))
                 elif self._episodes.has_calmed(incident.problem.key, now):
-                    resolution = resolution_of(incident.problem, store)
+                    resolution = resolution_of(incident.problem, self._problems, store)
                     await self.rows.put(replace(incident, resolved_at=self._time(), resolution=resolution))
             for episode in self._episodes.due():
                 if len(self.rows.all()) < INCIDENTS_MAX:
@@ -101,26 +104,35 @@ class Channel:
         return await self._post(self.receiver.url, message)
 
     async def deliver(self) -> None:
-        """Send what is waiting, until cancelled."""
+        """Send what is waiting, until cancelled.
+
+        Recording a delivery waits for a commit. So the message that commits have stalled has a loop of its own.
+        """
+        await all_of([self._deliver_from(self._stored), self._deliver_from(self._in_memory)])
+
+    async def _deliver_from(self, incidents: Callable[[], Sequence[Incident]]) -> None:
         failed_in_a_row = 0
+        failures: Counter[str] = Counter()
         while True:
-            waiting = self._undelivered()
-            self._failures = Counter({incident.id: self._failures[incident.id] for incident in waiting})
+            waiting = _undelivered(incidents())
+            failures = Counter({incident.id: failures[incident.id] for incident in waiting})
             if not waiting:
                 await sleep(POLL_S)
                 continue
             # The oldest first, but one message that the receiver rejects must not hold up the others.
-            incident = min(waiting, key=lambda each: self._failures[each.id])
+            incident = min(waiting, key=lambda each: failures[each.id])
             if await self._deliver(incident):
                 failed_in_a_row = 0
                 continue
-            self._failures[incident.id] += 1
+            failures[incident.id] += 1
             await sleep(backoff_s(failed_in_a_row, RETRY_S, RETRY_S_MAX))
             failed_in_a_row += 1
 
-    def _undelivered(self) -> list[Incident]:
-        incidents = [*filter(None, [self._lost_leader]), *(self.rows.all() if self._is_leading() else ())]
-        return [each for each in incidents if each.resolved_at or each.delivered_severity != each.problem.severity]
+    def _stored(self) -> Sequence[Incident]:
+        return self.rows.all() if self._is_leading() else ()
+
+    def _in_memory(self) -> Sequence[Incident]:
+        return () if self._standstill is None else (self._standstill,)
 
     async def _deliver(self, incident: Incident) -> bool:
         status = RESOLVED if incident.delivered_severity == incident.problem.severity else FIRING
@@ -138,8 +150,8 @@ class Channel:
         return True
 
     async def _mark_delivered(self, status: str, sent: Incident) -> None:
-        if self._lost_leader is not None and self._lost_leader.id == sent.id:
-            self._lost_leader = None if status == RESOLVED else replace(self._lost_leader, delivered_severity=CRITICAL)
+        if self._standstill is not None and self._standstill.id == sent.id:
+            self._standstill = None if status == RESOLVED else replace(self._standstill, delivered_severity=CRITICAL)
             return
         async with self._writing:
             if status == RESOLVED:
@@ -149,3 +161,7 @@ class Channel:
 
     def _time(self, ago_s: float = 0.0) -> str:
         return format_time(GoTime(int(self._core.env.clock.wall_ns() / 1e9 - ago_s)))
+
+
+def _undelivered(incidents: Sequence[Incident]) -> list[Incident]:
+    return [each for each in incidents if each.resolved_at or each.delivered_severity != each.problem.severity]

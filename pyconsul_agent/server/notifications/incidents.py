@@ -32,13 +32,19 @@ class IncidentRows:
         self._proposer = proposer
         self._entries: list[SystemMetadataEntry] = []
         self._incidents: list[Incident] = []
+        self._decoded: dict[str, Incident] = {}
+        """By their stored text. Decoding all rows after each write would cost the square of a large outage."""
 
     def all(self) -> list[Incident]:
         """Return the incidents, the oldest first."""
         entries = self._store.tables.system_metadata.scan(fold(self.prefix))
         if entries != self._entries:
             oldest_first = sorted(entries, key=lambda entry: entry.create_index)
-            self._incidents = [decode(Incident, parse(entry.value.encode())) for entry in oldest_first]
+            self._decoded = {
+                entry.value: self._decoded.get(entry.value) or decode(Incident, parse(entry.value.encode()))
+                for entry in oldest_first
+            }
+            self._incidents = list(self._decoded.values())
             self._entries = entries
         return self._incidents
 

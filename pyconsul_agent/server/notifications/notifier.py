@@ -13,7 +13,7 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.notifications.channel import Channel, Post
 from pyconsul_agent.server.notifications.incidents import PREFIX, delete_row, receiver_id
-from pyconsul_agent.server.notifications.problems import current_problems
+from pyconsul_agent.server.notifications.problems import current_problems, missing_leader, stalled_commits
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.diagnosis import Finding
@@ -34,7 +34,7 @@ ORPHANS_KEPT_S = 3600.0
 
 
 class Notifier(Family):
-    """Sends notifications while this server leads, and about a missing leader while it does not."""
+    """Sends notifications while this server leads, and about a missing leader while there is none."""
 
     def __init__(self, core: Core, is_leading: Callable[[], bool]) -> None:
         self._core = core
@@ -44,7 +44,7 @@ class Notifier(Family):
         self._channels: dict[Channel, asyncio.Task[None]] = {}
         self._tracking: asyncio.Task[None] | None = None
         self._recording: asyncio.Task[None] | None = None
-        self._leader_seen_at = self._orphans_since = core.env.clock.monotonic()
+        self._working_at = self._orphans_since = core.env.clock.monotonic()
 
     def use(self, receivers: Sequence[Receiver], post: Post, findings: Callable[[], Sequence[Finding]]) -> None:
         """Send to these receivers from now on. One that has not changed keeps its timers."""
@@ -57,7 +57,7 @@ class Notifier(Family):
                 self._channels[channel] = self._tasks.start_task(channel.deliver(), "notification delivery")
         if self._tracking is not None:
             self._tracking.cancel()
-        self._leader_seen_at = self._core.env.clock.monotonic()
+        self._working_at = self._core.env.clock.monotonic()
         self._tracking = self._tasks.start_task(self._track(findings), "notification tracking")
 
     async def close(self) -> None:
@@ -82,7 +82,7 @@ class Notifier(Family):
     async def _track(self, findings: Callable[[], Sequence[Finding]]) -> None:
         while True:
             await sleep(INTERVAL_S if self._channels else IDLE_INTERVAL_S)
-            self._observe_leader()
+            self._observe_standstill(findings())
             raft = self._core.raft
             # Without a leader the catalog stands still, and a server that is catching up sees the past.
             if not (raft.leader_id and raft.settled and raft.has_caught_up):
@@ -97,14 +97,17 @@ class Notifier(Family):
                 # second one would store the incidents again that the first is still waiting for.
                 self._recording = self._tasks.start_task(self._record(), "notification incidents")
 
-    def _observe_leader(self) -> None:
+    def _observe_standstill(self, findings: Sequence[Finding]) -> None:
+        """Track the problems that cannot be stored as incidents: a missing leader, and one that cannot commit."""
         core, now = self._core, self._core.env.clock.monotonic()
         if core.raft.leader_id:
-            self._leader_seen_at = now
-        leaderless_s = now - self._leader_seen_at
-        is_reporter = bool(leaderless_s) and self._is_first_server()
+            problem, is_reporter = stalled_commits(findings), core.raft.leader_id == core.config.node_id
+        else:
+            problem, is_reporter = missing_leader(core.config.node_name), self._is_first_server()
+        if problem is None:
+            self._working_at = now
         for channel in self._channels:
-            channel.observe_leader(leaderless_s, is_reporter=is_reporter)
+            channel.observe_standstill(problem, now - self._working_at, is_reporter=is_reporter)
 
     def _is_first_server(self) -> bool:
         """Return whether no living server comes before this one by name, so that only one of them reports."""

@@ -15,12 +15,13 @@ from pyconsul_agent.state.failing_instances import (
     state_of,
 )
 from pyconsul_agent.state.registration import SERF_HEALTH
-from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.store import Store, check_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.diagnosis import CRITICAL, SEVERITIES, WARNING, Finding
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.notifications import FINDING, NODE, SERVICE, Problem, Receiver
 
+COMMITS_STALLED = "commits-stalled"
 DETAILS_MAX = 10
 OUTPUT_CHARACTERS_MAX = 300
 ABOUT_A_SILENT_NODE = ("agent-failed", "agent-silent", "server-silent", "server-missing", "link-broken", "packet-loss")
@@ -28,15 +29,18 @@ ABOUT_A_SILENT_NODE = ("agent-failed", "agent-silent", "server-silent", "server-
 
 
 def current_problems(store: Store, findings: Sequence[Finding]) -> list[Problem]:
-    """Return the problems. A failed node is one problem, which also stands for its instances and its silence."""
+    """Return the problems that can be stored. A failed node also stands for its instances and its silence."""
     node_checks: dict[str, list[HealthCheck]] = defaultdict(list)
     for check in failing_checks(store):
         if not check.service_id:
             node_checks[check.node].append(check)
     dead = {node for node, checks in node_checks.items() if any(check.check_id == SERF_HEALTH for check in checks)}
     instances = [instance for instance in failing_instances(store) if instance.state != MAINTENANCE]
+    services: dict[str, set[str]] = defaultdict(set)
+    for instance in instances:
+        services[instance.node].add(instance.service)
     problems = [
-        _node_problem(node, checks, instances, is_dead=node in dead)
+        _node_problem(node, checks, sorted(services[node]), is_dead=node in dead)
         for node, checks in node_checks.items()
         if state_of(checks) != MAINTENANCE
     ]
@@ -44,7 +48,7 @@ def current_problems(store: Store, findings: Sequence[Finding]) -> list[Problem]
     problems += [
         _finding_problem(finding)
         for finding in findings
-        if not (finding.node in dead and finding.kind in ABOUT_A_SILENT_NODE)
+        if finding.kind != COMMITS_STALLED and not (finding.node in dead and finding.kind in ABOUT_A_SILENT_NODE)
     ]
     return problems
 
@@ -69,10 +73,34 @@ def is_worse(severity: str, other: str) -> bool:
     return ranks[0] < ranks[1]
 
 
-def resolution_of(problem: Problem, store: Store) -> str:
-    """Return how a problem has ended. One whose subject is gone or drained has not recovered, and the text says so."""
+def missing_leader(server: str) -> Problem:
+    """Return the problem of a server that knows no leader."""
+    summary = (
+        f"The server {server} knows no leader. Unless it is only cut off from the other servers, nothing can be "
+        "written, and failing checks go unnoticed."
+    )
+    details = ("Run `troubleshoot` on a server.",)
+    return Problem(kind=FINDING, name="no-leader", severity=CRITICAL, summary=summary, details=details)
+
+
+def stalled_commits(findings: Iterable[Finding]) -> Problem | None:
+    """Return the problem of a leader that cannot commit, if it is among the findings."""
+    return next((_finding_problem(finding) for finding in findings if finding.kind == COMMITS_STALLED), None)
+
+
+def resolution_of(problem: Problem, current: Iterable[Problem], store: Store) -> str:
+    """Return how a problem has ended for a receiver. `current` are all problems, before the receiver's filters.
+
+    A subject that is gone, drained, silent or only less bad has not recovered, and the text says so.
+    """
+    if remaining := next((each for each in current if each.key == problem.key), None):
+        return f"No longer reported to this receiver, but still {remaining.severity}: {remaining.summary}"
     if problem.kind == FINDING:
-        return f"The finding {problem.name} of {problem.node or 'the cluster'} is gone."
+        subject = f"The finding {problem.name} of {problem.node or 'the cluster'}"
+        gossip = store.tables.checks.get(check_key(problem.node, SERF_HEALTH))
+        if gossip is not None and gossip.status == CRITICAL:
+            return f"{subject} is no longer reported, because that node has failed."
+        return f"{subject} is gone."
     if problem.kind == NODE:
         if store.tables.nodes.get(fold(problem.name)) is None:
             return f"Node {problem.name} was removed from the catalog."
@@ -85,13 +113,10 @@ def resolution_of(problem: Problem, store: Store) -> str:
     out = sum(state != WARNING for state in states)
     if out:
         return f"Service {problem.name} has {total - out} of {total} instances in use; the rest are drained or down."
-    return f"Service {problem.name} has recovered: {total} of {total} instances pass."
+    return f"Service {problem.name} has recovered: {total - len(states)} of {total} instances pass."
 
 
-def _node_problem(
-    node: str, checks: Sequence[HealthCheck], instances: Iterable[FailingInstance], *, is_dead: bool
-) -> Problem:
-    services = sorted({instance.service for instance in instances if instance.node == node})
+def _node_problem(node: str, checks: Sequence[HealthCheck], services: Sequence[str], *, is_dead: bool) -> Problem:
     details = [] if is_dead else [f"{check.name or check.check_id}: {_output(check)}" for check in checks]
     details = _limited(details)
     if services:
