@@ -66,6 +66,7 @@ if TYPE_CHECKING:
     from pyconsul_agent.api.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
     from pyconsul_agent.api.operations import Awaited, Blocking
     from pyconsul_agent.api.operator import Keyring, Operator, RaftServer, Snapshots
+    from pyconsul_agent.api.peerings import Peering, Peerings
     from pyconsul_agent.api.queries import PreparedQuery, Queries, QueryOptions, QueryResult
     from pyconsul_agent.api.registration import Registration
     from pyconsul_agent.api.resolver import ServiceResolver
@@ -96,6 +97,7 @@ __all__ = [  # noqa: RUF022
     "TokenNotFound", "TooLarge", "TransactionFailed", "Txn", "TxnResult", "UnknownDatacenter", "WebService",
     "Change", "ChangeOptions", "Changes", "ChangesGone", "Version", "Limits", "__version__",
     "ChangedField", "ConfigVersion", "Rollback", "RollbackStep", "Election", "LiveSettings", "NoInstance",
+    "Peering", "Peerings",
 ]  # fmt: skip
 
 _NAMES = {
@@ -127,6 +129,7 @@ _NAMES = {
     "api.mesh": "CA ConfigEntries Intention Intentions Leaf Root",
     "api.operations": "Awaited Blocking",
     "api.operator": "Keyring Operator RaftServer Snapshots",
+    "api.peerings": "Peering Peerings",
     "api.queries": "PreparedQuery Queries QueryOptions QueryResult",
     "api.registration": "Registration",
     "api.resolver": "ServiceResolver",

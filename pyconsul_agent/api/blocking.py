@@ -121,6 +121,7 @@ class Consul(BlockingClient):
         *,
         tag: str | Sequence[str] = "",
         dc: str = "",
+        peer: str = "",
         prefer: tuple[str, int] | None = None,
         avoid: tuple[str, int] | None = None,
         timeout: Duration | None = None,
@@ -128,9 +129,10 @@ class Consul(BlockingClient):
         """Return the address of a passing instance, from the table that outlives outages. Raises NoInstance.
 
         `prefer` is returned for as long as it is passing. `avoid` has just failed, and comes last for 10 s.
+        With `peer` it is an instance that was imported from that cluster peer.
         """
         limit = self._timeout_s if timeout is None else timeout
-        return finish(self._directory.pick(service, tag, dc, prefer, avoid, limit))
+        return finish(self._directory.pick(service, tag, dc, prefer, avoid, limit, peer))
 
     def httpx_transport(self, **options: Any) -> httpx.BaseTransport:
         """For `httpx.Client(transport=...)`: service names as hosts. Takes the options of `httpx.HTTPTransport`."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul_agent.api.calls import Call, Query, body_of, target_of
 from pyconsul_agent.api.errors import TokenNotFound, refusal
+from pyconsul_agent.api.peer_reads import NODES, SERVICE_NAMES, peer_reader
 from pyconsul_agent.api.transport import NOT_FOUND, BlockingTransport, Reply, Transport
 from pyconsul_agent.env import boot_clock
 
@@ -63,7 +64,8 @@ class Caller:
             call = self._rest_of(call, began)
         began = self.now()
         reply = await self.send_call(call, call.target(), call.timeout_s)
-        return await self.result(self._rest_of(call, began) if call.is_acl_lookup else call, reply)
+        may_ask_again = call.is_acl_lookup or call.path == SERVICE_NAMES
+        return await self.result(self._rest_of(call, began) if may_ask_again else call, reply)
 
     def _rest_of(self, call: Call[T], began: float) -> Call[T]:
         """The call with what is left of its time-out, for a further request."""
@@ -72,7 +74,7 @@ class Caller:
     async def result(self, call: Call[T], reply: Reply) -> T:
         """What the answer to a call says. Raises APIError and NoAnswer."""
         try:
-            return call.result(reply)
+            found = call.result(reply)
         except TokenNotFound:
             if not call.is_acl_lookup:
                 raise
@@ -80,6 +82,15 @@ class Caller:
             if (await self.send_call(call, own, call.timeout_s)).status != HTTPStatus.OK:
                 raise
             return call.read(None)
+        if found and call.path == SERVICE_NAMES and call.query.get("peer") and not await self._has_imports(call):
+            return call.read(None)
+        return found
+
+    async def _has_imports(self, call: Call[Any]) -> bool:
+        """Return whether the call's peer has nodes here. Raises APIError if the agent ignores `peer`."""
+        query = {name: call.query.get(name) for name in ("peer", "dc", "stale")}
+        nodes = replace(call, path=NODES, query=query, read=peer_reader(NODES, str(query["peer"]), bool))
+        return bool(nodes.result(await self.send_call(nodes, nodes.target(), call.timeout_s)))
 
     async def ask(self, method: str, path: str, query: Query | None = None, body: bytes = b"") -> Reply:
         """An answer that is good or 404. Raises APIError for others. Names in `path` are escaped by `escaped`."""

@@ -13,6 +13,7 @@ from urllib.parse import quote, urlencode
 from pyconsul_agent.api.connection import checked_token
 from pyconsul_agent.api.durations import Duration, duration_text, seconds_of
 from pyconsul_agent.api.errors import APIError, BadName, NotFound, refusal
+from pyconsul_agent.api.peer_reads import peer_reader
 from pyconsul_agent.api.transport import NOT_FOUND, Reply
 
 T = TypeVar("T", covariant=True)
@@ -49,6 +50,8 @@ class ReadOptions(Options, total=False):
     """The leader first makes sure that it still leads."""
     filter: str
     """An expression that selects rows. Refused for reads that Consul does not filter."""
+    peer: str
+    """Read what was imported from this cluster peer. Refused except for health and the catalog."""
 
 
 @dataclass(slots=True)
@@ -129,6 +132,8 @@ def reading(
         raise ValueError("a read is stale or consistent, not both")
     if options.get("filter") and not filters:
         raise ValueError(f"Consul applies no filter to {path}")
+    if options.get("peer"):
+        read = peer_reader(path, options["peer"], read)
     shared, timeout_s, token = _shared(path, options, ReadOptions.__optional_keys__)
     return Call("GET", path, read, {**(query or {}), **shared}, b"", timeout_s, accepted, is_raw, token=token)
 

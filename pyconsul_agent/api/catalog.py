@@ -31,6 +31,7 @@ class CatalogService:
     meta: Mapping[str, str] = field(metadata=go("ServiceMeta"))
     kind: str = field(metadata=go("ServiceKind"))
     datacenter: str
+    peer: str = field(default="", repr=False, metadata=go("PeerName"))
 
     @property
     def address(self) -> str:

@@ -38,6 +38,7 @@ from pyconsul_agent.api.operations import (
     watching,
 )
 from pyconsul_agent.api.operator import Operator, Snapshots
+from pyconsul_agent.api.peerings import Peerings
 from pyconsul_agent.api.queries import Queries
 from pyconsul_agent.api.registration import BlockingRegistration, Registration
 from pyconsul_agent.api.rows import first
@@ -53,7 +54,7 @@ LEADER_KEY = "service/{}/leader"
 _GROUPS = {
     "health": Health, "agent": LocalAgent, "catalog": Catalog, "sessions": Sessions, "events": Events,
     "queries": Queries, "acl": ACL, "intentions": Intentions, "config": ConfigEntries, "ca": CA, "operator": Operator,
-    "snapshots": Snapshots,
+    "snapshots": Snapshots, "peerings": Peerings,
 }  # fmt: skip
 
 
@@ -73,6 +74,7 @@ class Calls(Group[M]):
     ca: CA[M]
     operator: Operator[M]
     snapshots: Snapshots[M]
+    peerings: Peerings[M]
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)

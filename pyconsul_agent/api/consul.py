@@ -125,6 +125,7 @@ class Consul(Client):
         *,
         tag: str | Sequence[str] = "",
         dc: str = "",
+        peer: str = "",
         prefer: tuple[str, int] | None = None,
         avoid: tuple[str, int] | None = None,
         timeout: Duration | None = None,
@@ -132,9 +133,10 @@ class Consul(Client):
         """Return the address of a passing instance, from the table that outlives outages. Raises NoInstance.
 
         `prefer` is returned for as long as it is passing. `avoid` has just failed, and comes last for 10 s.
+        With `peer` it is an instance that was imported from that cluster peer.
         """
         limit = self._timeout_s if timeout is None else timeout
-        return await self._directory.pick(service, tag, dc, prefer, avoid, limit)
+        return await self._directory.pick(service, tag, dc, prefer, avoid, limit, peer)
 
     def resolver(self, *, dns: tuple[str, int] | None = None) -> ServiceResolver:
         """For `aiohttp.TCPConnector(resolver=...)`: `http://web.service.consul/` goes to a passing instance.

@@ -31,6 +31,7 @@ TABLES_MAX = 256
 """Of one client. Beyond it the oldest is dropped."""
 STOP_S = 5.0
 NEEDED = "it needs service:read and node:read"
+NEEDED_FOR_PEERS = "it needs service:write on any service, or read on all services and nodes"
 
 _SHARED: WeakValueDictionary[Hashable, Table[Any]] = WeakValueDictionary()
 """Clients with the same agent, credentials and owner have the same tables. Any one of them runs a table's watch."""
@@ -70,14 +71,16 @@ class Directory:
         prefer: Destination | None,
         avoid: Destination | None,
         timeout: Duration | None,
+        peer: str = "",
     ) -> Address:
         """See `Consul.pick`."""
         tags = tuple(filter(None, [tag] if isinstance(tag, str) else tag))
-        name = ServiceName(service, tags, datacenter, "")
+        name = ServiceName(service, tags, datacenter, "", peer)
         try:
             found = await self._passing(name, "service", None if timeout is None else seconds_of(timeout))
         except NoInstance as error:
-            raise NoInstance(f"{'.'.join([*tags, service])}: {error}") from None
+            site = f" of the peer {peer}" if peer else ""
+            raise NoInstance(f"{'.'.join([*tags, service])}{site}: {error}") from None
         if avoid is not None:
             found.avoid(avoid)
         return Address(*found.pick(prefer))
@@ -91,10 +94,12 @@ class Directory:
             found = await self._elsewhere(name, via, end) or found
         if found:
             return found
+        needed = NEEDED_FOR_PEERS if name.peer else NEEDED
         if table.is_filtered:
-            raise PermissionDenied(f"the token may not read its instances: {NEEDED}", HTTPStatus.FORBIDDEN)
-        doubt = "" if table.is_filtered is False else f", or the token may not read it: {NEEDED}"
-        raise NoInstance(NONE_PASSING + doubt)
+            raise PermissionDenied(f"the token may not read its instances: {needed}", HTTPStatus.FORBIDDEN)
+        doubt = "" if table.is_filtered is False else f", or the token may not read it: {needed}"
+        not_imported = ", or no peer of this name exports it" if name.peer else ""
+        raise NoInstance(NONE_PASSING + not_imported + doubt)
 
     async def _elsewhere(self, name: ServiceName, via: str, end: float) -> Destinations | None:
         """Those of the first datacenter that has some. Raises ConsulError if none has and one did not answer."""
@@ -210,7 +215,7 @@ def _read_destinations(name: ServiceName, via: str, node: str) -> Call[Destinati
         return Destinations((((each.address, each.port), each.weight) for each in found), is_ordered=is_nearest)
 
     query: Query = {"passing": True, "tag": name.tags, "dc": name.datacenter, "near": "_agent" if is_nearest else ""}
-    return reading(read_instances(name.service, query, {}, via).path, read, {}, query)
+    return reading(read_instances(name.service, query, {}, via).path, read, {"peer": name.peer}, query)
 
 
 def _read_node() -> Call[str]:

@@ -18,6 +18,9 @@ from pyconsul_agent.env import boot_clock
 from pyconsul_agent.hostport import endpoint
 
 NAME = patterns.pattern(r"(?:(?P<tag>.+)\.)?(?P<service>[^.]+)\.service(?:\.(?P<dc>[^.]+))?\.consul\.?", re.IGNORECASE)
+PEERED = patterns.pattern(
+    r"(?:(?P<tag>.+)\.)?(?P<service>[^.]+)\.service\.(?P<peer>[^.]+)\.peer\.consul\.?", re.IGNORECASE
+)
 PLACED = patterns.pattern(
     r"(?!.*\.(?:service|connect|ingress|node|query|addr|virtual)\.)"  # then the last word would be a datacenter
     r"(?:(?P<tag>.+)\.)?(?P<service>[^.]+)\.(?:(?P<place>local|nearest)|tagged(?:\.(?P<dc>[^.]+))?)\.consul\.?",
@@ -61,11 +64,14 @@ class ServiceName(NamedTuple):
     tags: tuple[str, ...]
     datacenter: str
     place: str
+    peer: str = ""
 
 
 @functools.lru_cache(NAMES_MAX)
 def service_name(host: str) -> ServiceName | None:
-    """Of `[tag.]name.service[.datacenter].consul`, or a name by place: `local`, `nearest`, `tagged`. Else None."""
+    """Parse `[tag.]name.service[.datacenter|.NAME.peer].consul`, or a name by place. Return None for other hosts."""
+    if asked := PEERED.fullmatch(host):
+        return ServiceName(asked["service"], (asked["tag"],) if asked["tag"] else (), "", "", asked["peer"])
     if asked := NAME.fullmatch(host):
         return ServiceName(asked["service"], (asked["tag"],) if asked["tag"] else (), asked["dc"] or "", "")
     if asked := PLACED.fullmatch(host):

@@ -28,11 +28,12 @@ class HealthCheck:
     service_id: str
     service_name: str
     type: str
+    peer: str = field(default="", repr=False, metadata=go("PeerName"))
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node of the catalog."""
+    """A node of the catalog. `peer` is the cluster peer from which it was imported, and empty for a local one."""
 
     name: str = field(metadata=go("Node"))
     id: str
@@ -40,6 +41,7 @@ class Node:
     datacenter: str
     tagged_addresses: Mapping[str, str]
     meta: Mapping[str, str]
+    peer: str = field(default="", repr=False, metadata=go("PeerName"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +65,7 @@ class ServiceInfo:
 class Instance:
     """One instance. `address` is its own, else its node's; `status` is the worst of its and its node's `checks`.
 
+    `peer` is the cluster peer from which it was imported, and empty for a local one.
     The output of a check makes no difference to `==`, and so none to a watch.
     """
 
@@ -78,6 +81,7 @@ class Instance:
     weight: int = field(default=1, compare=False, repr=False)
     """Its share of requests in its present status, as in SRV records."""
     checks: tuple[HealthCheck, ...] = field(default=(), compare=False, repr=False)
+    peer: str = field(default="", repr=False)
 
     def __post_init__(self) -> None:
         if not isinstance(self.meta, FrozenDict):
@@ -147,7 +151,7 @@ def instance_of(node: Node, service: ServiceInfo, checks: tuple[HealthCheck, ...
     weight = service.weights.get(status.title(), int(status != "critical"))
     return Instance(
         service.name, service.id, node.name, service.address or node.address, service.port, service.tags, service.meta,
-        status, node.datacenter, weight, checks,
+        status, node.datacenter, weight, checks, node.peer,
     )  # fmt: skip
 
 

@@ -58,12 +58,13 @@ class PreparedQuery:
 
 @dataclass(frozen=True, slots=True)
 class QueryResult:
-    """The instances that a query found, and where."""
+    """The instances that a query found, and where. `peer` is set after a failover to a cluster peer."""
 
     service: str
     datacenter: str
     failovers: int
     instances: tuple[Instance, ...]
+    peer: str = ""
 
 
 class Queries(Group[M]):
@@ -128,7 +129,8 @@ def _definition(name: str, service: str, options: QueryOptions) -> tuple[Options
 
 def _result(value: Any) -> QueryResult:
     found = tuple(instances_of(value.get("Nodes")))
-    return QueryResult(value.get("Service", ""), value.get("Datacenter", ""), value.get("Failovers", 0), found)
+    peer = value.get("PeerName", "")
+    return QueryResult(value.get("Service", ""), value.get("Datacenter", ""), value.get("Failovers", 0), found, peer)
 
 
 def _unordered(result: QueryResult) -> object:

@@ -31,7 +31,7 @@ class SeenChanges:
     def __init__(self) -> None:
         self.latest = self._written = 0
         self._numbers = itertools.count(1)
-        self._reads: deque[tuple[int, tuple[str, str], int]] = deque(maxlen=READS_MAX)
+        self._reads: deque[tuple[int, tuple[str, str, str], int]] = deque(maxlen=READS_MAX)
         self._statuses: dict[str, object] = {}
 
     def note(self, method: str, target: str, body: bytes, reply: Reply) -> Reply:
@@ -39,7 +39,8 @@ class SeenChanges:
         if reply.status == 200 and method == "GET" and target.startswith(_READS):
             service = unquote(target.partition("?")[0].split("/", 4)[4]).lower()
             number = next(self._numbers)
-            self._reads.append((number, (service, parameter(target, "dc").lower()), reply.index))
+            subject = (service, parameter(target, "dc").lower(), parameter(target, "peer").lower())
+            self._reads.append((number, subject, reply.index))
             self.latest = number
         elif reply.status == 200 and method != "GET" and self._may_change_health(target, body):
             self.note_change()
@@ -49,9 +50,9 @@ class SeenChanges:
         """Any service may have changed."""
         self._written = self.latest = next(self._numbers)
 
-    def outdates(self, known: int, service: str, datacenter: str, index: int) -> bool:
+    def outdates(self, known: int, service: str, datacenter: str, index: int, peer: str = "") -> bool:
         """Whether an event after the one numbered `known` may be missing in a read of a service at `index`."""
-        subject = (service.lower(), datacenter.lower())
+        subject = (service.lower(), datacenter.lower(), peer.lower())
         return self._written > known or any(
             number > known and read == subject and seen > index for number, read, seen in self._reads.copy()
         )

@@ -78,7 +78,8 @@ class Table(Generic[T]):
         if self._value is None or not self._watcher or now - self._confirmed >= OUTAGE_S:
             return True
         if self._seen != seen:
-            if SEEN_CHANGES.outdates(self._seen, self._service, str(self._call.query.get("dc") or ""), self._index):
+            datacenter, peer = (str(self._call.query.get(name) or "") for name in ("dc", "peer"))
+            if SEEN_CHANGES.outdates(self._seen, self._service, datacenter, self._index, peer):
                 return True
             self._seen = seen
         if self._failure is None and (not self._is_followed or now - self._confirmed > ANSWER_S):

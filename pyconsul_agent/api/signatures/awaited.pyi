@@ -20,6 +20,7 @@ from pyconsul_agent.api.kv_calls import Entry, Expiry
 from pyconsul_agent.api.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
 from pyconsul_agent.api.operations import Awaited
 from pyconsul_agent.api.operator import Keyring, Operator, RaftServer, Snapshots
+from pyconsul_agent.api.peerings import Peering, Peerings
 from pyconsul_agent.api.queries import PreparedQuery, Queries, QueryOptions, QueryResult
 from pyconsul_agent.api.rows import Document
 from pyconsul_agent.api.sessions import Session, Sessions
@@ -347,6 +348,21 @@ class AwaitedSnapshots(Snapshots[Awaited]):
     async def restore(self, archive: bytes, **options: Unpack[Options]) -> None:
         """Replace the whole state by that of an archive."""
 
+class AwaitedPeerings(Peerings[Awaited]):
+    """`consul.peerings`. Each `name` is this cluster's name for the other one."""
+    async def generate_token(self, name: str, *, external_addresses: Sequence[str]=(), meta: Mapping[str, str] | None=None, **options: Unpack[Options]) -> str:
+        """Return a secret with which another cluster can peer with this one, once.
+
+        `external_addresses` are the `host:port` at which it reaches these servers, if they are behind NAT."""
+    async def establish(self, name: str, peering_token: str, *, meta: Mapping[str, str] | None=None, **options: Unpack[Options]) -> None:
+        """Peer with the cluster that has generated `peering_token`."""
+    async def get(self, name: str, **options: Unpack[ReadOptions]) -> Peering | None:
+        """Return one peering, or None."""
+    async def all(self, **options: Unpack[ReadOptions]) -> list[Peering]:
+        """Return every peering."""
+    async def delete(self, name: str, **options: Unpack[Options]) -> None:
+        """Delete a peering. Both clusters then remove what they have imported through it."""
+
 class AwaitedCalls(Calls[Awaited]):
     """The groups of calls, and the few calls that most programs need."""
     kv: AwaitedKV
@@ -362,6 +378,7 @@ class AwaitedCalls(Calls[Awaited]):
     ca: AwaitedCA
     operator: AwaitedOperator
     snapshots: AwaitedSnapshots
+    peerings: AwaitedPeerings
     async def txn(self, operations: Iterable[Txn], **options: Unpack[Options]) -> TxnResult:
         """Apply all operations or none: `txn([Txn.put("a", "1"), Txn.delete("b")])`. Raises TransactionFailed."""
     async def instances(self, service: str, *, tag: str | Sequence[str]='', passing: bool=True, **options: Unpack[ReadOptions]) -> list[Instance]:

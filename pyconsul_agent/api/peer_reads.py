@@ -1,0 +1,53 @@
+"""Checks the reads of a cluster peer's rows. No I/O.
+
+An agent that does not know `?peer=` ignores it, and responds with its own cluster's rows. Consul 1.10 always does, and
+1.16 does except for a service's instances. Imported rows name their peer, so a row without that name reveals this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Any, TypeVar
+
+from pyconsul_agent.api.errors import APIError
+
+T = TypeVar("T")
+
+SERVICE_NAMES = "/v1/catalog/services"
+"""The only read whose response does not name the peer. `Caller.result` confirms it with a read of `NODES`."""
+NODES = "/v1/catalog/nodes"
+_WITH_ROWS = ("/v1/health/", NODES, "/v1/catalog/service/", "/v1/catalog/connect/", "/v1/catalog/node-services/")
+
+
+def peer_reader(path: str, peer: str, read: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Return a reader that refuses local rows. Raises ValueError for a path that has no rows of peers."""
+    if not isinstance(peer, str):
+        raise TypeError(f"peer is the name of a peering, not {type(peer).__name__}")
+    if path == SERVICE_NAMES:
+        return read
+    if not path.startswith(_WITH_ROWS):
+        raise ValueError(f"Consul applies no peer to {path}: only nodes, services and checks are imported from a peer")
+
+    def read_imported(value: Any) -> T:
+        if not all(map(_peer_of, _rows_in(value))):
+            text = (
+                f"the agent ignores peer={peer!r} at {path}, and has sent local rows. "
+                "Use an agent that supports this read for cluster peers, and presents no version before 1.13"
+            )
+            raise APIError(text, HTTPStatus.OK)
+        return read(value)
+
+    return read_imported
+
+
+def _rows_in(value: Any) -> list[Any]:
+    """Return the rows of a list, or the node of a response about one node."""
+    if isinstance(value, list):
+        return value
+    return [value["Node"]] if value and value.get("Node") else []
+
+
+def _peer_of(row: Any) -> object:
+    node = row.get("Node")
+    return (node if isinstance(node, dict) else row).get("PeerName")
