@@ -137,6 +137,24 @@ def test_a_token_that_cannot_work_is_refused_by_name_and_stores_nothing(monkeypa
     simulate(scenario)
 
 
+def test_a_leader_that_has_never_reached_the_peer_lists_the_stored_imports():
+    async def scenario(east, west):
+        await east.register("db")
+        await east.export("west", "db")
+        await peer(east, west)
+        await asyncio.sleep(1)
+        server = west.leader
+        east.leader.kill()
+        server.kill()
+        server.start()
+        await west.led()
+        shown = await west.ok("GET /v1/peering/east")
+        assert shown["State"] != "ACTIVE"
+        assert shown["StreamStatus"]["ImportedServices"] == ["db"]
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize("deleter", ["acceptor", "dialer"])
 def test_an_outage_is_a_finding_and_a_deletion_during_it_arrives(deleter):
     async def scenario(east, west):
