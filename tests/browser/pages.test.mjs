@@ -14,6 +14,7 @@ const PAGES = [
   "nodes",
   "nodes/data-01/health-checks",
   "nodes/nobody",
+  "peers",
   "kv",
   "kv/config/",
   "kv/config/payments/settings.json/edit",

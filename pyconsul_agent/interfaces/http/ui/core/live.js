@@ -11,7 +11,8 @@ import { cluster, reached, unreached } from "./connection.js";
 import { route } from "./route.js";
 
 /**
- * @typedef {{ every?: number }} Options `every`: milliseconds between questions, for paths that cannot block
+ * @typedef {{ every?: number, ignoresIndex?: boolean }} Options `every`: milliseconds between questions, for paths
+ *   that cannot block; `ignoresIndex`: the data can change while its index stays the same
  */
 
 const WAIT = "55s";
@@ -48,6 +49,7 @@ export class Live {
   constructor(path, options) {
     this.path = path;
     this.every = options.every ?? 0;
+    this.ignoresIndex = options.ignoresIndex ?? false;
   }
 
   get isWatched() {
@@ -132,7 +134,7 @@ export class Live {
 
   /** @param {import("./api.js").Answer} answer */
   #take({ data, index, rights }) {
-    const isKnown = index !== 0 && index === this.index && rights === this.#rights;
+    const isKnown = !this.ignoresIndex && index !== 0 && index === this.index && rights === this.#rights;
     const isSame = this.data !== undefined && !this.error && isKnown;
     this.#rights = rights;
     // An index may go backwards after a restore; then only a fresh start sees everything.

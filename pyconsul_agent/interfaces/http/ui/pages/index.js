@@ -14,6 +14,8 @@ import { configEntryPage } from "./config-entry.js";
 import { historyPage } from "./history.js";
 import { intentionsPage } from "./intentions.js";
 import { machinesPage } from "./machines.js";
+import { importedServicePage, peerPage } from "./peer.js";
+import { peersPage } from "./peers.js";
 import { policyPage } from "./policy.js";
 import { queriesPage } from "./queries.js";
 import { queryPage } from "./query.js";
@@ -54,6 +56,9 @@ export function pageMaker({ dc, section, rest }) {
       return first ? named(nodePage, first) : named(nodesPage);
     case "machines":
       return named(settings.isEnrolled ? machinesPage : unknownPage);
+    case "peers":
+      if (second) return named(importedServicePage, first, second);
+      return first ? named(peerPage, first) : named(peersPage);
     case "kv":
       return named(keysPage);
     case "intentions":

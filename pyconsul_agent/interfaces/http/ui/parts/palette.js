@@ -19,6 +19,7 @@ const PAGES = {
   config: "Config entries",
   queries: "Prepared queries",
   ...(settings.isEnrolled && { machines: "Machines" }),
+  peers: "Peers",
   history: "History",
   "acls/tokens": "Tokens",
   "acls/policies": "Policies",

@@ -15,6 +15,7 @@ const SECTIONS = [
   ["services", "Services"],
   ["nodes", "Nodes"],
   ...(settings.isEnrolled ? [["machines", "Machines"]] : []),
+  ["peers", "Peers"],
   ["kv", "Key/Value"],
   ["intentions", "Intentions"],
   ["config", "Config entries"],
