@@ -1,12 +1,14 @@
 """scripts/cluster as people end it: by Ctrl-C, by two of them, and by closing the terminal."""
 
 import contextlib
+import json
 import os
 import pty
 import re
 import signal
 import subprocess
 import sys
+import urllib.request
 from pathlib import Path
 
 import pytest
@@ -110,5 +112,21 @@ def test_the_secure_cluster_denies_by_default_and_its_hint_opens_it(tmp_path):
         subprocess.run(put, env=bare | exported, check=True)
         terminal.process.send_signal(signal.SIGINT)
         terminal.shows("server3 has left")
+    finally:
+        terminal.end()
+
+
+def test_the_peered_cluster_finds_the_other_sites_service_by_its_hint(tmp_path):
+    terminal = Terminal(own("127.0.186"), tmp_path, "--peered")
+    try:
+        terminal.shows("an outage: ")
+        assert len(terminal.agents()) == 5
+        url = re.search(r"its instances: +curl '(.*)'", terminal.text)[1]
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=PATIENCE_S) as response:
+            (row,) = json.load(response)
+        assert (row["Node"]["PeerName"], row["Node"]["Address"]) == ("office", f"{terminal.net}.5")
+        terminal.process.send_signal(signal.SIGINT)
+        terminal.process.wait(PATIENCE_S)
+        assert terminal.agents() == []
     finally:
         terminal.end()
