@@ -1,0 +1,129 @@
+"""The page on cluster peering works as it is printed, between two enrolled clusters."""
+
+import json
+import re
+
+import pytest
+
+from conformance.stack.enrolled import ADMIN_TOKEN, EnrolledCluster
+from conformance.stack.recipes import whole
+from tests.support.processes import ROOT
+from tests.support.programs import program
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.long
+
+OFFICE_DB, SHOP_DB, TILL = "192.0.2.10", "192.0.2.20", "192.0.2.21"
+OUTAGE = "OUTPUT -p tcp --dport 8503 -j DROP"
+FAILING_WITHIN_S = 120
+
+
+def assert_shown(printed):
+    """The page shows these lines as the output of a command."""
+    page = (ROOT / "docs" / "guides" / "peering.md").read_text()
+    assert printed.strip()
+    for line in printed.splitlines():
+        assert f"\n    {line}\n" in page
+
+
+def api(server, line, body=None):
+    token = server.path(ADMIN_TOKEN).read_text().strip()
+    reply = server.call(line, None if body is None else json.dumps(body).encode(), token=token)
+    if reply.status != 200:
+        raise ValueError(f"{line}: {reply.status} {reply.body[:300]!r}")
+    return reply.json()
+
+
+def register(server, service, address, status="passing"):
+    check = {"Name": "up", "ServiceID": service, "Status": status}
+    node = {"Node": f"{service}-host", "Address": address}
+    api(server, "PUT /v1/catalog/register", {**node, "Service": {"Service": service, "Port": 80}, "Check": check})
+
+
+def until_resolved(machine, name, *addresses):
+    def resolved():
+        return machine.run(f"dig @127.0.0.1 -p 8600 +short {name}").split()
+
+    wait_for(lambda: resolved() == list(addresses), f"{name} at {machine}", every_s=0.5, detail=resolved)
+
+
+def state_at(server):
+    (peering,) = api(server, "GET /v1/peerings")
+    return peering["State"]
+
+
+def findings_at(server):
+    return [each["Kind"] for each in api(server, "GET /v1/status/diagnosis")["Findings"]]
+
+
+def start_shop(office):
+    """Return the server and the client of a second enrolled cluster."""
+    server, client = office.lan.add("shop1", "10.0.0.21"), office.lan.add("shop2", "10.0.0.22")
+    office.production.run("install -init", server)
+    wanted = {"Subject": "client", "TTL": 3600}
+    token = wait_for(lambda: api(server, "POST /v1/operator/enrollment/tokens", wanted), "a join token")["Token"]
+    client.run(f"echo {token} | sudo pyconsul install -retry-join {server.address} -join-token-file /dev/stdin")
+    return server, client
+
+
+def connect(page, office, shop, client):
+    register(office, "db", OFFICE_DB)
+    register(office, "api", "192.0.2.11")
+    register(shop, "db", SHOP_DB)
+    register(shop, "till", TILL)
+    page.run("generate-token", office, {"> peering.token": "> peering.token 2> generated.txt"})
+    assert_shown(office.path("generated.txt").read_text())
+    assert office.path("peering.token").stat().st_mode & 0o077 == 0
+    assert_shown(page.run("establish", shop))
+    assert_shown(page.run("services export", office))
+    until_resolved(office, "till.service.shop.peer.consul", TILL)
+    until_resolved(client, "api.service.office.consul", "192.0.2.11")
+    assert_shown(page.run("db.service.office.peer.consul", client))
+    until_resolved(client, "db.service.consul", SHOP_DB)
+
+
+def fail_over(page, shop, client):
+    page.run("/v1/query", shop)
+    assert page.run("db.query.consul", client) == f"{SHOP_DB}\n"
+    register(shop, "db", SHOP_DB, "critical")
+    until_resolved(client, "db.query.consul", OFFICE_DB)
+
+
+def lose_the_connection(page, office, shop, client):
+    shop.run(f"iptables -A {OUTAGE}; iptables -A INPUT -p tcp --sport 8503 -j DROP")
+    register(office, "db", OFFICE_DB, "critical")
+    wait_for(lambda: state_at(shop) == "FAILING", "the peering fails", timeout_s=FAILING_WITHIN_S, every_s=1)
+    row = r"office +FAILING +2 +1 +\d+[sm] +10\.0\.0\.\d:8503: no response"
+    wait_for(
+        lambda: re.search(row, page.run("peering list", shop)),
+        "the list names the cause",
+        every_s=3,
+        detail=lambda: page.run("peering list", shop),
+    )
+    wait_for(lambda: "peering-failing" in findings_at(shop), "a finding", timeout_s=FAILING_WITHIN_S, every_s=1)
+    until_resolved(client, "db.query.consul", OFFICE_DB)  # as last seen, although it has failed
+    shop.run("iptables -F")
+    until_resolved(client, "db.query.consul")
+    assert state_at(shop) == "ACTIVE"
+
+
+def delete(page, office, shop, client):
+    assert_shown(page.run("peering delete", office))
+    until_resolved(client, "api.service.office.peer.consul")
+    until_resolved(office, "till.service.shop.peer.consul")
+    wait_for(lambda: state_at(shop) == "TERMINATED", "the peer has learned of it", every_s=1)
+    wait_for(lambda: "peer-unknown" in findings_at(office), "the exports are reported", every_s=1)
+    wait_for(lambda: ":8503" not in office.run("ss -Hltn"), "the port is closed", every_s=1)
+
+
+def test_two_enrolled_clusters_are_peered_fail_over_outlast_an_outage_and_part(lan):
+    program("dig")
+    cluster = EnrolledCluster(lan, with_client=False)
+    shop, client = start_shop(cluster)
+    cluster.until_well()
+    office = next(each for each in cluster.servers if each is not cluster.leader())
+    with whole("peering") as page:
+        connect(page, office, shop, client)
+        fail_over(page, shop, client)
+        lose_the_connection(page, office, shop, client)
+        delete(page, office, shop, client)
