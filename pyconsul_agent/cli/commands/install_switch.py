@@ -11,6 +11,7 @@ from typing import Any
 
 from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.app.preflight import judge
+from pyconsul_agent.app.rollback import harms_of_rollback
 from pyconsul_agent.cli import releases, systemd
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands import agent, install
@@ -35,6 +36,8 @@ def switch(context: Context, program: Sequence[str], environ: Mapping[str, str])
     install.require_runnable(program)
     unit = dataclasses.replace(earlier, program=tuple(program), pinned_flags=())
     if options.enrolled is not None and not releases.has_upgrade_command(program, environ):
+        if options.server and not context.on("force"):
+            _refuse_later_features(context, options)
         unit = dataclasses.replace(unit, pinned_flags=tuple(_remembered_flags(context, options)))
     if options.server and systemd.state().is_running:
         _prepare_server(context, options)
@@ -71,6 +74,17 @@ def _validated(context: Context, flags: Sequence[str]) -> Options:
         options = agent.options_of(agent.sources_of(given, {}), context.make_env())
         judge(options, {})
     return options
+
+
+def _refuse_later_features(context: Context, options: Options) -> None:
+    """Raise Failure if this server's cluster relies on something that release 0.3.0 would undo."""
+    with failing("Error: nothing was changed", ConfigError):
+        harms = harms_of_rollback(context.make_env().files, options.data_dir)
+    if harms:
+        raise Failure(
+            f"Error: nothing was changed, because a server of release 0.3.0 would {', and '.join(harms)}. "
+            "-force switches anyway"
+        )
 
 
 def _remembered_flags(context: Context, options: Options) -> Iterator[str]:

@@ -115,7 +115,7 @@ UPGRADE = Command(
     "If the new release does not start, the earlier one is restored. It needs root.",
     run,
     (
-        Flag("force", "bool", "Restart a server even if the other servers have no quorum without it."),
+        Flag("force", "bool", "Switch a server even if the others have no quorum without it, or 0.3.0 is unsafe."),
         Flag("rollback", "bool", "Return to the release before the last upgrade. It takes no SOURCE."),
         Flag("wait", "duration", "How long to wait for the cluster, before the restart and again after it.", "2m"),
         Flag("with", "strings", "Another package for pip to install. May be given several times."),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, reason_of
 from pyconsul_agent.server.enrollment.rows import Rows
@@ -31,6 +31,14 @@ class StoredRoster(GoStruct):
         return self.generation, self.departures.count
 
 
+def read_roster(files: Files, data_dir: str) -> StoredRoster:
+    """Return the stored roster, which is empty without its file. Raises OSError, ValueError and DecodeError."""
+    try:
+        return decode(StoredRoster, parse(files.read(f"{data_dir}/{ROSTER_FILE}")))
+    except FileNotFoundError:
+        return StoredRoster()
+
+
 class Roster:
     """Each removal makes a new generation, and each retirement is counted. Any other loss of a row is a restore's."""
 
@@ -40,16 +48,14 @@ class Roster:
         self._log = log
         self._throttled = ThrottledLog(env.clock.monotonic)
         self._path = f"{data_dir}/{ROSTER_FILE}"
-        self._current = self._stored = self._load()
+        self._current = self._stored = self._load(data_dir)
         self._version = (-1, -1)
         self._store_due = 0.0
         self._keys: tuple[object, frozenset[str]] = None, frozenset()
 
-    def _load(self) -> StoredRoster:
+    def _load(self, data_dir: str) -> StoredRoster:
         try:
-            return decode(StoredRoster, parse(self._env.files.read(self._path)))
-        except FileNotFoundError:
-            return StoredRoster()
+            return read_roster(self._env.files, data_dir)
         except (OSError, ValueError, DecodeError) as error:
             self._log.warn("cannot read the copy of the machine list, making it again", error=str(error))
             return StoredRoster()

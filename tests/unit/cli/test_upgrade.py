@@ -144,6 +144,28 @@ def test_release_0_3_0_is_given_what_it_does_not_remember(system):
     )
 
 
+@pytest.mark.parametrize(
+    ("name", "content", "harm"),
+    [
+        (
+            "enrollment.extras",
+            {"Generation": 0, "Voucher": "", "Trust": {"AdminSalt": "ab"}},
+            "bring back the admin.token",
+        ),
+        ("enrollment.extras", {"Generation": 0, "Voucher": "", "Trust": {"Horizon": 7}}, "accept the keys"),
+        ("enrollment.machines", {"EphemeralTokens": [{"ID": "a"}]}, "stop retiring"),
+    ],
+)
+def test_a_server_returns_to_0_3_0_only_by_force_if_that_would_undo_something(system, name, content, harm):
+    command("upgrade", "2")
+    enroll("server")
+    system.state = "inactive dead"
+    (install.DATA / name).write_text(json.dumps(content))
+    code, _, err = command("upgrade", "-rollback")
+    assert (code, active()) == (1, "2") and harm in err
+    assert (command("upgrade", "-rollback", "-force")[0], active()) == (0, "1")
+
+
 def servers(health):
     """One letter for each server from n1 on: L leads, h is healthy, u is unhealthy, n has no vote."""
     return [
