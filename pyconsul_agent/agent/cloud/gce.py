@@ -7,7 +7,7 @@ from functools import partial
 from urllib.parse import quote, urlencode
 
 from pyconsul_agent.agent.cloud.google_credentials import METADATA, GoogleCredentials
-from pyconsul_agent.agent.cloud.rest import MALFORMED, Document, Rest, Service, Session
+from pyconsul_agent.agent.cloud.rest import MALFORMED, Document, Rest, Service, Session, hiding
 from pyconsul_agent.agent.cloud.settings import Settings, zone_matcher
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import NetError
@@ -17,7 +17,7 @@ ENDPOINT = "https://compute.googleapis.com"
 QUERY = {
     "maxResults": "500",
     "returnPartialSuccess": "true",  # a zone that is down must not hide the servers in the others
-    "fields": "nextPageToken,items/*/instances(status,tags/items,networkInterfaces/networkIP)",
+    "fields": "nextPageToken,unreachables,items/*/instances(status,tags/items,networkInterfaces/networkIP)",
 }
 NOT_RUNNING = ("STOPPING", "STOPPED", "SUSPENDING", "SUSPENDED", "TERMINATED")
 """compat: Consul also tries to join these."""
@@ -35,16 +35,21 @@ class Instances:
         url = f"{(settings.get('endpoint') or ENDPOINT).rstrip('/')}/compute/v1/projects/{project}/aggregated/instances"
         session = Session(self._rest, API, partial(self._credentials.token, settings.get("credentials_file", "")))
         found: list[str] = []
+        unreachable: set[str] = set()
         query = QUERY
         while True:
             page = await session.page(f"{url}?{urlencode(query, errors='replace')}")
             try:
                 found += _addresses(page, settings)
+                unreachable.update(each.rpartition("/")[2] for each in page.get("unreachables") or ())
             except MALFORMED:
                 raise NetError(f"the response of {API.name} is not a list of instances") from None
             if not page.get("nextPageToken"):
-                return found
+                break
             query = {**QUERY, "pageToken": page["nextPageToken"]}
+        if not found and (zones := sorted(filter(zone_matcher(settings), unreachable))):
+            raise NetError(f"{API.name} found no instance, but could not list {hiding(', '.join(zones), ())}")
+        return found
 
     async def _own_project(self) -> str:
         try:

@@ -107,6 +107,17 @@ def test_gce_lists_the_tagged_instances_of_matching_zones_through_all_pages():
     simulate(scenario)
 
 
+def test_gce_does_not_take_an_unreachable_zone_for_an_empty_one():
+    async def scenario(site):
+        partial = {"unreachables": ["zones/us-west1-a"]}
+        text = site.gce("project_name=other")
+        site.trouble = {2: (200, "", partial), 4: (200, "", partial)}
+        assert "could not list us-west1-a" in await site.error_of(text)
+        assert await site.find(f"{text} zone_pattern=europe-.*") == []
+
+    simulate(scenario)
+
+
 def test_gce_logs_in_with_the_key_of_a_service_account():
     key = issuing.make_key("rsa", 2048)
 
