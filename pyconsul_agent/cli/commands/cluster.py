@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -15,7 +16,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, decoded
 from pyconsul_agent.cli.recovery_token import DEFAULT_FOLDERS, clients
 from pyconsul_agent.cli.tables import columnize
-from pyconsul_agent.errors import DecodeError, NoLeader
+from pyconsul_agent.errors import DecodeError, LeadershipLost, NoLeader
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of, parse_join_token
@@ -27,6 +28,8 @@ FAILED_POLLS_MAX = 120
 QUIET_POLLS = 20
 """Of a stage, before it names the machines that it waits for."""
 NO_LEADER = str(NoLeader())
+LEADERSHIP_LOST = str(LeadershipLost())
+SLOW_S = 15.0
 UNKNOWN_TOKEN = "ACL not found"  # noqa: S105  (an error message)
 REMOVAL_REPEATS_MAX = 6
 ADMIN_POLLS_MAX = 40
@@ -57,7 +60,8 @@ def ask(context: Context, method: str, name: str, body: Mapping[str, object] | N
     """The JSON of the answer. Raises APIError."""
     problems: list[str] = []
     for api in clients(context, problems, ADMIN_FILE):
-        answer = api.reply(command_calls.enrollment(method, name, body))
+        with _noting_delay(context, changes=method != "GET" and name != "removal-plan"):
+            answer = api.reply(command_calls.enrollment(method, name, body))
         if answer.status != 403:
             break
     if answer.status == 200:
@@ -71,7 +75,24 @@ def ask(context: Context, method: str, name: str, body: Mapping[str, object] | N
         cause = "this agent is not enrolled: its cluster was not founded with `agent -init`"
     elif NO_LEADER in cause:
         cause += "; `troubleshoot` says why. Repeat this when there is one"
+    elif LEADERSHIP_LOST in cause:
+        cause += "; the change may still take effect. Repeat this to be sure"
     raise APIError(cause, answer.status)
+
+
+@contextmanager
+def _noting_delay(context: Context, *, changes: bool) -> Iterator[None]:
+    """Print a notice if the block takes long, as it does while a server's disk hangs."""
+    notice = f"No response after {SLOW_S:g}s, still waiting. `troubleshoot` shows whether a server's disk hangs."
+    if changes:
+        notice += " The change may take effect later, even if you interrupt this command."
+    timer = threading.Timer(SLOW_S, context.err.write, [f"{notice}\n"])
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+        timer.join()
 
 
 def run_token(context: Context, arguments: Sequence[str]) -> int:

@@ -2,6 +2,7 @@
 
 import io
 import json
+import time
 
 import pytest
 
@@ -27,6 +28,8 @@ def run(tmp_path, monkeypatch):
         def request(self, call):
             asked.append((self.connection.token, call.method, json.loads(call.body or "null")))
             answer = left.pop(0)
+            if callable(answer):
+                answer = answer()
             if isinstance(answer, BaseException):
                 raise answer
             return answer if isinstance(answer, Reply) else Reply(200, 0, json.dumps(answer).encode())
@@ -279,3 +282,15 @@ def test_a_token_in_the_wrong_place_is_not_repeated(line):
     out = io.StringIO()
     assert main(line, out=out, err=out, environ={}) != 0
     assert out.getvalue() and line[-1][-12:] not in out.getvalue()
+
+
+def test_a_change_that_hangs_or_loses_its_leader_says_that_it_may_take_effect(run, monkeypatch):
+    monkeypatch.setattr(cluster, "SLOW_S", 0)
+
+    def late_failure():
+        time.sleep(0.5)
+        return Reply(500, 0, b"leadership lost while committing log")
+
+    code, _, errors, _ = run("rotate admin", [], late_failure)
+    assert code == 1 and "may take effect later, even if you interrupt" in errors
+    assert errors.endswith("the change may still take effect. Repeat this to be sure\n")
