@@ -23,7 +23,7 @@ from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
-from pyconsul_agent.errors import ConfigError, Removed, RPCError
+from pyconsul_agent.errors import ConfigError, Removed, RPCError, StartAgain
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.census import Census
 from pyconsul_agent.runtime.enrollment.final_stop import STOPPED_FILE, recording_stops
@@ -36,7 +36,7 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backups import Backups
 from pyconsul_agent.server.enrollment.service import EnrollmentService
 from pyconsul_agent.server.protocols import Remote
-from pyconsul_agent.structs.enrollment import Grant, Trust
+from pyconsul_agent.structs.enrollment import SERVER, Grant, Trust
 from pyconsul_agent.structs.observations import BackupStatus, TakeoverStatus
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from pyconsul_agent.app.factories import Node
 
 CA_COPY_RETRY_S = 5.0
+STORED_POLL_S = 0.5
 
 
 class Enrollment:
@@ -144,6 +145,7 @@ class Enrollment:
         tasks.start(survivor.run(), "search for a restored cluster")
         if self._service is None:
             tasks.start(renewal.follow(), "enrollment")
+            tasks.start(self._complete_promotion(fatal), "interrupted promotion")
         else:
             self._reunion = RestoreRejoin(options, env, log, identity_store, census, lan, record, fatal=fatal)
             tasks.start(self._service.follow(), "enrollment")
@@ -152,6 +154,18 @@ class Enrollment:
             tasks.start(self._reunion.call(self._service.hosts), "call after a restore")
         if self._backups is not None:
             tasks.start(self._backups.run(), "backups")
+
+    async def _complete_promotion(self, fatal: Callable[[BaseException], None]) -> None:
+        """Restart this client as a server, once a renewal has brought a server's grant and that is on disk.
+
+        The servers record a promotion before the machine does. If it misses their response and then starts without
+        the token, they count it as a server, and it holds a server's secrets.
+        """
+        own = self._identity_store
+        await own.changed.until(lambda: own.identity.grant.role == SERVER)
+        while own.stored.grant.role != SERVER:
+            await sleep(STORED_POLL_S)
+        fatal(StartAgain("the servers have recorded this client's promotion, so it becomes a server"))
 
     def stop_as_copy(self, cause: str, fatal: Callable[[BaseException], None]) -> None:
         """Stop this agent for good, because a living one has the same identity."""

@@ -109,7 +109,10 @@ def _read_key(files: Files, path: str) -> issuing.Key:
 
 def _failure(options: Options, cause: str) -> str:
     if options.server:
-        return f"cannot promote this client to a server: {cause}. Without the server token, it starts as a client"
+        return (
+            f"cannot promote this client to a server: {cause}. Without the server token, it starts as a client, "
+            "and stays one unless the servers have recorded the promotion"
+        )
     return f"this ephemeral machine was retired, and cannot enroll again: {cause}"
 
 
