@@ -18,6 +18,7 @@ DOUBT_S = 60.0
 JUMP_HOLD_S = 600.0
 """So long a clock must stay where it has jumped to, before it is believed."""
 SHORT_OUTAGE_S = 3600.0
+MAJORITY_CLOCKS_MIN = 3
 
 
 def server_clocks(lan: GossipPool) -> list[float | None]:
@@ -61,6 +62,15 @@ class AgreedTime:
     def estimate_s(self) -> int:
         """Return `estimate_ns` in seconds."""
         return self.estimate_ns() // 10**9
+
+    def majority_s(self) -> int:
+        """Return this clock in seconds, or the median of three or more servers' clocks if it is far from that.
+
+        It corrects a slow clock too, and believes a jump of all clocks at once. That suits deadlines of access.
+        """
+        told = sorted([0.0, *(ahead_s for ahead_s in self._others() if ahead_s is not None)])
+        median_s = told[(len(told) - 1) // 2] if len(told) >= MAJORITY_CLOCKS_MIN else 0.0
+        return self._clock.wall_ns() // 10**9 + (round(median_s) if abs(median_s) > DOUBT_S else 0)
 
     def now_ns_after(self, last_run_ns: int) -> int:
         """Return `now_ns`. While that is unconfirmed, assume at most a short outage since that time."""

@@ -79,13 +79,13 @@ class EnrollmentService:
         )
         self._presence = presence = Presence(core, rows)
         self._admission = Admission(
-            rows, self._roll, presence, self._log, now=lambda: identity_store.now, is_ready=is_ready
+            rows, self._roll, presence, self._log, now=core.agreed_time.majority_s, is_ready=is_ready
         )
         self._join_tokens = JoinTokenEndpoints(
             rows,
             self._roll,
             presence,
-            now=lambda: identity_store.now,
+            now=core.agreed_time.majority_s,
             agreed_now=core.agreed_time.certain_s,
             token_bytes=env.token_bytes,
             is_ready=is_ready,
@@ -189,11 +189,14 @@ class EnrollmentService:
     async def lead(self) -> None:
         """See `ServerEnrollment`."""
         while True:
+            departures = self._rows.departures().count
             for _ in range(LOOKS_PER_PRUNING):
                 await sleep(LOOK_S)
                 if not self._roll.is_complete:
                     await self.establish()
                 await self._rotation.advance()
+                if self._rows.departures().count != departures:
+                    break  # a retired machine is reported as failed until it is pruned
             await self._retirement.tidy_up()
             await self._rotation.prune_strangers()
 
