@@ -21,7 +21,8 @@ def check_https_names(names: Sequence[str], datacenter: str, domain: str) -> Non
     for name in names:
         if _is_address(name):
             continue
-        if len(name) > NAME_LENGTH_MAX or not HOST_NAME.fullmatch(name):
+        is_mistyped_address = name.rpartition(".")[2].isdecimal()
+        if len(name) > NAME_LENGTH_MAX or not HOST_NAME.fullmatch(name) or is_mistyped_address:
             raise ConfigError(
                 f"enrollment.https_names: {name!r} is not a DNS name or an IP address; "
                 "write it in ASCII, without a scheme, port or final dot"
@@ -35,7 +36,7 @@ def _is_address(name: str) -> bool:
         ipaddress.ip_address(name)
     except ValueError:
         return False
-    return True
+    return "%" not in name  # a certificate cannot hold an IPv6 zone
 
 
 def _matches_role(name: str, datacenter: str, domain: str) -> bool:

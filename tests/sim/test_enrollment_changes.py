@@ -8,7 +8,8 @@ from cryptography import x509
 
 from pyconsul_agent.config.https_names import check_https_names
 from pyconsul_agent.errors import ConfigError
-from tests.sim.enrollment_support import rotate, secrets, simulate
+from pyconsul_agent.sim.cluster import DATA_DIR
+from tests.sim.enrollment_support import ROUTES, rotate, secrets, simulate
 from tests.sim.fleet_support import disk_of, machines, what_works
 from tests.sim.takeover_support import QUIET, leading, restore
 
@@ -105,9 +106,50 @@ def test_the_servers_choose_the_extra_names():
 
 @pytest.mark.parametrize(
     "name",
-    ["Server.DC1.consul", "*.dc1.consul", "n1.server.dc1.consul", "https.dc1.consul", "", "a b", "a:8501", "bü.de"],
+    [
+        *("Server.DC1.consul", "*.dc1.consul", "n1.server.dc1.consul", "https.dc1.consul"),
+        *("", "a b", "a:8501", "bü.de", "10.0.0.256", "10.0.1", "fe80::1%eth0"),
+    ],
 )
 def test_a_malformed_name_and_one_that_proves_a_role_are_refused(name):
     check_https_names(["*.service.consul", "consul.service.dc1.consul", "::1"], "dc1", "consul.")
     with pytest.raises(ConfigError, match="https_names"):
         check_https_names([name], "dc1", "consul.")
+
+
+@pytest.mark.parametrize("ahead_s", [7200, -7200], ids=["fast", "slow"])
+def test_a_leader_with_a_wrong_clock_dates_and_expires_join_tokens_by_the_other_servers(ahead_s):
+    async def scenario(site):
+        leader, other, *_ = await site.whole(**QUIET)
+        site.jump(86400)  # the certificates are valid by a slow clock too
+        valid, expired = await site.token(), await site.token(TTL=1)
+        leader.host.wall_offset_s += ahead_s
+        await asyncio.sleep(30)
+        assert site.cluster.leader is leader
+        await site.join(valid, retry_join=[other.ip])
+        assert "has expired" in await site.refusal(site.add(expired, retry_join=[other.ip]))
+        made = await site.ok(f"POST {ROUTES}tokens", {"Subject": "client", "TTL": 60})
+        assert abs(made["Ends"] - site.now - 60) <= 2
+
+    simulate(scenario)
+
+
+def test_a_promotion_whose_response_was_lost_completes_without_the_token():
+    async def scenario(site):
+        await site.found(**QUIET)
+        node = await site.join(await site.token())
+        await node.stop()
+        of_client = {name: site.read(node, name) for name in ("enrollment.json", "enrollment.extras")}
+        node.flags["server"], node.join_token = True, await site.token("server")
+        node.start()
+        await site.cluster.until("the promotion", lambda: site.grant(node)["Role"] == "server", 10)
+        node.kill()
+        for name, text in of_client.items():
+            site.files(node).write_atomic(f"{DATA_DIR}/{name}", text.encode())
+        del node.flags["server"]
+        node.join_token = None
+        node.start()
+        await asyncio.sleep(40)
+        assert await site.voters() == ["n1", "n2"]
+
+    simulate(scenario)
