@@ -9,7 +9,7 @@ from pyconsul_agent.app.compose import REMOVED
 from pyconsul_agent.server.enrollment import retirement, stages
 from tests.sim.enrollment_support import ROUTES, remove, secrets, simulate
 from tests.sim.fleet_support import disk_of, machines, retire, what_works
-from tests.sim.takeover_support import QUIET, leading, restore
+from tests.sim.takeover_support import QUIET, leading, recover, restore
 
 
 def test_a_retired_client_loses_its_key_and_name_and_nothing_else_changes():
@@ -50,11 +50,42 @@ def test_a_retired_server_leaves_raft_and_the_ca_admin_token_and_join_tokens_sta
         assert (await retire(site, "n3"))[0] == 200
         await asyncio.sleep(1)
         assert await site.voters() == ["n1", "n2"]
+        assert "n3" not in first.statuses()
+        for line in (f"DELETE {ROUTES}machines", f"POST {ROUTES}removal-plan"):
+            assert "n3 was retired, which has not replaced" in (await site.said(line, {"Subject": "n3"}))[1]
         assert await what_works(site, disk) == set()
         await site.join(token, name="n3")
         await asyncio.sleep(20)
         assert await site.voters() == ["n1", "n2", "n3"]
         assert (secrets(site, first), site.admin) == (before, admin)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("way", ["restore", "recover"])
+def test_servers_that_were_lost_with_the_quorum_can_be_retired_and_replaced(way):
+    async def scenario(site):
+        *servers, client = await site.whole(**QUIET)
+        archive, disk = await site.snapshot(), disk_of(site, servers[2])
+        for server in servers:
+            server.kill()
+        if way == "restore":
+            survivor = restore(site, site.add(), archive)
+        else:
+            recover(site, survivor := servers.pop(0))
+            survivor.start()
+        await leading(site, survivor)
+        await site.ok(f"POST {ROUTES}takeover")
+        await site.serving(client, within_s=90)
+        assert {(await retire(site, server.name))[0] for server in servers} == {200}
+        await site.settled()
+        assert "certificate" not in await what_works(site, disk)
+        await site.join(await site.token("server"), name="n3", retry_join=[survivor.ip])
+        await asyncio.sleep(20)
+        assert await site.voters() == sorted([survivor.name, "n3"])
+        assert set(await machines(site)) == set(survivor.statuses()) == {survivor.name, "n3", "n4"}
+        findings = (await site.ok("GET /v1/status/diagnosis"))["Findings"]
+        assert [each for each in findings if each["Severity"] == "critical"] == []
 
     simulate(scenario)
 

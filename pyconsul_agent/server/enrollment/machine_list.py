@@ -100,13 +100,24 @@ class MachineList:
         """
         terms = trust.takeover
         if not trust.restored:
-            raise RPCError("no machine of that name is enrolled")
+            raise self.unknown(name, "no machine of that name is enrolled")
         if name.lower() not in terms.barred and NODE_NAME.fullmatch(name):
             barred = (*terms.barred, name.lower())[-BARRED_MAX:]
             await self.publish(replace(trust, takeover=replace(terms, barred=barred)))
-        raise RPCError(
+        raise self.unknown(
+            name,
             "no machine of that name is enrolled. If the restore has forgotten one, it can no longer return under "
-            "that name; if it was stolen, also remove a server, which replaces every agent's token"
+            "that name; if it was stolen, also remove a server, which replaces every agent's token",
+        )
+
+    def unknown(self, name: str, otherwise: str) -> RPCError:
+        """Return the error for the removal of a name that has no row. A retirement has left its secrets in use."""
+        if name.lower() not in self._rows.departures().names:
+            return RPCError(otherwise)
+        return RPCError(
+            f"{name} was retired, which has not replaced the secrets that it knew. If a client's disk was stolen, "
+            "revoke its join token and run `cluster rotate gossip`. If a server's was, run `cluster remove` for any "
+            "other server, and enroll that one again"
         )
 
     async def _complete(self) -> None:

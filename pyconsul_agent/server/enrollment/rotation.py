@@ -118,7 +118,7 @@ class Rotation(Family):
         if machine is None:
             if request.subject.lower() in map(str.lower, trust.leaving):
                 return RemovalPlan(name=request.subject)
-            raise RPCError("no machine of that name is enrolled")
+            raise self._roll.unknown(request.subject, "no machine of that name is enrolled")
         is_server = machine.role == SERVER
         if is_server:
             self._raft_ids(machine)
@@ -235,7 +235,7 @@ class Rotation(Family):
             its += [id_ for id_, info in known.items() if info is None and id_ not in its]
         others = [known[each.id] for each in servers if each.suffrage == Suffrage.VOTER and each.id not in its]
         if 2 * sum(info is not None and self._is_alive(info.name) for info in others) <= len(others):
-            raise RPCError(f"without {machine.name} there would be no quorum: add a server, or remove dead ones first")
+            raise RPCError(f"without {machine.name} there would be no quorum: add a server, or retire dead ones first")
         return its
 
     def _is_alive(self, name: str) -> bool:
