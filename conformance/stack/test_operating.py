@@ -102,7 +102,7 @@ def test_the_last_server_goes_on_with_the_data_and_gets_two_new_ones(enrolled):
     wait_for(lambda: not enrolled.api("GET /v1/status/leader"), "the quorum is lost")
     with whole("lost-quorum") as page:
         page.run("operator recover", left)
-        page.run("cluster remove", left)
+        page.run("cluster retire", left)
     wait_for(lambda: client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue", "the client reads again")
     enrolled.servers = [left, *(enrolled.lan.add(server.name, server.address) for server in lost)]
     for server in enrolled.servers[1:]:
@@ -131,7 +131,7 @@ def test_a_copied_backup_brings_the_cluster_back_on_a_new_server_and_the_client_
         restoring.run("install -init -restore", new)
         assert "have not returned: s1, s2, s3." in restoring.run("cluster takeover", new)
         wait_for(lambda: client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue", "the client returns")
-        restoring.run("cluster remove", new)
+        restoring.run("cluster retire", new)
         assert "new backups open only with it" in page.run("rotate backup", new)
     enrolled.servers = [new]
     enrolled.until_well()

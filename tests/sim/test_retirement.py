@@ -76,11 +76,10 @@ def test_servers_that_were_lost_with_the_quorum_can_be_retired_and_replaced(way)
             survivor.start()
         await leading(site, survivor)
         await site.ok(f"POST {ROUTES}takeover")
-        await site.serving(client, within_s=90)
         assert {(await retire(site, server.name))[0] for server in servers} == {200}
-        await site.settled()
-        assert "certificate" not in await what_works(site, disk)
+        await site.serving(client, within_s=90)
         await site.join(await site.token("server"), name="n3", retry_join=[survivor.ip])
+        assert "certificate" not in await what_works(site, disk)
         await asyncio.sleep(20)
         assert await site.voters() == sorted([survivor.name, "n3"])
         assert set(await machines(site)) == set(survivor.statuses()) == {survivor.name, "n3", "n4"}

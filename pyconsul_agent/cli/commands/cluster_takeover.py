@@ -35,7 +35,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if clients := _absent(progress, "client"):
         context.say(f"Clients that have not returned yet: {', '.join(clients)}")
     if servers := _absent(progress, "server"):
-        context.say(f"Servers that have not returned: {', '.join(servers)}. Run `cluster remove` for each lost one.")
+        context.say(
+            f"Servers that have not returned: {', '.join(servers)}. "
+            "Run `cluster retire` for those whose disks are gone, and `cluster remove` for the others."
+        )
     return 0
 
 

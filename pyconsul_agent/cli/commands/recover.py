@@ -64,7 +64,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             return context.complain(f"Error writing to {one.data_dir}: {error.strerror}")
     context.say(f"Written for {len(survivors)} server{'s' if len(survivors) > 1 else ''}")
     if best.is_enrolled:
-        context.say("When they have a leader, run `cluster takeover`, then `cluster remove` for each lost server.")
+        context.say(
+            "When they have a leader, run `cluster takeover`. Then run `cluster retire` for each lost server, "
+            "or `cluster remove` if its disk may still exist."
+        )
     return 0
 
 
