@@ -10,6 +10,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import UnknownMethod
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import Defaults, meta_headers
+from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.record import replace
@@ -32,7 +33,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 T = TypeVar("T")
 
 READ, WRITE = by_servers("peering:read"), by_servers("peering:write")
-OLD_SERVERS = "The servers do not support cluster peering. They need Consul 1.14, or a later pyconsul than 0.3.0."
+OLD_SERVERS = "Cluster peering needs servers of Consul 1.14 or later, or of a later pyconsul than 0.3.0."
 
 
 class _Arguments(GoStruct):
@@ -103,7 +104,12 @@ class PeeringEndpoints(ServerHandlers):
     async def exports(self, request: Request) -> Response:
         """The exported services with their peers."""
         try:
-            reply = await self._caller.call(methods.PEERING_EXPORTS, DCSpecificRequest(**self._read_fields(request)))
+            reply = await read(
+                self._caller,
+                methods.PEERING_EXPORTS,
+                DCSpecificRequest(**self._read_fields(request)),
+                error_headers=False,
+            )
         except UnknownMethod:
             raise HTTPError(501, "The servers cannot list exports. Read the config entry exported-services.") from None
         rows = sorted((reply.services or {}).items())
@@ -113,7 +119,10 @@ class PeeringEndpoints(ServerHandlers):
     async def _peerings(self, request: Request) -> IndexedPeerings:
         asked = DCSpecificRequest(**self._read_fields(request))
         try:
-            return await self._delegate.call_peering(methods.PEERING_STATES, asked)
+            reply = await self._delegate.call_peering(methods.PEERING_STATES, asked)
+            if asked.allow_stale and 0 < asked.max_stale_duration < reply.last_contact:
+                reply = await self._delegate.call_peering(methods.PEERING_STATES, replace(asked, allow_stale=False))
+            return reply
         except UnknownMethod:  # servers that cannot peer have no peerings
             if asked.min_query_index:  # answered at once, a watcher would ask in a tight loop
                 await sleep(seconds(asked.max_query_time or WAIT_DEFAULT))
