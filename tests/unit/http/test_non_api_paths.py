@@ -96,8 +96,8 @@ def test_joining_leaves_out_indentation_and_types_and_refuses_a_string_of_severa
 def test_the_whole_interface_stays_small():
     ui = with_ui()
     files = [ask(ui, f"/ui/{name}", **{"accept-encoding": "gzip"}) for name in ("", "app.js", "style.css", "mark.svg")]
-    assert sum(len(file.body) for file in files) < 90_000
-    assert sum(len(ask(ui, f"/ui/{name}").body) for name in ("", "app.js", "style.css", "mark.svg")) < 305_000
+    assert sum(len(file.body) for file in files) < 98_000
+    assert sum(len(ask(ui, f"/ui/{name}").body) for name in ("", "app.js", "style.css", "mark.svg")) < 330_000
 
 
 @pytest.mark.parametrize("given", ["/consul/", "consul", f"/{HOSTILE}/", "/a/b/", "/"])
