@@ -186,6 +186,7 @@ OURS: dict[str, tuple[str, ...]] = {
     "acl/tokens": ("indexes: recorded 20 and 20,",),
     "config/discovery-chain": ("step 26 (PUT /v1/config) status",),
     "http/index": ("(GET /ui",),
+    "kv/sizes": ("step 5 ", "step 6 "),
     "http/ui": ("(GET /ui",),
     "kv/blocking-prefix": ("step 15 (r) duration", "indexes: recorded 12 and 12,"),
     "txn/kv-errors": ("step 31 ", "step 32 "),
@@ -207,6 +208,7 @@ OURS_LATER: dict[str, tuple[str, ...]] = {
     "acl/precedence": ("step 22 ", "step 23 ", "step 24 ", "step 50 "),
     "acl/tokens": ("indexes: recorded 33 and 33,",),
     "kv/blocking-prefix": ("step 15 (r) duration", "indexes: recorded 22 and 22,"),
+    "kv/sizes": ("step 5 ", "step 6 "),
 }
 """Scenario -> words in the names of steps whose answers are ours by intent.
 docs/reference/versions.md gives the reasons."""

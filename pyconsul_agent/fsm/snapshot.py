@@ -16,8 +16,8 @@ from pyconsul_agent.fsm.chunking import Assembler
 from pyconsul_agent.fsm.unknown import type_name
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import config_entry, dropped_data, gateway, node_index, virtual_ip
-from pyconsul_agent.state.key_expiry import Expiry
 from pyconsul_agent.state.imports import checks_of
+from pyconsul_agent.state.key_expiry import Expiry
 from pyconsul_agent.state.registration import node_of
 from pyconsul_agent.state.store import (
     INDEX_TABLE,

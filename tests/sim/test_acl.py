@@ -36,7 +36,7 @@ OPEN_METHODS = {
     "ACL.Bootstrap", "ACL.BootstrapTokens", "ACL.Get", "ACL.GetPolicy", "ACL.Login", "ACL.ReplicationStatus",
     "ACL.TokenRead", "Catalog.ListDatacenters", "ConnectCA.Roots", "Coordinate.ListDatacenters",
     "PreparedQuery.Execute", "PreparedQuery.ExecuteRemote", "Status.Leader", "Status.Peers", "Status.Ping",
-    "Status.RaftStats",
+    "Status.RaftStats", "Peering.Exchange", "Peering.Sign",
 }  # fmt: skip
 """Those that need no token, or go by a secret in the request or in a stored query."""
 

@@ -38,7 +38,8 @@ def test_a_later_parameter_is_obeyed_or_refused():
         for node in run.nodes:
             for query, status in (("datacenter=elsewhere", 500), ("partition=other", 400), ("sameness-group=g", 400)):
                 assert (await send(run, f"/v1/kv/k?{query}", "v", node=node))[0] == status, query
-            assert (await send(run, "/v1/catalog/nodes?peer=other", method="GET", node=node))[0] == 400
+            assert await run.json(node, "/v1/catalog/nodes?peer=other") == []
+            assert (await send(run, "/v1/session/list?peer=other", method="GET", node=node))[0] == 400
         assert (await send(run, "/v1/kv/k", method="GET"))[0] == 404
         assert await send(run, "/v1/kv/k?partition=default", "v") == (200, "true")
         assert (await send(run, "/v1/agent/check/pass/none"))[0] == 500, "a contradiction waits for a later version"

@@ -178,7 +178,7 @@ def test_a_prepared_query_is_denied_only_if_its_failover_has_answered():
 
 
 def test_a_recursors_denial_of_a_reverse_name_is_passed_on_only_if_the_catalog_was_asked(monkeypatch):
-    async def deny(recursor, data, query, *, tcp):
+    async def deny(recursor, data, query, peer, *, tcp):
         return data[:2] + bytes([0x81, 0x80 | dns.NXDOMAIN]) + data[4:]
 
     async def scenario(run):

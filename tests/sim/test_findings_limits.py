@@ -105,6 +105,6 @@ def test_a_former_leader_shows_no_failure_tolerance():
         assert "\nconsul_autopilot_failure_tolerance 1\n" in (await api.said(line))[1]
         site.cluster.isolate(leader)
         await asyncio.sleep(20)
-        assert "\nconsul_autopilot_failure_tolerance 0\n" in (await api.said(line))[1]
+        assert "\nconsul_autopilot_failure_tolerance " not in (await api.said(line))[1]
 
     simulate(scenario)

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.grpc_peering import SERVICE, peering_reads
+from pyconsul_agent.server.grpc_peering import peering_methods
 from pyconsul_agent.sim.env import WALL_START_NS
 from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.config_entry import content
@@ -22,6 +22,7 @@ from pyconsul_agent.wire.config_entry import open_request
 from pyconsul_agent.wire.go.gojson import render
 from pyconsul_agent.wire.go.hashstructure import of_value
 from pyconsul_agent.wire.msgpack import decode, pack, unpack
+from pyconsul_agent.wire.peering import PEERING_SERVICE
 from pyconsul_agent.wire.raw_message import RawMessage
 from pyconsul_agent.wire.snapshot_records import records_of
 from tests.sim.cluster_support import run_example
@@ -177,9 +178,9 @@ def test_a_later_server_gets_its_certificate_with_the_stored_token_and_nobody_el
 
 def test_peerings_and_trust_bundles_are_answered_as_stored_and_a_watcher_waits():
     async def scenario(run, server):
-        reads, token = peering_reads(server._service.call), {"x-consul-token": ROOT}
+        reads, token = peering_methods(server._service.call), {"x-consul-token": ROOT}
         for row in recorded("grpc"):
-            if row["path"].startswith(SERVICE):
+            if row["path"].startswith(PEERING_SERVICE):
                 reply, headers = await reads[row["path"]](bytes.fromhex(row["request"]), token)
                 number = 2 if "Bundle" in row["path"] else 1
                 ours, theirs = (
@@ -188,7 +189,7 @@ def test_peerings_and_trust_bundles_are_answered_as_stored_and_a_watcher_waits()
                 assert number == 2 or 13 in ours.numbers
                 live = dict.fromkeys([6, 13] if number == 1 else [])  # the state of the stream
                 assert ours.replace(live).data == theirs.replace(live).data, row["path"]
-        listing = reads[SERVICE + "PeeringList"]
+        listing = reads[PEERING_SERVICE + "PeeringList"]
         began = asyncio.get_running_loop().time()
         await listing(b"", token | {"min-query-index": headers["index"], "max-query-time": "30s"})
         assert asyncio.get_running_loop().time() - began >= 30

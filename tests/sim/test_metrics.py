@@ -39,9 +39,11 @@ EVERYWHERE = {
 EVERYWHERE |= {f"consul.{name}" for name in EVERYWHERE if name.startswith(("members.", "state."))}
 ELSEWHERE = {
     "runtime.gc_pause_ns", "http.<method>.<path>", "fsm.<command>", "fsm.federation_state.<datacenter>",
-    "agent.tls.cert.expiry", "agent.findings", "backup.age_seconds",
+    "agent.tls.cert.expiry", "agent.findings", "backup.age_seconds", "health.instances",
+    "peering.healthy", "peering.exported_services", "peering.imported_services", "peering.silent_seconds",
 }  # fmt: skip
-"""Proven by their own tests: the first one below, else those of outlets, certificates, findings and backups."""
+"""Proven by their own tests: the first one below, else those of outlets, certificates, findings, backups, peering and
+notifications."""
 
 
 class Measured:

@@ -98,6 +98,10 @@ def test_an_outage_is_reported_after_its_time_and_a_short_one_is_not():
         await asyncio.sleep(AFTER_S - 1)
         assert watched.receiver.accepted == []
         await watched.until("service", "web", ["firing"], within_s=4)
+        await asyncio.sleep(20)  # an interval of the metrics
+        gauges = (await watched.site.ok("GET /v1/agent/metrics"))["Gauges"]
+        counted = {each["Labels"]["status"]: each["Value"] for each in gauges if each["Labels"].get("service") == "web"}
+        assert counted == {"healthy": 0, "failing": 1, "maintenance": 0}
         await watched.set("pass")
         await watched.until("service", "web", ["firing", "resolved"], within_s=AFTER_S + 4)
         firing, resolved = watched.receiver.accepted

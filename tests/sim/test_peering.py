@@ -28,6 +28,11 @@ async def resolved(site, node, name, kind="A"):
     ]
 
 
+async def gauges(site):
+    found = (await site.ok("GET /v1/agent/metrics"))["Gauges"]
+    return {each["Name"].rpartition(".")[2]: each["Value"] for each in found if ".peering." in each["Name"]}
+
+
 async def establish(site, token, name="east"):
     return await site.said("POST /v1/peering/establish", {"PeerName": name, "PeeringToken": token})
 
@@ -170,6 +175,12 @@ def test_an_outage_is_a_finding_and_a_deletion_during_it_arrives(deleter):
         assert await west.state("east") == ("FAILING", "10.1.0.1:8503: no response")
         assert "10.1.0.1:8503: no response" in (await west.findings())["peering-failing"]
         assert west.imports() == east.exports() != ({}, {})
+        shown = await gauges(west)
+        assert shown.pop("silent_seconds") > 40 and shown == {
+            "healthy": 0,
+            "exported_services": 1,
+            "imported_services": 1,
+        }
 
         ending, other = (east, west) if deleter == "acceptor" else (west, east)
         await ending.ok(f"DELETE /v1/peering/{other.name}")

@@ -223,13 +223,13 @@ def test_blocked_endpoints_and_rate_limits_hold_for_repeated_requests():
     example(scenario, http_config={"block_endpoints": ["/v1/kv/private"]}, limits={"rpc_rate": 1, "rpc_max_burst": 20})
 
 
-def test_a_read_of_a_cluster_peer_is_left_to_the_general_path_which_refuses_it():
+def test_a_read_of_a_cluster_peer_gets_no_local_rows():
     async def scenario(site):
         outcomes = []
         for peer in ("", "other"):
             body = msgpack.pack({"Datacenter": "dc1", "MinQueryIndex": 0, "PeerName": peer, "ServiceName": "web"})
             site.leader.server.reads.serve("Health.ServiceNodes", body, outcomes.append)
-        assert b"10.9.0.1" in outcomes[0] and outcomes[1] is None
+        assert b"10.9.0.1" in outcomes[0] and b"10.9.0.1" not in outcomes[1]
 
     example(scenario)
 

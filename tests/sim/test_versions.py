@@ -109,7 +109,8 @@ def test_later_versions_have_more_dns_names_and_answer_in_the_domain_asked(versi
             assert found == ([address] if later else []), name
         without = await ask(run, "client1", "consul.virtual.consul.")
         assert (without.rcode, len(without.answers)) == (0 if later else NXDOMAIN, 0)
-        for name in ("web.virtual.peer1", "web.service.far.dc", "web.service.dc1.dc1.dc", "far.dc"):
+        assert not (await ask(run, "client1", "web.virtual.peer1.consul.")).answers
+        for name in ("web.service.far.dc", "web.service.dc1.dc1.dc", "far.dc"):
             assert (await ask(run, "client1", f"{name}.consul.")).rcode == NXDOMAIN, name
         assert not (await ask(run, "client1", "web.virtual.consul.", "AAAA")).answers
         for asked in ("test.", "consul.") * 3:  # later replies of a server are prepared ones

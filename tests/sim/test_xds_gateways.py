@@ -79,7 +79,7 @@ def test_a_gateway_whose_service_is_redirected_to_a_peer_gets_no_local_endpoints
             assert (db[:3], far[:4]) == ("db.", "web.")
         async with subscribed(site, api, proxy="edge", kind=xds.ENDPOINTS, more=bytes_field(3, far.encode())) as stream:
             assert api.node.ip not in stream.held[far]
-        assert any("cluster peering is not supported" in line for line in site.log)
+        assert any("calls to a cluster peer through the mesh are not supported" in line for line in site.log)
 
     simulate(scenario)
 

@@ -293,7 +293,7 @@ MUTANTS = (
     # --- access -------------------------------------------------------------------------------------------------
     Mutant("unknown_session_destroyed_through_the_log", "server/endpoints/session.py", '                return ""  # nobody can be judged for it, so nothing is written\n            _allow_write(', "                pass\n            known and _allow_write(", "walk"),
     Mutant("hidden_rows_read_for_a_caller_without_rights", "server/acl/view.py", "any(rules.highest < READ for rules in kinds))", "False)", "walk"),
-    Mutant("subscription_reads_hidden_instances", "server/feeds.py", "WatchSet(), view_of(self._store, self.rights)", "WatchSet(), self._store", "walk"),
+    Mutant("subscription_reads_hidden_instances", "server/feeds.py", "return view_of(self._store, self.rights)", "return self._store", "walk"),
     Mutant("large_body_decoded_for_anybody", "interfaces/http/server/gate.py", "if may_send_json(access, who.authorizer, request.body):", "if True:", "walk"),
     Mutant("large_call_decoded_for_anybody", "server/acl/guard.py", "if size <= access.free_bytes:", "if True:", "walk"),
     Mutant("filter_meets_hidden_services", "server/endpoints/internal.py", "health.node_dump(store, watch)", "health.node_dump(self._store, watch)", "hidden"),

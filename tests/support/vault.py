@@ -83,7 +83,12 @@ class Vault:
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._serve)
 
     async def _serve(self, reader, writer):
-        first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
+        try:
+            head = await reader.readuntil(b"\r\n\r\n")
+        except (ConnectionResetError, asyncio.IncompleteReadError):  # the agent has stopped while it connected
+            writer.close()
+            return
+        first, *lines = head.decode().strip().split("\r\n")
         headers = dict(line.split(": ", 1) for line in lines)
         body = json.loads(await reader.readexactly(int(headers.get("Content-Length", 0))) or "{}")
         status, answer = self._answer(first.split()[1].removeprefix("/v1/"), body, headers.get("X-Vault-Token"))

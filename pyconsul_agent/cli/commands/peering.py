@@ -261,7 +261,7 @@ GENERATE_TOKEN = Command(
     groups="CP",
 )
 ESTABLISH = Command(
-    "consul peering establish [options] -name <peer name> -peering-token-file <file>",
+    "consul peering establish [options] -name <peer> -peering-token <token>",
     "Peers with the cluster that has generated the token. If that cannot be reached, nothing is stored.",
     run_establish,
     (
@@ -297,7 +297,7 @@ DELETE = Command(
     groups="CP",
 )
 EXPORT = Command(
-    "consul services export [options] -name <service name> -consumer-peers <peers>",
+    "consul services export [options] -name <name> -consumer-peers <peers>",
     "Exports a service to cluster peers, by adding it to the config entry exported-services.",
     run_export,
     (

@@ -68,7 +68,7 @@ OF_THE_AGENT = (
     "/v1/event/list?name=deploy",
 )
 
-ALWAYS_EMPTY = ("/v1/exported-services", "/v1/peerings")
+ALWAYS_EMPTY = ("/v1/exported-services", "/v1/peerings", "/v1/peering/east")
 
 CHANGES = "/v1/changes?kind=kv"
 """The journal: its reader holds all the pages that it was given."""

@@ -20,7 +20,7 @@ def complete(line, **environ):
     ("line", "words"),
     [
         ("consul lo", ["lock", "login", "logout"]),
-        ("consul kv ", ["delete", "export", "forget", "get", "history", "import", "put", "rollback"]),
+        ("consul kv ", ["delete", "export", "forget", "get", "history", "import", "keep", "put", "rollback"]),
         ("consul kv g", ["get"]),
         ("consul operator raft ", ["list-peers", "remove-peer", "transfer-leader"]),
         ("consul kv get -rec", ["-recurse"]),

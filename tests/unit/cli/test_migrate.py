@@ -18,7 +18,6 @@ def test_what_would_stop_is_listed_by_name_with_the_configuration(tmp_path):
     code, text = check("1.16/routes.snap", str(tmp_path))
     assert code == 2
     for words in (
-        "cluster peerings",
         "http-route/r1",
         "(service-intentions/pay)",
         "(edge, mgw)",
@@ -35,9 +34,11 @@ def test_a_plain_cluster_passes_and_a_file_that_is_no_snapshot_fails():
 
 
 def test_a_data_dir_on_the_command_line_is_no_finding_and_a_missing_file_fails(tmp_path):
-    (tmp_path / "agent.hcl").write_bytes(b'\xef\xbb\xbfbind_addr = "127.0.0.1"\r\npeering { enabled = true }\r\n')
+    (tmp_path / "agent.hcl").write_bytes(
+        b'\xef\xbb\xbfbind_addr = "127.0.0.1"\r\nxds { update_max_per_second = 5 }\r\n'
+    )
     code, text = check("raft/snapB.snap", str(tmp_path))
-    assert code == 0 and "peering" in text
+    assert code == 0 and "xds" in text
     assert check("raft/snapB.snap", str(tmp_path / "none"))[0] == 1
 
 

@@ -41,7 +41,10 @@ def test_exactly_the_keys_without_effect_say_so():
 
 
 def test_every_field_of_a_definition_has_a_description_and_no_other(reference):
-    wanted = {form.__name__: {each.name for each in fields(form)} for form, _ in reference["DEFINITIONS"].values()}
+    wanted = {
+        form.__name__: {each.name for each in fields(form) if not each.metadata.get("imported_only")}
+        for form, _ in reference["DEFINITIONS"].values()
+    }
     assert {name: set(texts) for name, texts in reference["FIELDS"].items()} == wanted
 
 
@@ -110,7 +113,7 @@ def test_a_public_method_without_a_docstring_is_refused():
         ("DNS_CONFIG.soa", "dns_config.soa.refresh (integer; default 3600; a reload applies a change)\n"),
         ("cert_file", "cert_file (string; not set by default; a reload applies a change)\n"),
         ("ui", "ui is read as ui_config.enabled.\n\nui_config.enabled (boolean; default false;"),
-        ("peering.enabled", "peering.enabled is accepted and has no effect"),
+        ("cloud.client_id", "cloud.client_id is accepted and has no effect"),
         ("auto_config.enabled", "auto_config.enabled stops the agent"),
     ],
 )

@@ -222,7 +222,7 @@ def test_every_kind_of_row_has_fields_of_known_kinds():
     assert {name: field.kind for name, field in fields_of(HealthCheck).items()} == {
         "Node": "text", "CheckID": "text", "Name": "text", "Status": "text", "Notes": "text", "Output": "text",
         "ServiceID": "text", "ServiceName": "text", "ServiceTags": "list", "Type": "text", "Interval": "text",
-        "Timeout": "text", "ExposedPort": "integer",
+        "Timeout": "text", "ExposedPort": "integer", "PeerName": "text",
     }  # fmt: skip
 
 

@@ -237,7 +237,7 @@ def test_a_query_from_another_datacenter_is_answered_here_or_not_at_all():
 
 def test_nearest_datacenters_come_before_named_ones_and_none_twice():
     failover = QueryDatacenterOptions(nearest_n=2, datacenters=("d", "a", "d", "x"))
-    assert candidates(failover, ["a", "b", "c", "d"]) == ["a", "b", "d"]
+    assert [target.datacenter for target in candidates(failover, ["a", "b", "c", "d"])] == ["a", "b", "d"]
     assert candidates(QueryDatacenterOptions(), ["a"]) == []
 
 

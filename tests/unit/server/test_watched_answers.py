@@ -145,9 +145,16 @@ NEVER_WAIT = {
     "PreparedQuery.ExecuteRemote", "PreparedQuery.Explain", "Session.Renew", "Status.Leader", "Status.Peers",
     "Txn.Read", "Health.ExternalChecks",
 }  # fmt: skip
-NEVER_CHANGE = {"Internal.ExportedPeeredServices", "Internal.ExportedServicesForPeer", "Peering.Imported"}
-NOT_WALKED = {"History.Changes", "Peering.List", "Peering.TrustBundles"}
-"""The journal has its own checker, and only a leader of Consul writes peerings."""
+NEVER_CHANGE = {"Internal.ExportedPeeredServices", "Internal.ExportedServicesForPeer"}
+NOT_WALKED = {
+    "History.Changes",
+    "History.Kept",
+    "KVS.Expiries",
+    "Peering.Exports",
+    "Peering.States",
+    "Peering.TrustBundles",
+}
+"""The journal, expiring keys and peerings have simulations of their own."""
 
 
 class Probe:
