@@ -1,13 +1,16 @@
-"""Reads lists for commands, and explains a list that is empty because ACLs may hide its rows."""
+"""Reads lists for commands, and explains what ACLs hide or deny."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http import HTTPStatus
 from typing import Any
 
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.failures import failing
+from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.http_api import API, APIError, decoded, expect_ok
 
 ANONYMOUS_ADVICE = (
@@ -32,3 +35,19 @@ def why_hidden(api: API, reply: Reply) -> str:
     if reply.is_filtered:
         return "ACLs hide the results from this token."
     return ANONYMOUS_ADVICE if reply.is_filtered is None and not api.connection.token else ""
+
+
+def denial_advice(api: API, status: int, needed: str) -> str:
+    """Return a line to append to an error with this status, or an empty text if ACLs did not cause it."""
+    if status != HTTPStatus.FORBIDDEN:
+        return ""
+    return f"\nThis needs a valid token with {needed}." if api.connection.token else f"\n{ANONYMOUS_ADVICE}"
+
+
+@contextmanager
+def needing(api: API, needed: str, failed: str) -> Iterator[None]:
+    """Turn an APIError into a Failure. After a denial, it names the missing token or the `needed` permission."""
+    try:
+        yield
+    except APIError as error:
+        raise Failure(f"{failed}: {error}{denial_advice(api, error.status, needed)}") from None

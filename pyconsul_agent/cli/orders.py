@@ -8,9 +8,10 @@ from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.rows import Document
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError, decoded, expect_ok
+from pyconsul_agent.cli.http_api import decoded, expect_ok
+from pyconsul_agent.cli.listings import needing
 
 NODE = Flag("node", "string", "Act on the agent of this node, instead of the one that this command talks to.")
 
@@ -24,8 +25,11 @@ def target_node(context: Context) -> str:
 
 def give_order(context: Context, failed: str, order: Call[Document]) -> None:
     """Send an order, and print the note that comes back. Raises Failure."""
-    with failing(failed, APIError):
-        reply = context.api().reply(order)
+    api = context.api()
+    with needing(
+        api, "service:write on the service" if order.query.get("service") else "node:write on the node", failed
+    ):
+        reply = api.reply(order)
         if reply.status == HTTPStatus.NOT_FOUND:
             raise Failure(f"{failed}: this agent does not support -node. Run the command on that machine, without it.")
         if reply.status == HTTPStatus.CONFLICT:

@@ -24,10 +24,12 @@ CHANGES_READ = 200
 
 def overview(api: API, service: str) -> Document:
     """Return the overview, of one service if it is named. Raises APIError and Failure."""
-    diagnosis = api.json(command_calls.diagnosis(), absent=404) or {}
-    leader = diagnosis["Leader"] if "Leader" in diagnosis else api.json(call(Operator.leader))
+    diagnosis = _diagnosis(api)
+    leader = diagnosis.get("Leader") or _leader(api)
     nodes, catalog_error, is_partial = _nodes(api, is_stale=not leader)
-    instances = [(node, each) for node in nodes for each in node["Services"] or () if service in ("", each["Service"])]
+    instances = [(node, each) for node in nodes for each in node["Services"] or ()]
+    if service:
+        instances = [(node, each) for node, each in instances if each["Service"].lower() == service.lower()]
     if service and not instances and not catalog_error:
         hidden = ", or ACLs hide it from this token" if is_partial is not False else ""
         raise Failure(f"The service {quote(service)} has no instances{hidden}")
@@ -53,6 +55,29 @@ def is_critical(shown: Row) -> bool:
     """Return whether the overview has a critical instance or finding, or shows no working cluster."""
     states = [*(row["Status"] for row in shown["Failing"]), *(row["Severity"] for row in shown["Findings"])]
     return CRITICAL in states or not shown["Leader"] or bool(shown["CatalogError"])
+
+
+def _diagnosis(api: API) -> Row:
+    """Return the agent's diagnosis. For a token that may not read it, the only finding says so."""
+    try:
+        return api.json(command_calls.diagnosis(), absent=404) or {}
+    except APIError as error:
+        if error.status != 403 or not api.connection.token:
+            raise
+    summary = "The token lacks agent:read on this agent, so the findings are not shown."
+    action = "Use a token that has agent:read."
+    hidden = {"Kind": "findings-hidden", "Severity": "unknown", "Node": "", "Summary": summary}
+    return {"Findings": [hidden | {"Since": "", "Action": action}]}
+
+
+def _leader(api: API) -> str:
+    """Ask a server for the leader's address, which a client agent does not know. It is empty if none responds."""
+    try:
+        return str(api.json(call(Operator.leader)) or "")
+    except APIError as error:
+        if error.status == 403:
+            raise
+        return ""
 
 
 def _nodes(api: API, *, is_stale: bool) -> tuple[Sequence[Row], str, bool | None]:

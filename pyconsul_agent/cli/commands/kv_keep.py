@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError, decoded, expect_ok
+from pyconsul_agent.cli.http_api import decoded, expect_ok
+from pyconsul_agent.cli.listings import needing
 
 SOURCES = {
     "command": "set by `kv keep`",
@@ -21,8 +22,10 @@ SOURCES = {
 def run_keep(context: Context, arguments: Sequence[str]) -> int:
     """Show the setting, or replace it."""
     as_json, body = context.wants_json(), _body(context, arguments)
-    with failing("Error! Cannot read or change which values are kept", APIError):
-        reply = context.api().reply(command_calls.kept_values(body))
+    api = context.api()
+    needed = "operator:read" if body is None else "operator:write"
+    with needing(api, needed, "Error! Cannot read or change which values are kept"):
+        reply = api.reply(command_calls.kept_values(body))
         if reply.status == 404:
             raise Failure("Error! This agent runs Consul or an older pyconsul")
         kept = decoded(reply.body if reply.status == 409 else expect_ok(reply).body)

@@ -12,8 +12,9 @@ from pyconsul_agent.api.semaphores import SEMAPHORE_FLAGS, SEMAPHORE_KEY
 from pyconsul_agent.api.sessions import Sessions
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.diffs import printable
-from pyconsul_agent.cli.failures import Failure, failing
-from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.http_api import API, call
+from pyconsul_agent.cli.listings import needing
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -25,11 +26,12 @@ def run_holders(context: Context, arguments: Sequence[str]) -> int:
     if len(arguments) != 1:
         return context.complain("-show and -break take the lock's prefix or key, and no command")
     api, prefix, as_json = context.api(), arguments[0].strip("/"), context.wants_json()
-    with failing("Error reading the lock", APIError):
+    with needing(api, "key:read on the prefix", "Error reading the lock"):
         holders = _holders(api, prefix)
     if context.on("break"):
         for holder in holders:
-            api.perform(f"Error destroying session {holder['Session']}", call(Sessions.destroy, holder["Session"]))
+            with needing(api, "session:write on the holder's node", f"Error destroying session {holder['Session']}"):
+                api.body(call(Sessions.destroy, holder["Session"]))
     if as_json:
         context.say_json(holders)
     elif not holders:

@@ -8,6 +8,7 @@ from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import at_most
+from pyconsul_agent.cli.listings import needing
 from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
 
 
@@ -15,7 +16,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Print each receiver's result. The exit code is 1 unless all of them accept the message."""
     at_most(arguments, 0)
     as_json = context.wants_json()
-    tested = admin_client(context).read("Error testing the notifications", command_calls.notification_test())
+    api = admin_client(context)
+    with needing(api, "operator:write", "Error testing the notifications"):
+        tested = api.json(command_calls.notification_test())
     results = tested["Results"] or ()
     if as_json:
         context.say_json(tested)

@@ -7,14 +7,13 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from http import HTTPStatus
 
 from pyconsul_agent.cli.command import FORMAT, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure, at_most
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
-from pyconsul_agent.cli.listings import ANONYMOUS_ADVICE
+from pyconsul_agent.cli.listings import denial_advice
 from pyconsul_agent.cli.overview import ORDER, Row, is_critical, overview
 from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
 from pyconsul_agent.cli.tables import columnize
@@ -64,9 +63,7 @@ def _watch(context: Context, api: API, service: str, *, as_json: bool) -> int:
 
 
 def _explained(api: API, error: APIError) -> str:
-    text = f"Error reading the status: {error}"
-    lacks_token = error.status == HTTPStatus.FORBIDDEN and not api.connection.token
-    return f"{text}\n{ANONYMOUS_ADVICE}" if lacks_token else text
+    return f"Error reading the status: {error}{denial_advice(api, error.status, 'node:read and service:read')}"
 
 
 def _print(context: Context, shown: Row, *, as_json: bool) -> None:
@@ -80,7 +77,7 @@ def _lines(shown: Row) -> Iterator[str]:
     if shown["Leader"]:
         yield f"Leader: {printable(shown['Leader'])}"
     else:
-        yield "There is no leader, so the health may be outdated."
+        yield "This agent knows no leader, so the health may be outdated."
     if shown["CatalogError"]:
         yield f"The health of services is unknown: {printable(shown['CatalogError'])}"
     else:

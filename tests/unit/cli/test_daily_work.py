@@ -6,7 +6,7 @@ import urllib.request
 
 import pytest
 
-from pyconsul_agent.sync import Agent
+from pyconsul_agent.sync import Agent, Cluster
 from tests.support.acl import MANAGEMENT
 from tests.support.waiting import wait_for
 from tests.unit.cli.commands_support import ask
@@ -60,6 +60,36 @@ def test_status_lists_a_failing_instance_until_it_is_drained_and_deregistered(ag
         "",
         'The service "web" has no instances, or ACLs hide it from this token\n',
     )
+
+
+def test_status_on_a_client_agent_names_the_leader():
+    with Cluster(servers=1, clients=1) as cluster:
+        assert run(cluster.clients[0], "status", "CONSUL")[1].startswith(f"Leader: {cluster.leader.name}\n")
+        wait_for(lambda: run(cluster.clients[0], "status")[0] == 0)
+
+
+def test_status_shows_the_services_to_a_token_that_may_not_read_the_findings(agent):
+    rules = 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
+    put(agent, "acl/policy", {"Name": "catalog", "Rules": rules})
+    token = put(agent, "acl/token", {"Policies": [{"Name": "catalog"}]})["SecretID"]
+    code, out, _ = run(agent, "status", token=token)
+    assert code == 0 and "1 passing" in out and "The token lacks agent:read" in out
+
+
+@pytest.mark.parametrize(
+    ("line", "needed"),
+    [
+        ("maint -enable -node=n1", "node:write"),
+        ("services deregister -node=n1 -id=web", "service:write"),
+        ("lock -show jobs", "key:read"),
+        ("kv keep -none", "operator:write"),
+        ("notify test", "operator:write"),
+    ],
+)
+def test_a_denial_names_the_missing_token_or_permission(agent, line, needed):
+    assert "No token was given" in run(agent, *line.split(), token="")[2]
+    code, _, err = run(agent, *line.split(), token=put(agent, "acl/token", {})["SecretID"])
+    assert code == 1 and f"This needs a valid token with {needed}" in err
 
 
 @pytest.mark.parametrize("line", ["maint -enable -node=", "maint -enable -node=n1 -service=", "maint -enable -node=n9"])
