@@ -80,6 +80,7 @@ def test_an_order_that_cannot_be_performed_changes_nothing_and_says_why():
         for line, expected in {
             "maintenance?node=n9&enable=true": (409, 'no node "n9"'),
             "maintenance?node=n2&service=&enable=true": (400, "Missing value for service"),
+            "deregister?node=n1&service=consul": (409, "The leader maintains the service consul"),
             "deregister?node=n2&service=nope": (409, 'no service with the ID "nope"'),
         }.items():
             status, text = await site.said(ORDERS + line)
@@ -87,7 +88,7 @@ def test_an_order_that_cannot_be_performed_changes_nothing_and_says_why():
 
         announce, client.agent.delegate.reports.on_orders = client.agent.delegate.reports.on_orders, None
         status, text = await site.said(f"{ORDERS}maintenance?node=n2&service=web&enable=true&reason=a+b")
-        assert (status, text.partition("machine: ")[2]) == (409, "consul maint -enable -service=web '-reason=a b'")
+        assert (status, text.partition("machine: ")[2]) == (409, "pyconsul maint -enable -service=web '-reason=a b'")
         announce()
         await asyncio.sleep(1)
         assert await passing(site, "web") == 1

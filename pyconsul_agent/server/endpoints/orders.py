@@ -47,6 +47,7 @@ WAKE_INTERVAL_S = 0.5
 FETCH_TIMEOUT_S = 8.0
 FINISH_TIMEOUT_S = 10.0
 PENDING_MAX = 1024
+SERVERS_SERVICE = "consul"
 
 
 class Pending(MutableRecord, eq=False):
@@ -91,10 +92,12 @@ class AgentOrders(Family):
             order = replace(order, service_id=row.service.id, service_name=row.service.service)
 
         member = self._lan.member(node)
+        if member is not None and order.service_id == SERVERS_SERVICE:
+            return OrderOutcome(problem=f"The leader maintains the service {SERVERS_SERVICE}, which lists the servers.")
         if member is None or member.status is not MemberStatus.ALIVE:
             return await self._without_agent(node, order, who, has_agent=member is not None)
         if not self._takes_orders(member):
-            problem = f"{node} runs Consul or an earlier pyconsul. Run this on that machine: {_command(order)}"
+            problem = f"{node} runs Consul or an earlier pyconsul. Run this on that machine: {_command(member, order)}"
             return OrderOutcome(problem=problem)
         if len(self._pending) >= PENDING_MAX:
             return OrderOutcome(problem=f"More than {PENDING_MAX} such changes are in progress. Try again.")
@@ -149,7 +152,7 @@ class AgentOrders(Family):
         else:
             return OrderOutcome(
                 problem=f"The agent of {node} did not respond within {FETCH_TIMEOUT_S:.0f} s, and nothing was changed. "
-                f"See `troubleshoot`, or run this on that machine: {_command(order)}"
+                f"See `troubleshoot`, or run this on that machine: {_command(member, order)}"
             )
         await self._write_catalog(node, order, who)
         pending.is_in_catalog = True
@@ -192,11 +195,12 @@ async def _is_set_within(event: asyncio.Event, timeout_s: float) -> bool:
     return event.is_set()
 
 
-def _command(order: Order) -> str:
+def _command(member: Member, order: Order) -> str:
     """Return the command that makes the change on the node's own machine."""
+    program = "pyconsul" if release_of(member) else "consul"
     if order.action == DEREGISTER:
-        return shlex.join(["consul", "services", "deregister", f"-id={order.service_id}"])
-    words = ["consul", "maint", "-enable" if order.action == ENABLE_MAINTENANCE else "-disable"]
+        return shlex.join([program, "services", "deregister", f"-id={order.service_id}"])
+    words = [program, "maint", "-enable" if order.action == ENABLE_MAINTENANCE else "-disable"]
     if order.service_id:
         words.append(f"-service={order.service_id}")
     if order.reason:
