@@ -32,7 +32,8 @@ def parse_receivers(blocks: Sequence[Mapping[str, Any]]) -> tuple[Receiver, ...]
 
 def _receiver(number: int, block: Mapping[str, Any]) -> Receiver:
     if unknown := sorted(block.keys() - set(KEYS)):
-        raise ValueError(f"unknown key {unknown[0]!r}; the keys are {', '.join(KEYS)}")
+        name = f" {unknown[0]!r}" if unknown[0].replace("-", "_").isidentifier() else ""  # it may be a misplaced URL
+        raise ValueError(f"unknown key{name}; the keys are {', '.join(KEYS)}")
     url, services = block.get("url"), block.get("services", [])
     if not isinstance(url, str):
         raise ValueError("url is required")

@@ -174,6 +174,21 @@ def test_a_service_that_goes_from_critical_to_a_warning_is_not_called_recovered(
     run(scenario)
 
 
+@pytest.mark.heavy
+def test_a_failing_service_is_not_resolved_by_the_failure_of_its_node():
+    async def scenario(watched):
+        await watched.set("fail")
+        await watched.until("service", "web", ["firing"])
+        watched.client.kill()
+        await watched.until("node", "n4", ["firing"])
+        await asyncio.sleep(AFTER_S)
+        assert watched.receiver.statuses("service", "web") == ["firing"]
+        await watched.site.ok("PUT /v1/operator/node/deregister?node=n4&service=web")
+        await watched.until("service", "web", ["firing", "resolved"])
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.heavy), *map(in_full, range(2, 7))])
 def test_every_long_outage_is_reported_and_resolved_through_elections_and_receiver_failures(seed):
     async def scenario(watched):

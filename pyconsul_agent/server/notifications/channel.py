@@ -19,10 +19,10 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.notifications.episodes import Episodes
 from pyconsul_agent.server.notifications.incidents import IncidentRows
 from pyconsul_agent.server.notifications.messages import Message, render
-from pyconsul_agent.server.notifications.problems import is_worse, problems_for, resolution_of
+from pyconsul_agent.server.notifications.problems import failing_on_failed_nodes, is_worse, problems_for, resolution_of
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL
-from pyconsul_agent.structs.notifications import FIRING, RESOLVED, Incident, Problem, Receiver
+from pyconsul_agent.structs.notifications import FIRING, RESOLVED, SERVICE, Incident, Problem, Receiver
 from pyconsul_agent.wire.go.gotime import format_time
 
 Post = Callable[[str, Message], Awaitable[str]]
@@ -80,13 +80,18 @@ class Channel:
         """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
         now, store = self._core.env.clock.monotonic(), self._core.store
         async with self._writing:
+            still_failing = {
+                (SERVICE, name, "")
+                for name, status in (failing_on_failed_nodes(store) if self.rows.all() else ())
+                if not is_worse(self.receiver.severity, status)
+            }
             for incident in self.rows.all():
                 if incident.resolved_at:
                     continue
                 current = self._episodes.current(incident.problem.key)
                 if current is not None and is_worse(current.severity, incident.problem.severity):
                     await self.rows.put(replace(incident, problem=current))
-                elif self._episodes.has_calmed(incident.problem.key, now):
+                elif self._episodes.has_calmed(incident.problem.key, now) and incident.problem.key not in still_failing:
                     resolution = resolution_of(incident.problem, self._problems, store)
                     await self.rows.put(replace(incident, resolved_at=self._time(), resolution=resolution))
             for episode in self._episodes.due():

@@ -88,6 +88,20 @@ def stalled_commits(findings: Iterable[Finding]) -> Problem | None:
     return next((_finding_problem(finding) for finding in findings if finding.kind == COMMITS_STALLED), None)
 
 
+def failing_on_failed_nodes(store: Store) -> set[tuple[str, str]]:
+    """Return the services whose own checks were failing when their node failed, each with the status of such a check.
+
+    Only the node is reported then, but an open incident of the service must not be resolved by that.
+    """
+    return {
+        (instance.service, check.status)
+        for instance in failing_instances(store)
+        if instance.state != MAINTENANCE and any(check.check_id == SERF_HEALTH for check in instance.checks)
+        for check in instance.checks
+        if check.service_id
+    }
+
+
 def resolution_of(problem: Problem, current: Iterable[Problem], store: Store) -> str:
     """Return how a problem has ended for a receiver. `current` are all problems, before the receiver's filters.
 

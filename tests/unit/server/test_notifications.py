@@ -75,6 +75,7 @@ def test_names_and_output_cause_no_mention_link_or_header(form):
     ("block", "error"),
     [
         ({}, "url is required"),
+        ({"https://example.com/s3cr3t": {}}, "unknown key; the keys are"),
         ({"url": "hooks.example.com/s3cr3t"}, "url must start with http"),
         ({"url": "https://user:s3cr3t@example.com:port/"}, "invalid host or port"),
         ({"url": "https://example.com/s3cr3t\r\n"}, "contain no spaces"),
