@@ -234,7 +234,12 @@ def show_versions(context: Context, arguments: Sequence[str], consul: BlockingCl
         _show_differences(context, versions, names)
     else:
         _show_table(context, versions, names)
-    for change in _last_forgetting(context, consul, key):
+    for change in _newest_event(context, consul, {"kind": "restore"}):
+        if change.index > versions[-1].index:
+            context.say(
+                f"A snapshot was restored at {_when(change.time)}, so the last version may not be the present one"
+            )
+    for change in _newest_event(context, consul, {"kind": "forget", "key": key}):
         by = f" by {printable(names.of(change.actor))}" if _is_known(change.actor) else ""
         context.say(f"Values before index {change.index} were forgotten at {_when(change.time)}{by}")
     return 0
@@ -256,10 +261,10 @@ def _show_table(context: Context, versions: Sequence[Version], names: ActorNames
     context.say(columnize(rows))
 
 
-def _last_forgetting(context: Context, consul: BlockingClient, key: str) -> Sequence[Change]:
-    """Return the newest `kv forget` that covered a key, if there is one."""
+def _newest_event(context: Context, consul: BlockingClient, selection: ChangeOptions) -> Sequence[Change]:
+    """Return the newest restore, or the newest `kv forget` that covered a key, if there is one."""
     try:
-        return consul.changes(kind="forget", key=key, newest=True, limit=1, stale=context.on("stale")).changes
+        return consul.changes(newest=True, limit=1, **(selection | {"stale": context.on("stale")})).changes
     except RequestFailed as error:
         if "unknown kind" not in str(error):  # the response of an agent of 0.3.0
             raise

@@ -175,6 +175,18 @@ def test_a_tree_is_rolled_back_by_its_plan_and_a_held_lock_is_spared(agent):
         kv.rollback_tree("app/", 10**9)
 
 
+def test_the_versions_of_a_key_say_that_a_restore_has_replaced_them(tmp_path):
+    with Agent(history={"kv_prefixes": [""]}) as agent:
+        agent.kv.put("color", "blue")
+        assert run(agent, "snapshot", "save", tmp_path / "snap")[0] == 0
+        agent.kv.put("color", "pink")
+        assert run(agent, "snapshot", "restore", tmp_path / "snap")[0] == 0
+        assert "A snapshot was restored" in run(agent, "kv", "history", "color")[1]
+        agent.kv.put("color", "green")
+        code, out, _ = run(agent, "kv", "history", "color")
+        assert code == 0 and "restored" not in out
+
+
 def test_a_forgotten_key_has_only_its_present_value(agent):
     for value in ("leaked", "new"):
         agent.kv.put("app/password", value)
