@@ -189,6 +189,22 @@ def test_a_failing_service_is_not_resolved_by_the_failure_of_its_node():
     run(scenario)
 
 
+@pytest.mark.heavy
+def test_an_incident_that_is_newer_than_a_restored_snapshot_is_still_resolved():
+    async def scenario(watched):
+        site = watched.site
+        await asyncio.sleep(2)
+        archive = await site.snapshot()
+        await watched.set("fail")
+        await watched.until("service", "web", ["firing"])
+        await asyncio.sleep(2)
+        await site.ok("PUT /v1/snapshot", archive)
+        await watched.set("pass")
+        await watched.until("service", "web", ["firing", "resolved"])
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.heavy), *map(in_full, range(2, 7))])
 def test_every_long_outage_is_reported_and_resolved_through_elections_and_receiver_failures(seed):
     async def scenario(watched):

@@ -50,6 +50,10 @@ class Channel:
         self._standstill: Incident | None = None
         """Kept in memory, since nothing can be stored without a leader that commits."""
         self._error = ""
+        self._generation = core.store.generation
+        self._seen_as_leader: Sequence[Incident] = ()
+        self._lost: list[Incident] = []
+        """The incidents to store again after a restore."""
         self._problems: Sequence[Problem] = ()
         """The latest, before the receiver's filters."""
 
@@ -61,9 +65,20 @@ class Channel:
     def observe(self, problems: Sequence[Problem]) -> None:
         """Advance the timers."""
         self._problems = problems
-        reported = [incident.problem for incident in self.rows.all() if not incident.resolved_at]
+        self._notice_restore()
+        reported = [incident.problem for incident in (*self.rows.all(), *self._lost) if not incident.resolved_at]
         wanted = problems_for(self.receiver, problems, self._core.store)
         self._episodes.update(wanted, reported, self._core.env.clock.monotonic())
+
+    def _notice_restore(self) -> None:
+        """Keep the incidents that a restore has removed, because their receiver still waits for their end."""
+        generation = self._core.store.generation
+        if not self._is_leading():
+            self._seen_as_leader, self._lost = (), []
+            return
+        if generation != self._generation:
+            self._lost += [incident for incident in self._seen_as_leader if self.rows.get(incident.id) is None]
+        self._seen_as_leader, self._generation = self.rows.all(), generation
 
     def observe_standstill(self, problem: Problem | None, lasted_s: float, *, is_reporter: bool) -> None:
         """Open or resolve the incident about a cluster that cannot write. `problem` is None while it can."""
@@ -80,6 +95,9 @@ class Channel:
         """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
         now, store = self._core.env.clock.monotonic(), self._core.store
         async with self._writing:
+            for incident in list(self._lost):
+                await self.rows.put(incident)
+                self._lost = [each for each in self._lost if each is not incident]
             still_failing = {
                 (SERVICE, name, "")
                 for name, status in (failing_on_failed_nodes(store) if self.rows.all() else ())
