@@ -343,6 +343,8 @@ class Progress(GoStruct):
     knew_backup_key: bool = wire("KnewBackupKey", default=False)
     revoked_tokens: tuple[str, ...] = wire("RevokedTokens", default=())
     """The IDs of the join tokens that were still good before this removal."""
+    exposed_peerings: tuple[str, ...] = wire("ExposedPeerings", default=())
+    """At a server's removal, the names of the peerings whose secrets it knew."""
 
 
 PROGRESS = Method("Enrollment.Progress", OperatorRequest, Progress)

@@ -227,6 +227,8 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
     if exposed := begun["ExposedTokens"]:
         context.say("A server knows every token. Replace these, then run `cluster rotate` for ca and gossip:")
         context.say("\n".join(f"  {accessor}  {description}" for accessor, description in exposed.items()))
+    if peerings := ", ".join(begun.get("ExposedPeerings") or ()):
+        context.say(f"It knew the secrets of these peerings. Generate and establish a new token for each: {peerings}")
     if revoked := ", ".join(begun.get("RevokedTokens") or ()):
         context.say(f"Join tokens that it knew are revoked: {revoked}. New machines need one from `cluster token`.")
     try:

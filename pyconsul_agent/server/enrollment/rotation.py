@@ -18,6 +18,7 @@ from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.presence import Presence
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import is_of_enrollment
+from pyconsul_agent.server.peering.findings import standing_peerings
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.acl_builtin import ANONYMOUS_ID
@@ -149,7 +150,9 @@ class Rotation(Family):
                 await self._roll.refuse_unknown(trust, request.subject)
         is_thorough = self._rows.trust().removal == SERVER
         revoked = tuple(each for each in good if self._rows.join_token(each) is None)
-        return replace(self._progress(with_tokens=is_thorough), knew_backup_key=is_thorough, revoked_tokens=revoked)
+        peerings = standing_peerings(self._store) if is_thorough else ()
+        progress = self._progress(with_tokens=is_thorough)
+        return replace(progress, knew_backup_key=is_thorough, revoked_tokens=revoked, exposed_peerings=peerings)
 
     async def advance(self) -> None:
         """Publish the next stage if its time has come, or begin to replace a CA that will end."""

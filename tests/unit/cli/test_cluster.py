@@ -246,6 +246,11 @@ def test_a_state_from_before_the_removal_is_not_taken_for_its_end(run):
     assert (code, len(asked)) == (0, 3) and "Removed c" in out
 
 
+def test_the_removal_of_a_server_names_the_peerings_to_renew(run):
+    begun = progress(2, "shut", "") | {"ExposedPeerings": ["lab", "shop"]}
+    assert "establish a new token for each: lab, shop\n" in run("remove", ["c"], begun, progress(6, "", ""))[1]
+
+
 def test_a_removal_says_that_a_join_token_is_revoked(run):
     out = run("remove", ["c"], progress(2, "shut", "") | {"RevokedTokens": ["abc"]}, progress(6, "", ""))[1]
     assert out.startswith("Join tokens that it knew are revoked: abc. ")
