@@ -18,7 +18,7 @@ from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.state.store import raw
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.methods import Method
-from pyconsul_agent.structs.peering import IndexedMessages, PeeringRequest
+from pyconsul_agent.structs.peering import TOKEN_REFUSED, IndexedMessages, PeeringRequest
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.wire import peering
 from pyconsul_agent.wire.go.gotypes import parse_duration, parse_uint
@@ -54,7 +54,8 @@ async def _call(call: Remote, method: Method[Any, ReplyT], request: Any) -> Repl
     except GRPCError:
         raise
     except RPCError as error:
-        raise GRPCError(Status.UNKNOWN, str(error)) from error
+        status = Status.PERMISSION_DENIED if TOKEN_REFUSED in str(error) else Status.UNKNOWN
+        raise GRPCError(status, str(error)) from error
 
 
 async def _write(

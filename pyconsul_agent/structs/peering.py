@@ -12,6 +12,8 @@ from pyconsul_agent.structs.requests import QueryMeta, WriteRequest
 from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
 DEFAULT_PORT = 8503
+TOKEN_REFUSED = "a new peering token must be generated"  # noqa: S105  (an error message)
+"""The start of the error for a token that its cluster has refused. HTTP gives it the status 403."""
 
 
 class PeeringState(enum.IntEnum):
@@ -110,6 +112,8 @@ class PeeringRequest(WriteRequest):
     meta: Mapping[str, str] | None = wire("Meta", default=None)
     server_external_addresses: tuple[str, ...] | None = wire("ServerExternalAddresses", default=None)
     peering_token: str = wire("PeeringToken", default="", secret=True)
+    await_imports: bool = wire("AwaitImports", default=False)
+    """Whether `Peering.Establish` waits a moment for the peer's list of services."""
 
 
 class ExchangeRequest(WriteRequest):

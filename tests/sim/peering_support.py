@@ -126,7 +126,7 @@ def exports_entry(peer, services):
 
 async def peer(acceptor, dialer):
     token = await acceptor.token_for(dialer.name)
-    await dialer.ok("POST /v1/peering/establish", {"PeerName": acceptor.name, "PeeringToken": token})
+    await dialer.ok("POST /v1/peering/establish?await-imports", {"PeerName": acceptor.name, "PeeringToken": token})
     return token
 
 

@@ -112,7 +112,8 @@ def test_a_token_that_cannot_work_is_refused_by_name_and_stores_nothing(monkeypa
     async def scenario(east, west):
         async def refusal(token, site=west):
             status, text = await establish(site, token, "other")
-            assert status == 500 and "\n" not in text.strip() and await site.state("other") == ("none", "")
+            assert status == (403 if text.startswith("a new peering token must be generated") else 500)
+            assert "\n" not in text.strip() and await site.state("other") == ("none", "")
             return text
 
         assert east.listening() == []
@@ -135,7 +136,8 @@ def test_a_token_that_cannot_work_is_refused_by_name_and_stores_nothing(monkeypa
         assert "the token has expired" in await refusal(token)
         token = await peer(east, west)
         assert await east.state("west") == await west.state("east") == ("ACTIVE", "")
-        assert "already used" in (await establish(west, token))[1]
+        status, text = await establish(west, token)
+        assert status == 403 and "already used" in text and "The existing peering is unchanged" in text
         assert 'is for the peering "east"' in await refusal(token)
         assert (await west.state("east"), west.listening()) == (("ACTIVE", ""), [])
 

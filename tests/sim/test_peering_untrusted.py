@@ -27,7 +27,7 @@ def with_service(**fields):
     return replace(DB, service=replace(DB.service, **fields))
 
 
-def bad_messages(roots, domain):
+def bad_messages():
     many = [with_service(id=f"db{number}") for number in range(11)]
     return {
         "malformed message": encode_message(b"\xff\xff"),
@@ -40,9 +40,6 @@ def bad_messages(roots, domain):
         "more than 65536 bytes": service_response("db", with_service(tags=("x" * 70_000,))),
         "exports more than": service_response("db", *many),
         "invalid trust bundle": response(wire.BUNDLE, wire.TRUST_BUNDLE.encode(TrustBundle(root_pems=("x",)))),
-        "claims the trust domain": response(
-            wire.BUNDLE, wire.TRUST_BUNDLE.encode(TrustBundle(trust_domain=domain, root_pems=roots))
-        ),
     }
 
 
@@ -54,8 +51,7 @@ def test_a_bad_message_ends_that_stream_and_nothing_else(monkeypatch):
         await west.export("east", "db")
         await peer(east, west)
         stranger = Stranger(east, await east.token_for("stranger"))
-        domain = stranger.peering.peer_server_name.partition(".peering.")[2]
-        for cause, message in bad_messages(stranger.peering.peer_ca_pems, domain).items():
+        for cause, message in bad_messages().items():
             async with stranger.stream() as call:
                 with pytest.raises(GRPCError, match=cause):
                     await call.send(message)

@@ -30,5 +30,5 @@ def _of_streams(seen: Observations) -> Iterator[Fault]:
         elif peering.state == PeeringState.ACTIVE and cause:
             yield Fault("peering-failing", WARNING, "", f"An export to the peer {name} fails ({cause}).", name)
         elif peering.state in (PeeringState.FAILING, PeeringState.ESTABLISHING):
-            summary = f"There is no connection to the peer {name} ({cause}). Its services may be outdated."
+            summary = f"The peering with {name} fails ({cause}). Its services may be outdated."
             yield Fault("peering-failing", WARNING, "", summary, name)

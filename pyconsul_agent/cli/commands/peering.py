@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,7 +23,10 @@ from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.peering import TOKEN_CHARACTERS_MAX, decode_token
 
 Row = Mapping[str, Any]
+REACH_NOTICE = "The other cluster's servers must be able to reach"
 NAMES_SHOWN = 10
+TOKEN_START = "eyJ"  # noqa: S105  (the base64 of the start of a JSON object)
+FILE_NAME_CHARACTERS_MAX = 255
 
 
 def run_generate(context: Context, arguments: Sequence[str]) -> int:
@@ -39,7 +43,7 @@ def run_generate(context: Context, arguments: Sequence[str]) -> int:
     with failing("The token cannot be read", ValueError):
         token = decode_token(reply["PeeringToken"])
     addresses = ", ".join(token.manual_server_addresses or token.server_addresses or ())
-    context.err.write(f"The other cluster's servers must be able to reach {addresses}.\n")
+    context.err.write(f"{REACH_NOTICE} {addresses}.\n")
     _export(api, exported, name)
     return 0
 
@@ -64,6 +68,8 @@ def _token(context: Context) -> str:
     token, path = context.text("peering-token"), context.text("peering-token-file")
     if token and path:
         raise Failure("Give either -peering-token or -peering-token-file")
+    if path.startswith(TOKEN_START) and len(path) > FILE_NAME_CHARACTERS_MAX:  # an error would repeat the secret
+        raise Failure("-peering-token-file takes the name of a file. Give the token itself with -peering-token")
     if path:
         with opening("Error reading the peering token: "), Path(path).open("rb") as file:
             data = file.read(2 * TOKEN_CHARACTERS_MAX + 2)
@@ -71,7 +77,8 @@ def _token(context: Context) -> str:
             token = text_of(data)
     if not token.strip():
         raise Failure(f"The file {path} is empty" if path else "Missing the required -peering-token flag")
-    return "".join(token.split())
+    # A file that was written with 2>&1, or copied from a terminal, also has the notice of `generate-token`.
+    return "".join(re.sub(f"{REACH_NOTICE}.*", "", token).split())
 
 
 def _report(name: str, peering: Row) -> str:

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import UnknownMethod
+from pyconsul_agent.errors import RPCError, UnknownMethod
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import Defaults, meta_headers
 from pyconsul_agent.interfaces.http.reads import read
@@ -18,6 +18,7 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import GoStruct, converted, seconds, wire
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.peering import (
+    TOKEN_REFUSED,
     IndexedPeerings,
     Peering,
     PeeringRequest,
@@ -36,7 +37,7 @@ READ, WRITE = by_servers("peering:read"), by_servers("peering:write")
 OLD_SERVERS = "Cluster peering needs servers of Consul 1.14 or later, or of a later pyconsul than 0.3.0."
 
 
-class _Arguments(GoStruct):
+class PeeringArguments(GoStruct):
     """The body of `token` and `establish`."""
 
     peer_name: str = wire("PeerName", default="")
@@ -78,7 +79,12 @@ class PeeringEndpoints(ServerHandlers):
         asked = self._arguments(request, "establishing a peering")
         if not asked.peering_token:
             raise HTTPError(400, "PeeringToken is required in the payload when establishing a peering.")
-        await self._write(methods.PEERING_ESTABLISH, asked)
+        try:
+            await self._write(methods.PEERING_ESTABLISH, replace(asked, await_imports="await-imports" in request.query))
+        except RPCError as error:
+            if TOKEN_REFUSED in str(error):
+                raise HTTPError(403, str(error)) from None
+            raise
         return self._json(Ordered(), request)
 
     async def delete(self, request: Request) -> Response:
@@ -117,7 +123,7 @@ class PeeringEndpoints(ServerHandlers):
         return self._json(shown, request, meta_headers(reply))
 
     async def _peerings(self, request: Request) -> IndexedPeerings:
-        asked = DCSpecificRequest(**self._read_fields(request))
+        asked = replace(DCSpecificRequest(**self._read_fields(request)), allow_stale=False)  # only the leader knows
         try:
             reply = await self._delegate.call_peering(methods.PEERING_STATES, asked)
             if asked.allow_stale and 0 < asked.max_stale_duration < reply.last_contact:
@@ -136,9 +142,9 @@ class PeeringEndpoints(ServerHandlers):
 
     def _arguments(self, request: Request, doing: str) -> PeeringRequest:
         if not request.body:
-            raise HTTPError(400, "The peering arguments must be provided in the body")
+            raise HTTPError(400, "Body decoding failed: EOF")
         try:
-            given = decode(_Arguments, parse(request.body))
+            given = decode(PeeringArguments, parse(request.body))
         except ValueError as error:
             raise HTTPError(400, f"Body decoding failed: {error}") from None
         if not given.peer_name:

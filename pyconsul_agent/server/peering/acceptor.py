@@ -85,7 +85,7 @@ class Acceptor:
                 return
         if peering is not None:
             raise GRPCError(Status.ABORTED, "peering is marked as deleted")
-        raise GRPCError(Status.INVALID_ARGUMENT, "the peer does not have this peering: delete it, and peer again")
+        raise GRPCError(Status.INVALID_ARGUMENT, "the peer does not have this peering: establish it with a new token")
 
 
 async def _first_message(receive: Receive) -> Open:

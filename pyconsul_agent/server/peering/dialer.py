@@ -8,9 +8,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from pyconsul_agent import hostport
 from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
+from pyconsul_agent.env.tls_stream import secure
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError
 from pyconsul_agent.runtime.rpc.grpc_client import DuplexCall, duplex_call
 from pyconsul_agent.server.core import Core
@@ -75,9 +77,10 @@ async def _first_reply(
         try:
             async with timeout(CONNECT_TIMEOUT_S):
                 ip = (await env.resolver.resolve(host))[0]
-                streams = await open_stream(
-                    env.net, ip, int(port), tls=_context(peering), server_name=peering.peer_server_name
-                )
+                # Not asyncio's TLS: in Python 3.11 its transport cannot be aborted after both ends have closed it.
+                context = _context(peering)
+                plain = await open_stream(env.net, ip, int(port))
+                streams = await secure(plain, context, server_name=peering.peer_server_name)
             async with timeout(RESPONSE_TIMEOUT_S):
                 opening = duplex_call(streams, env.clock, core.log, peering.peer_server_name, path, MESSAGE_BYTES_MAX)
                 call = await stack.enter_async_context(opening)
@@ -106,5 +109,7 @@ def _context(peering: Peering) -> ssl.SSLContext:
 
 def _cause_of(error: Exception) -> str:
     """Return the cause without the address, which the network layer puts in front of it."""
-    text = str(error)
+    text = tls_reason(error) if isinstance(error, OSError) else str(error)
+    if "expired or is not yet valid" in text:
+        return f"{text}: compare the clocks of both clusters"
     return text.partition(": ")[2] or text if isinstance(error, NetError) and text.startswith("dial ") else text

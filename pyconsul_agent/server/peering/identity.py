@@ -12,6 +12,7 @@ from pyconsul_agent.state.store import SINGLETON, Store
 from pyconsul_agent.structs.connect_ca import trust_domain
 from pyconsul_agent.structs.peering import RemoteInfo, TrustBundle
 
+PORT_TAG = "grpc_tls_port"
 ROOTS_MAX = 32
 ROOT_CHARACTERS_MAX = 16 * 1024
 _HOST = patterns.pattern(r"[A-Za-z0-9_.:%-]{1,253}")
@@ -33,7 +34,7 @@ def server_name(datacenter: str, domain: str) -> str:
 
 def own_remote_info(core: Core) -> RemoteInfo:
     """Return what a peer is told about this cluster's place."""
-    return RemoteInfo(partition="default", datacenter=core.config.datacenter)
+    return RemoteInfo(datacenter=core.config.datacenter)
 
 
 def own_addresses(core: Core) -> tuple[str, ...]:
@@ -41,7 +42,7 @@ def own_addresses(core: Core) -> tuple[str, ...]:
     addresses = []
     for server in core.datacenters.servers_in(core.config.datacenter):
         member = core.lan.member(server.name)
-        announced = member.tags.get("grpc_tls_port", "") if member is not None else ""
+        announced = member.tags.get(PORT_TAG, "") if member is not None else ""
         if announced.isdecimal() or server.is_ours:
             port = int(announced) if announced.isdecimal() else core.config.peering_port
             addresses.append(hostport.endpoint(server.address, port))

@@ -137,16 +137,24 @@ class Importer:
         bundle = replace(TRUST_BUNDLE.decode(payload), peer_name=self._peer, partition="")
         if problem := roots_problem(bundle.root_pems or ()):
             raise StreamError(f"the peer has sent an invalid trust bundle: {problem}")
-        own = own_bundle(self._core.store)
-        if own is not None and own.trust_domain == bundle.trust_domain.lower():
-            raise StreamError("the peer claims the trust domain of this cluster")
         if len(bundle.trust_domain) + len(bundle.exported_partition) > TEXT_CHARACTERS_MAX:
             raise StreamError("the peer has sent a trust bundle with too long a name")
         peering = self._rows.with_id(self._id)
         roots = tuple(pem.removesuffix("\n") + "\n" for pem in bundle.root_pems or ())
-        if peering is not None and (bundle != self._rows.bundle(self._peer) or roots != peering.peer_ca_pems):
+        own = own_bundle(self._core.store)
+        if own is not None and own.trust_domain == bundle.trust_domain.lower():
+            # compat: Consul stores it. Proxies would then accept the peer's certificates as those of local services.
+            await self._set_roots(roots)
+        elif peering is not None and (bundle != self._rows.bundle(self._peer) or roots != peering.peer_ca_pems):
             await self._pay(WRITES_PER_BATCH)
             await self._rows.put_bundle(bundle)
+
+    async def _set_roots(self, roots: tuple[str, ...]) -> None:
+        """Replace only the roots by which a dialer verifies the peer's servers."""
+        await self._pay(WRITES_PER_BATCH)
+        peering = self._rows.with_id(self._id)
+        if peering is not None and peering.dial_addresses and not peering.has_ended and roots != peering.peer_ca_pems:
+            await self._rows.put(replace(peering, peer_ca_pems=roots))
 
     async def _addresses(self, addresses: tuple[str, ...]) -> None:
         if len(addresses) > ADDRESSES_MAX or any(map(address_problem, addresses)):

@@ -17,10 +17,11 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.peering.dialer import DialFailed, open_peer_stream
 from pyconsul_agent.server.peering.importer import Importer
 from pyconsul_agent.server.peering.rows import EXPIRIES, FAREWELLS, SIGNING_KEY, Farewell, PeeringRows
-from pyconsul_agent.server.peering.session import Receive, Send, Session
+from pyconsul_agent.server.peering.session import STOPPED, Receive, Send, Session
 from pyconsul_agent.server.peering.status import Link
 from pyconsul_agent.server.peering.stream import StreamError
 from pyconsul_agent.state.peer_catalog import has_imports
+from pyconsul_agent.state.store import peer_key
 from pyconsul_agent.structs.peering import Peering, PeeringState
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.peering import STREAM_MESSAGE, Signal, StreamMessage
@@ -51,7 +52,7 @@ class Streams:
     def link(self, peering: Peering) -> Link:
         """Return the state of the connection to a peer."""
         if peering.id not in self._links:
-            self._links[peering.id] = Link(peering.name, self._core.env.clock, self._log)
+            self._links[peering.id] = new_link(self._core, peering)
         return self._links[peering.id]
 
     async def run(self) -> None:
@@ -82,7 +83,7 @@ class Streams:
         # While this waited, the term or the peering may have ended. Nobody would stop a session that starts after that.
         current = self._rows.with_id(peering.id)
         if self._is_over or current is None or current.has_ended:
-            raise StreamError("this end has closed the stream")
+            raise StreamError(STOPPED)
         link = self.link(current)
         session = self._sessions[peering.id] = Session(self._core, self._rows, current, link, receive, send)
         try:
@@ -149,7 +150,12 @@ class Streams:
                 failures.append(error)
         # A follower's refusal says least, and a response says more than a failed connection.
         failures.sort(key=lambda error: (error.status == Status.FAILED_PRECONDITION, error.status is None))
-        self.link(peering).failed(str(failures[0]))
+        cause = str(failures[0])
+        if failures[-1].status == Status.FAILED_PRECONDITION and failures[0].status is None:
+            cause = f"the peer's servers that respond do not lead; {cause}"
+        elif failures[0].status == Status.FAILED_PRECONDITION:
+            cause = "none of the peer's servers leads"
+        self.link(peering).failed(cause)
 
     async def _end(self, peering_id: str) -> None:
         """Close an ended peering's stream, and delete its imports. Delete the peering too if that was asked for."""
@@ -210,6 +216,13 @@ class Streams:
             except (ConsulError, TimeoutError) as error:
                 self._log.debug("a peer has not confirmed a deletion", peer=farewell.peering.name, error=str(error))
         return False
+
+
+def new_link(core: Core, peering: Peering) -> Link:
+    """Return the state of a connection about which nothing is known but what it has imported earlier."""
+    rows = core.store.tables.imported_services.scan(peer_key(peering.name, ""))
+    stored = {row.service.service for row in rows if not row.service.kind}
+    return Link(peering.name, tuple(sorted(stored)), core.env.clock, core.log.named("peering"))
 
 
 async def until_closed(receive: Receive) -> None:

@@ -14,7 +14,7 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.rpc.grpc_port import GRPCPort
 from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.peering.identity import own_bundle, server_name
+from pyconsul_agent.server.peering.identity import PORT_TAG, own_bundle, server_name
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.structs.connect_ca import IssuedCert
 from pyconsul_agent.wire.spiffe import SERVER, Identity
@@ -24,6 +24,7 @@ class _Leaf(Record):
     name: str
     root_id: str
     context: ssl.SSLContext
+    valid_from_s: float
     renew_at_s: float
 
 
@@ -57,6 +58,18 @@ class PeeringPort:
             self._log.warn("cannot accept cluster peers", error=problem)
         self.problem = problem
 
+    async def announce(self) -> None:
+        """Show the port in gossip while it is open. A leader of Consul gives dialers only such ports."""
+        core = self._core
+        tags = dict(core.lan.local_member().tags)
+        wanted = str(core.config.peering_port) if self._leaf is not None and not self.problem else None
+        if core.config.grpc_tls_port or tags.pop(PORT_TAG, None) == wanted:
+            return
+        try:
+            await core.lan.set_tags(tags if wanted is None else {**tags, PORT_TAG: wanted})
+        except (ConsulError, ValueError) as error:  # after a timeout, gossip goes on spreading the tag
+            self._log.debug("the port for cluster peers is not announced yet", error=str(error))
+
     async def close(self) -> None:
         """Stop accepting peers."""
         self._leaf, self.problem = None, ""
@@ -78,7 +91,9 @@ class PeeringPort:
             raise ValueError("Connect's CA has no root")
         name = server_name(core.config.datacenter, bundle.trust_domain)
         has_root = leaf is not None and any(each.id == leaf.root_id for each in core.store.tables.ca_roots.scan())
-        if leaf is not None and has_root and leaf.name == name and core.agreed_time.estimate_s() < leaf.renew_at_s:
+        # A certificate from the future was signed while a clock was ahead.
+        is_current = leaf is not None and leaf.valid_from_s <= core.agreed_time.estimate_s() < leaf.renew_at_s
+        if leaf is not None and has_root and leaf.name == name and is_current:
             return
         key = issuing.make_key()
         uri = Identity(bundle.trust_domain, core.config.datacenter, "", role=SERVER).uri
@@ -87,6 +102,5 @@ class PeeringPort:
         context = material.server(verify=False, alpn=("h2",))
         if context is None:
             raise ValueError("the CA has returned no certificate")
-        self._leaf = _Leaf(
-            name, root.id, context, (issued.valid_after.unix_seconds + issued.valid_before.unix_seconds) / 2
-        )
+        begin_s, end_s = issued.valid_after.unix_seconds, issued.valid_before.unix_seconds
+        self._leaf = _Leaf(name, root.id, context, valid_from_s=begin_s, renew_at_s=(begin_s + end_s) / 2)

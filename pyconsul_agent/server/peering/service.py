@@ -18,9 +18,10 @@ from pyconsul_agent.server.connect_switch import ConnectSwitch
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.peering import identity
 from pyconsul_agent.server.peering.acceptor import Acceptor, exchange_secret
-from pyconsul_agent.server.peering.leader import Streams
+from pyconsul_agent.server.peering.leader import Streams, new_link
 from pyconsul_agent.server.peering.port import PeeringPort
 from pyconsul_agent.server.peering.rows import SIGNING_KEY, PeeringRows, is_same_secret
+from pyconsul_agent.server.peering.status import STORING_S_MAX
 from pyconsul_agent.server.peering.tokens import Tokens
 from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.state.peer_catalog import peer_catalog
@@ -82,6 +83,7 @@ class PeeringService:
             while True:
                 seen = self._changed.version
                 await self._update_port()
+                await self.port.announce()
                 with suppress(TimeoutError):
                     async with timeout(PORT_RETRY_S if self.port.problem else PORT_INTERVAL_S):
                         await self._changed.after(seen)
@@ -105,21 +107,26 @@ class PeeringService:
 
     async def generate_token(self, request: PeeringRequest) -> str:
         """Return a token that works at once at this server. Raises RPCError."""
+        is_new = self.rows.named(request.peer_name) is None
         token = await self.tokens.generate(request)
         await self._update_port()
-        if self.port.problem:
+        if problem := self.port.problem:
+            if is_new:  # nobody gets its token
+                await self.tokens.delete(request)
             name = self._core.config.node_name
-            raise RPCError(f"the leader {name} cannot accept peers: {self.port.problem}. Fix that, and try again")
+            raise RPCError(f"the leader {name} cannot accept peers: {problem}. Fix that, and try again")
         return token
 
     async def establish(self, request: PeeringRequest) -> None:
-        """Establish a peering, and wait a moment for the peer's list of services. Raises RPCError."""
+        """Establish a peering. If asked to, wait a moment for the peer's list of services. Raises RPCError."""
         peering = await self.tokens.establish(request)
+        if not request.await_imports:
+            return
         deadline = asyncio.get_running_loop().time() + FIRST_EXCHANGE_S
         await self._changed.until(lambda: self._streams, deadline)
         if self._streams is not None:
             link = self._streams.link(peering)
-            await link.changed.until(lambda: link.is_up and link.imported is not None, deadline)
+            await link.changed.until(lambda: link.is_up and link.is_listed, deadline)
 
     async def sign(self, request: PeeringSignRequest) -> IssuedCert:
         """As the leader, sign the certificate that a server shows to peers, and no other. Raises RPCError."""
@@ -149,7 +156,7 @@ class PeeringService:
     # --- state ----------------------------------------------------------------------------------------------------
 
     def peerings(self) -> list[Peering]:
-        """Return the peerings. Only the leader knows whether they are active."""
+        """Return the peerings. Their state is right only on the leader."""
         return [self._with_state(peering) for peering in self.rows.all()]
 
     def _with_state(self, peering: Peering) -> Peering:
@@ -157,10 +164,11 @@ class PeeringService:
             return replace(peering, stream_status=StreamStatus(cause="the peer has deleted the peering"))
         if peering.has_ended:
             return replace(peering, stream_status=StreamStatus())
-        if self._streams is None:
-            return replace(peering, stream_status=StreamStatus(cause="only the leader knows the state"))
-        link, secrets = self._streams.link(peering), self.rows.secrets(peering.id)
-        if link.is_up:
+        link = new_link(self._core, peering) if self._streams is None else self._streams.link(peering)
+        secrets = self.rows.secrets(peering.id)
+        if link.is_stalled():
+            state, cause = PeeringState.FAILING, f"this cluster needs over {STORING_S_MAX:.0f} s to store an update"
+        elif link.is_up:
             state, cause = PeeringState.ACTIVE, link.problem
         elif peering.dial_addresses and not link.cause:
             state, cause = PeeringState.ESTABLISHING, "connecting"
@@ -185,7 +193,7 @@ class PeeringService:
             if streams is None or peering.has_ended or peering.state == PeeringState.PENDING:
                 continue
             link, labels = streams.link(peering), {"peer_name": peering.name, "peer_id": peering.id}
-            yield "peering.healthy", float(link.is_up and not link.problem), labels
+            yield "peering.healthy", float(peering.state == PeeringState.ACTIVE and not link.problem), labels
             yield "peering.exported_services", len(link.exported), labels
-            yield "peering.imported_services", len(link.imported or ()), labels
+            yield "peering.imported_services", len(link.imported), labels
             yield "peering.silent_seconds", link.silent_s(), labels

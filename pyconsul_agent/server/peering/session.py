@@ -23,6 +23,8 @@ Send = Callable[[bytes], Awaitable[None]]
 
 SERVICES_PER_BATCH = 32
 MESSAGES_PER_TURN = 64
+STOPPED = "the stream has ended with a change of the leader or of the peering"
+"""Either end may show this text."""
 
 
 class Session:
@@ -71,7 +73,7 @@ class Session:
 
     async def _until_stopped(self) -> None:
         await self._stop.wait()
-        raise StreamError("this end has closed the stream")
+        raise StreamError(STOPPED)
 
     async def _read(self) -> None:
         stream, count = self._stream, 0
@@ -100,7 +102,8 @@ class Session:
                 continue
             self._inbox.notify()
             if not self._is_terminating:
-                await self._importer.apply(resources)
+                with self._link.storing():
+                    await self._importer.apply(resources)
             for resource in resources:
                 self._stream.acknowledge(resource)
             self._link.applied(self._importer.listed)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
@@ -9,25 +12,29 @@ from pyconsul_agent.structs.base import GoTime, instant
 from pyconsul_agent.structs.peering import StreamStatus
 
 CAUSE_CHARACTERS_MAX = 500
+STORING_S_MAX = 30.0
 
 
 class Link:
     """The state of the connection to one peer. It is up from a stream's first message until that stream ends."""
 
-    def __init__(self, name: str, clock: Clock, log: Log) -> None:
+    def __init__(self, name: str, imported: tuple[str, ...], clock: Clock, log: Log) -> None:
         self.changed = Notifier()
         self.is_up = False
         self.cause = ""
         """Why the last stream or attempt failed. Empty before the first one."""
         self.problem = ""
         """What fails although the stream is up."""
-        self.imported: tuple[str, ...] | None = None
+        self.imported = imported
+        self.is_listed = False
+        """Whether the peer has listed its services. Until then, `imported` names those that are stored."""
         self.exported: tuple[str, ...] = ()
         self._name = name
         self._clock = clock
         self._log = log
         self._since = self._now()
         self._heard_at = clock.monotonic()
+        self._storing_since: float | None = None
         self._last_heartbeat: GoTime | None = None
         self._last_receive: GoTime | None = None
         self._last_send: GoTime | None = None
@@ -46,9 +53,22 @@ class Link:
 
     def applied(self, imported: tuple[str, ...] | None) -> None:
         """Note the services that the peer exports, once it has listed them."""
-        if imported is not None and imported is not self.imported:
-            self.imported = imported
+        if imported is not None and not (self.is_listed and imported is self.imported):
+            self.imported, self.is_listed = imported, True
             self.changed.notify()
+
+    @contextmanager
+    def storing(self) -> Iterator[None]:
+        """Note that an update of the peer is being written."""
+        self._storing_since = self._clock.monotonic()
+        try:
+            yield
+        finally:
+            self._storing_since = None
+
+    def is_stalled(self) -> bool:
+        """Return whether imports are outdated because this cluster's writes do not finish, as with a hung disk."""
+        return self._storing_since is not None and self._clock.monotonic() - self._storing_since > STORING_S_MAX
 
     def sent(self) -> None:
         """Note that something was sent."""
@@ -61,7 +81,7 @@ class Link:
             self._log.warn("no connection to a cluster peer", peer=self._name, cause=cause)
         if self.is_up:
             self._since = self._now()
-        self.is_up, self.cause, self.problem = False, cause, ""
+        self.is_up, self.is_listed, self.cause, self.problem = False, False, cause, ""
         self.changed.notify()
 
     def silent_s(self) -> float:

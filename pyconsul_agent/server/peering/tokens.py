@@ -17,6 +17,7 @@ from pyconsul_agent.server.peering.importer import ADDRESSES_MAX
 from pyconsul_agent.server.peering.rows import SIGNING_KEY, Farewell, PeeringRows, is_same_secret, secret_step
 from pyconsul_agent.structs.base import instant
 from pyconsul_agent.structs.peering import (
+    TOKEN_REFUSED,
     ExchangeOutcome,
     ExchangeRequest,
     Peering,
@@ -158,7 +159,8 @@ class Tokens:
                 return await exchange_secret(self._core, peering, address, secret)
             except DialFailed as error:
                 if error.status == Status.PERMISSION_DENIED:
-                    raise RPCError(f"a new peering token must be generated: {error}") from None
+                    kept = ". The existing peering is unchanged" if self._rows.with_id(peering.id) else ""
+                    raise RPCError(f"{TOKEN_REFUSED}: {error}{kept}") from None
                 causes.append(str(error))
             if loop.time() > deadline:
                 break
@@ -175,7 +177,8 @@ class Tokens:
         if problem := _addresses_problem(addresses) or identity.roots_problem(token.ca or ()):
             raise RPCError(f"invalid peering token: {problem}")
         own = identity.own_bundle(self._core.store)
-        if own is not None and token.server_name.lower().endswith(f".peering.{own.trust_domain}"):
+        datacenter = self._core.config.datacenter
+        if own is not None and token.server_name.lower() == identity.server_name(datacenter, own.trust_domain):
             raise RPCError("cannot create a peering within the same cluster: run `establish` in the other cluster")
         return token
 

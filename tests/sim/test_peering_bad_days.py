@@ -1,0 +1,148 @@
+"""What a peering says and does with a hung disk, a wrong clock, no leader, a restart and a taken port."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.raft import replication
+from pyconsul_agent.server.peering.port import PeeringPort
+from pyconsul_agent.sim.env import make_env
+from tests.sim import enrollment_support
+from tests.sim.oracle_support import HEARTBEAT_S
+from tests.sim.peering_support import peer, simulate, until
+
+DAY_S = 86400
+
+
+@pytest.fixture(autouse=True)
+def few_heartbeats(monkeypatch):
+    monkeypatch.setattr(replication, "HEARTBEAT_S", HEARTBEAT_S)
+
+
+async def exporting(east, west):
+    await east.register("db")
+    await east.export("west", "db")
+    await peer(east, west)
+    await asyncio.sleep(1)
+
+
+def test_a_cluster_that_cannot_store_updates_does_not_call_its_peering_active():
+    async def scenario(east, west):
+        await exporting(east, west)
+        server = west.leader
+        server.host.disk.sync_delay_s = 50
+        await east.register("db", port=81)
+        await asyncio.sleep(40)
+        assert await west.state("east") == ("FAILING", "this cluster needs over 30 s to store an update")
+        assert [value for name, value, _ in server.server.peering.gauges() if name == "peering.healthy"] == [0]
+        server.host.disk.clear_faults()
+        await until(west, "the state", lambda: west.state("east"), ("ACTIVE", ""), 120)
+        assert west.imports() == east.exports()
+
+    simulate(scenario)
+
+
+def test_a_new_leader_counts_the_imports_that_it_still_serves():
+    async def scenario(east, west):
+        await exporting(east, west)
+        east.leader.kill()
+        server = west.leader
+        server.kill()
+        server.start()
+        await west.led()
+        await asyncio.sleep(10)
+        shown = await west.ok("GET /v1/peering/east")
+        assert (shown["State"], shown["StreamStatus"]["ImportedServices"]) == ("FAILING", ["db"])
+
+    simulate(scenario)
+
+
+def test_a_follower_shows_the_leaders_state_and_a_dialer_says_that_its_peer_has_no_leader():
+    async def scenario(east, west):
+        for _ in range(2):
+            east.add(server=True)
+        await asyncio.sleep(30)
+        await exporting(east, west)
+        leader = east.leader
+        follower, last = (node for node in east.nodes if node is not leader)
+        assert (await east.ok("GET /v1/peering/west?stale", at=last))["State"] == "ACTIVE"
+        leader.kill()
+        follower.kill()
+        await asyncio.sleep(70)
+        state, cause = await west.state("east")
+        assert state == "FAILING" and cause.startswith("the peer's servers that respond do not lead; 10.1.0.")
+
+    simulate(scenario)
+
+
+def test_a_token_for_a_port_that_is_taken_leaves_no_peering():
+    async def scenario(east, west):
+        await make_env(east.lab.world, east.leader.host).net.listen(asyncio.Protocol, east.leader.ip, 8503)
+        status, text = await east.said("POST /v1/peering/token", {"PeerName": "west"})
+        assert status == 500 and "cannot accept peers" in text and "already in use" in text
+        await until(east, "the state", lambda: east.state("west"), ("none", ""))
+
+    simulate(scenario)
+
+
+def test_a_certificate_that_was_signed_by_a_fast_clock_is_replaced_when_the_clock_is_corrected():
+    async def scenario(east, west):
+        server = east.leader
+        port: PeeringPort = server.server.peering._service.port
+        server.host.wall_offset_s += DAY_S
+        await east.token_for("west")
+        early = port._leaf.valid_from_s
+        server.host.wall_offset_s -= DAY_S
+        await asyncio.sleep(60)
+        assert port._leaf.valid_from_s < early - DAY_S / 2
+
+    simulate(scenario, connect={"enabled": True})
+
+
+def test_a_server_shows_its_port_in_gossip_only_while_that_is_open():
+    """A leader of Consul takes the addresses for dialers from there."""
+
+    async def scenario(east, west):
+        async def announced():
+            [member] = await east.ok("GET /v1/agent/members")
+            return member["Tags"].get("grpc_tls_port")
+
+        assert await announced() is None
+        await peer(east, west)
+        await until(east, "the tag", announced, "8503")
+        await east.ok("DELETE /v1/peering/west")
+        await until(east, "the tag", announced, None, 60)
+
+    simulate(scenario)
+
+
+def test_datacenters_with_one_trust_domain_peer_but_do_not_trust_each_others_services():
+    async def scenario(east, west):
+        west.leader.kill()
+        west.nodes.clear()
+        west.name, west.number = "twin", 3
+        west.add(server=True, bootstrap_expect=1, datacenter="dc2", connect=connect)
+        await west.led()
+        await east.register("db")
+        await east.export("twin", "db")
+        await peer(east, west)
+        await asyncio.sleep(1)
+        assert west.imports() == east.exports() != ({}, {})
+        for site, other in ((east, west), (west, east)):
+            assert await site.state(other.name) == ("ACTIVE", "")
+            assert site.leader.server.peering._service.rows.bundle(other.name) is None
+
+    connect = {"enabled": True, "ca_config": {"cluster_id": "11111111-2222-3333-4444-555555555555"}}
+    simulate(scenario, connect=connect)
+
+
+def test_only_the_removal_of_a_server_names_the_peerings():
+    async def scenario(site):
+        await site.found()
+        nodes = [await site.join(await site.token(role)) for role in ("client", "server")]
+        await site.ok("POST /v1/peering/token", {"PeerName": "shop"})
+        for node, names in zip(nodes, ([], ["shop"]), strict=True):
+            await site.settled()
+            assert (await enrollment_support.remove(site, node.name))["ExposedPeerings"] == names
+
+    enrollment_support.simulate(scenario)

@@ -1,0 +1,45 @@
+"""`peering establish` reads a token as people save it, and never prints it."""
+
+import base64
+import io
+import json
+import textwrap
+
+import pytest
+
+from pyconsul_agent.api.transport import Reply
+from pyconsul_agent.cli.http_api import API
+from pyconsul_agent.cli.main import main
+
+TOKEN = base64.b64encode(json.dumps({"CA": ["x" * 700]}).encode()).decode()
+NOTICE = "The other cluster's servers must be able to reach 10.0.0.1:8503.\n"
+FILES = {
+    "BOM": f"{TOKEN}\n".encode("utf-8-sig"),
+    "wrapped UTF-16 with CRLF": "\r\n".join(textwrap.wrap(TOKEN, 64)).encode("utf-16"),
+    "notice after": f"{TOKEN}\n{NOTICE}".encode(),
+    "notice before": f"{NOTICE}{TOKEN}\n".encode(),
+}
+
+
+def establish(path):
+    out = io.StringIO()
+    line = ["peering", "establish", "-token=t", "-name=office", "-format=json", f"-peering-token-file={path}"]
+    return main(line, out=out, err=out, stdin=io.BytesIO(), environ={}), out.getvalue()
+
+
+@pytest.mark.parametrize("form", FILES)
+def test_the_token_in_a_file_is_sent_alone(form, tmp_path, monkeypatch):
+    sent = []
+
+    def reply(self, call):
+        sent.append(json.loads(call.body)["PeeringToken"])
+        return Reply(200, 0, b"{}")
+
+    monkeypatch.setattr(API, "reply", reply)
+    (tmp_path / "token").write_bytes(FILES[form])
+    assert (establish(tmp_path / "token")[0], sent) == (0, [TOKEN])
+
+
+def test_a_token_in_place_of_its_file_is_not_printed():
+    code, output = establish(TOKEN)
+    assert code == 1 and "takes the name of a file" in output and TOKEN[:20] not in output
