@@ -1,0 +1,169 @@
+"""Cluster peering where our agents and those of Consul 1.16.4 share a cluster, or its state."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from conformance.mixed.peered import await_import, await_state, export, founder, member, ok, peer, register, resolved
+from tests.support.processes import OURS
+from tests.support.waiting import becomes, wait_for
+
+pytestmark = pytest.mark.long
+KINDS = ("ours", "consul")
+OTHER = {"ours": "consul", "consul": "ours"}
+PRESENTING = {"ours": ['-hcl=present_version="1.16.4"'], "consul": []}
+
+
+@pytest.fixture
+def programs(real_116):
+    return {"ours": OURS, "consul": real_116}
+
+
+def await_equal(one, other, path):
+    wait_for(lambda: one.get(path) == other.get(path), what=f"the same {path} at both servers")
+
+
+def hand_over(leader, follower):
+    servers = leader.get("/v1/operator/raft/configuration")["Servers"]
+    [identity] = [each["ID"] for each in servers if each["Node"] == follower.name]
+    ok(leader, "POST", f"/v1/operator/raft/transfer-leader?id={identity}")
+    becomes(lambda: leader.get("/v1/status/leader"), f"{follower.ip}:8300", "the new leader")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_kind_of_server_leads_the_peerings_that_either_has_made(kind, start, net, programs):
+    """The mixed cluster accepts, and dials, a cluster of each kind. Its follower gets the requests and the dialers."""
+    leader = founder(start, programs[kind], "first", f"{net}.1", *PRESENTING[kind])
+    follower = member(start, programs[OTHER[kind]], "second", f"{net}.2", leader, "-server", *PRESENTING[OTHER[kind]])
+    outside = {each: founder(start, programs[each], each, f"{net}.{host}") for host, each in enumerate(KINDS, 11)}
+    becomes(lambda: len(leader.get("/v1/operator/autopilot/state")["Voters"]), 2, "two voters")
+    peers = {f"{way}-{each}": outside[each] for way in ("from", "to") for each in KINDS}
+    export(leader, "db", *peers)
+    for each, server in outside.items():
+        export(server, "api", f"from-{each}", f"to-{each}")
+        peer(follower, server, f"from-{each}", f"{follower.ip}:8503", f"{leader.ip}:8503")
+        peer(server, follower, f"to-{each}")
+
+    for turn in (1, 2, 3):
+        if turn > 1:
+            hand_over(leader, follower)
+            leader, follower = follower, leader
+        register(leader, "db", f"192.0.2.{turn}")
+        for name, server in peers.items():
+            register(server, "api", f"198.51.100.{turn}")
+            await_import(server, "db", name, f"192.0.2.{turn}")
+            await_import(follower, "api", name, f"198.51.100.{turn}")
+            await_state(follower, name, "ACTIVE")
+            await_equal(leader, follower, f"/v1/health/service/api?peer={name}&stale")
+
+    for name, server in peers.items():
+        ok(follower, "DELETE", f"/v1/peering/{name}")
+        await_state(server, name, "TERMINATED")
+    becomes(lambda: follower.get("/v1/peerings"), [], "the deletions")
+    for agent in (leader, follower, outside["ours"]):
+        agent.assert_clean()
+
+
+@pytest.mark.parametrize(("kind", "sets_port"), [("ours", False), ("consul", True), ("consul", False)])
+def test_a_dialer_learns_the_address_of_a_server_of_the_other_kind(kind, sets_port, start, net, programs):
+    """Without `ports.grpc_tls` at our server, a leader of Consul names it only on the next stream."""
+    leader = founder(start, programs[kind], "first", f"{net}.1", *PRESENTING[kind])
+    dialer = founder(start, OURS, "dialer", f"{net}.11")
+    export(leader, "db", "p")
+    peer(leader, dialer, "p")
+    flags = *PRESENTING[OTHER[kind]], *(["-hcl=ports { grpc_tls=8503 }"] if sets_port else [])
+    follower = member(start, programs[OTHER[kind]], "second", f"{net}.2", leader, "-server", *flags)
+    becomes(lambda: len(leader.get("/v1/operator/autopilot/state")["Voters"]), 2, "two voters")
+    if kind == "consul" and not sets_port:
+        dialer.close()
+        dialer.start().wait_leader()
+    both = [f"{leader.ip}:8503", f"{follower.ip}:8503"]
+    becomes(lambda: sorted(dialer.get("/v1/peering/p")["PeerServerAddresses"]), both, "the addresses")
+    hand_over(leader, follower)
+    register(follower, "db", "192.0.2.1")
+    await_import(dialer, "db", "p", "192.0.2.1")
+    dialer.assert_clean()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_client_agent_peers_and_reads_imports_under_servers_of_the_other_kind(kind, start, net, programs):
+    server = founder(start, programs[OTHER[kind]], "server", f"{net}.1")
+    client = member(start, programs[kind], "client", f"{net}.2", server)
+    far = founder(start, OURS, "far", f"{net}.11")
+
+    def run(*words):
+        code, output = client.command(programs[kind], *words)
+        assert code == 0, output
+        return output
+
+    register(far, "db", "192.0.2.1")
+    register(server, "db", "198.51.100.1")
+    export(far, "db", "in", "out")
+    token = run("peering", "generate-token", "-name=in").split()[0]
+    ok(far, "POST", "/v1/peering/establish", {"PeerName": "in", "PeeringToken": token})
+    token = ok(far, "POST", "/v1/peering/token", {"PeerName": "out"})["PeeringToken"]
+    established = run("peering", "establish", "-name=out", f"-peering-token={token}")
+    assert "Successfully established" in established
+    run("services", "export", "-name=db", "-consumer-peers=out")
+    await_import(far, "db", "out", "198.51.100.1")
+    for name in ("in", "out"):
+        await_import(client, "db", name, "192.0.2.1")
+    assert [line.split()[:4] for line in run("peering", "list").splitlines()[1:3]] == [
+        ["in", "ACTIVE", "1", "0"],
+        ["out", "ACTIVE", "1", "1"],
+    ]
+    assert "State:        ACTIVE" in run("peering", "read", "-name=out")
+    assert resolved(client, "db.service.out.peer.consul.") == ["192.0.2.1"]
+    assert resolved(client, "db-host.node.out.peer.consul.") == ["192.0.2.1"]
+    assert resolved(client, "db.service.consul.") == ["198.51.100.1"]
+
+    # `near` keeps a client agent from streaming.
+    for host, (option, backend) in enumerate((("", "streaming"), ("&near=_agent", "blocking-query")), 2):
+        path = f"/v1/health/service/db?peer=out{option}"
+        index = client.request("GET", f"{path}&index=1").index
+        with ThreadPoolExecutor() as pool:
+            waiting = pool.submit(client.request, "GET", f"{path}&index={index}&wait=60s")
+            register(far, "db", f"192.0.2.{host}")
+            response = waiting.result()
+        assert [row["Node"]["Address"] for row in response.body] == [f"192.0.2.{host}"]
+        assert kind == "ours" or response.headers["x-consul-query-backend"] == backend
+
+    cached = "/v1/health/service/db?peer=out&cached"
+    wait_for(lambda: client.get(cached), what="the cached instance")
+    run("peering", "delete", "-name=out")
+    becomes(lambda: client.get(cached), [], "the end of the cached instance")
+    becomes(lambda: client.request("GET", "/v1/peering/out").status, 404, "the deletion")
+    for agent in (server, client, far):
+        agent.assert_clean()
+
+
+def test_our_server_takes_over_the_peerings_in_a_snapshot_of_consul(start, net, real_116):
+    """It replaces Consul at the same address, as acceptor and as dialer."""
+    old, far = founder(start, real_116, "old", f"{net}.1"), founder(start, real_116, "far", f"{net}.11")
+    for server, service in ((old, "db"), (far, "api")):
+        register(server, service, "192.0.2.1")
+        export(server, service, "in", "out")
+    peer(old, far, "in")
+    peer(far, old, "out")
+    for name in ("in", "out"):
+        await_import(old, "api", name, "192.0.2.1")
+        await_import(far, "db", name, "192.0.2.1")
+    paths = [f"/v1/health/service/api?peer={name}" for name in ("in", "out")]
+    rows, archive = [old.get(path) for path in paths], old.call("GET", "/v1/snapshot").body
+    old.kill()
+    far.kill()
+
+    new = founder(start, OURS, "new", old.ip)
+    ok(new, "PUT", "/v1/snapshot", archive)
+    assert [new.get(path) for path in paths] == rows
+    assert "not applied" not in new.out + str(new.get("/v1/status/diagnosis"))
+    far.start().wait_leader()
+    register(new, "db", "192.0.2.2")
+    register(far, "api", "192.0.2.3")
+    for name in ("in", "out"):
+        await_import(far, "db", name, "192.0.2.2")
+        await_import(new, "api", name, "192.0.2.3")
+        await_state(new, name, "ACTIVE")
+    new.assert_clean()
