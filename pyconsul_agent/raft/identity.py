@@ -20,11 +20,14 @@ from pyconsul_agent.raft.types import ANOTHER_LEADER, ANOTHER_LOG, Role
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
+    Claim,
     EntryDigest,
     EntryType,
     InstallSnapshotRequest,
     LogEntry,
     RaftRequest,
+    RequestPreVoteRequest,
+    RequestVoteRequest,
 )
 
 PROPOSAL_PREFIX = b"pyconsul-log-id:"
@@ -148,7 +151,10 @@ def _sender(request: RaftRequest) -> str:
 def _refuse(s: State, request: RaftRequest, now: float) -> str:
     met_foreign(s, _sender(request), (request.addr or b"").decode("utf-8", "replace"), now)
     if isinstance(request, AppendEntriesRequest) and request.claim is not None:
-        _weigh_claim(s, request, now)
+        _weigh_claim(s, request, request.claim, now)
+    elif isinstance(request, RequestVoteRequest | RequestPreVoteRequest) and _is_sole_voter(s):
+        # The other cluster has no leader that could send a claim, perhaps because it misses this very server.
+        _weigh_claim(s, request, Claim(voters=2, last_index=request.last_log_index), now)
     return ANOTHER_LOG
 
 
@@ -168,14 +174,18 @@ def foreign_servers(s: State, now: float) -> list[str]:
 
 
 # -- giving way -------------------------------------------------------------------------------------------------
-def _weigh_claim(s: State, request: AppendEntriesRequest, now: float) -> None:
+def _is_sole_voter(s: State) -> bool:
+    return len(s.voting()) == 1 and is_voter(s.latest, s.me.id)
+
+
+def _weigh_claim(s: State, request: RaftRequest, claim: Claim, now: float) -> None:
     """Stop serving if we are the stray one of two clusters that share a gossip pool.
 
     Client agents use any server of their pool, so keeping the logs apart is not enough: a stray founder would still
     acknowledge their writes. A cluster of several voters that has a leader never gives way.
     """
-    is_sole_voter = len(s.voting()) == 1 and is_voter(s.latest, s.me.id)
-    if s.is_stray or not (is_sole_voter or not s.leader_address) or not _is_outranked(s, request):
+    is_sole_voter = _is_sole_voter(s)
+    if s.is_stray or not (is_sole_voter or not s.leader_address) or not _is_outranked(s, request, claim):
         return
     s.event("raft_stray", address=(request.addr or b"").decode("utf-8", "replace"))
     s.outranked = True
@@ -184,14 +194,13 @@ def _weigh_claim(s: State, request: AppendEntriesRequest, now: float) -> None:
         become_follower(s, now)
 
 
-def _is_outranked(s: State, request: AppendEntriesRequest) -> bool:
+def _is_outranked(s: State, request: RaftRequest, claim: Claim) -> bool:
     """Whether the sender's cluster is ahead in two of: more voters, an older log, a longer log.
 
     No single one is safe. A lone production server may meet a new test cluster, a stray founder may have a wrong clock,
     and it may have taken many writes.
     """
-    assert request.claim is not None
-    has_more_voters = request.claim.voters > len(s.voting())
+    has_more_voters = claim.voters > len(s.voting())
     is_older = bool(request.log_id and s.log_id) and (request.log_id or b"") < s.log_id
-    is_longer = request.claim.last_index > s.log.last
+    is_longer = claim.last_index > s.log.last
     return has_more_voters + is_older + is_longer >= 2

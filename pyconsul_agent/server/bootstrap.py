@@ -125,7 +125,9 @@ class Bootstrapper:
         return False
 
 
-async def bootstrap_alone(raft: RaftNode, config: ServerConfig) -> None:
-    """The first start of a server that is to be a cluster by itself (`-bootstrap`, `-bootstrap-expect=1`)."""
-    if (config.bootstrap or config.expect == 1) and raft.last_index == 0 and raft.term == 0:
-        await raft.bootstrap(Configuration(servers=(config.raft_server,)))
+async def bootstrap_alone(raft: RaftNode, config: ServerConfig) -> bool:
+    """Found a cluster at the first start with `-bootstrap` or `-bootstrap-expect=1`. Return whether that happened."""
+    if not (config.bootstrap or config.expect == 1) or raft.last_index or raft.term:
+        return False
+    await raft.bootstrap(Configuration(servers=(config.raft_server,)))
+    return True

@@ -13,6 +13,7 @@ from pyconsul_agent.env.base import Address, Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
@@ -62,6 +63,8 @@ ReplyT = TypeVar("ReplyT")
 MakeEnrolling = Callable[[Core, Remote, Callable[[], bool]], ServerEnrollment]
 """Its last argument tells whether this server leads and is ready."""
 
+NEW_FOUNDER_S = 60.0
+
 
 class ServerNode(ServerDelegate):
     """Implements `agent.delegate.Delegate` for server mode."""
@@ -88,6 +91,7 @@ class ServerNode(ServerDelegate):
         self._core = core
         self._log = log
         self._leaving = False
+        self._is_new_founder = False
         self._stopped = False
         self._tasks = TaskOwner(log)
         self.machine = core.machine
@@ -123,7 +127,7 @@ class ServerNode(ServerDelegate):
             guard=access.guard, strip_local_token=access.strip_local_token, admit_large=access.admit_large,
             off={} if config.acl else {"ACL": ACLS_OFF},
             datacenter=config.datacenter, primary_datacenter=config.primary_datacenter,
-            is_leaving=lambda: self._leaving or core.raft.is_stray,
+            is_leaving=lambda: self._leaving or core.raft.is_stray or self._may_be_stray(),
             settled=lambda: core.raft.settled, version=core.store.version,
             caught_up=lambda: core.raft.has_caught_up and state_watch.is_usable(), replies=core.pool.equal_replies,
             is_transferring=lambda: core.raft.is_transferring,
@@ -255,7 +259,21 @@ class ServerNode(ServerDelegate):
         if self._raft.is_leader:
             self._leader.leadership(True, self._raft.term)
         # Last, so that a lone server knows itself as a member before it elects itself.
-        await bootstrap_alone(self._raft, self._config)
+        if await bootstrap_alone(self._raft, self._config):
+            self._is_new_founder = True
+            self._tasks.start(self._outgrow_founding(), "new founder")
+
+    async def _outgrow_founding(self) -> None:
+        await sleep(NEW_FOUNDER_S)
+        self._is_new_founder = False
+
+    def _may_be_stray(self) -> bool:
+        """Return whether this server has just founded a cluster, and has met a server of another one.
+
+        It is then most likely that cluster's first server with an emptied disk, and the client agents still call it.
+        It gives way when the others next contact it. What it acknowledged until then would be lost.
+        """
+        return self._is_new_founder and bool(self._raft.foreign_servers())
 
     async def restored(self) -> None:
         """Return when the state that was on disk is in place."""

@@ -115,7 +115,7 @@ class Oracle:
         for node in self._site.cluster.nodes.values():
             if node.ip in alive and not await self.write(node):
                 raise FalseClaim(f"all is well at {witness}, but a write through {node} fails")
-        await self.test_nothing_is_lost()
+        await self.test_nothing_is_lost([node for node in self.members if node.ip in alive])
 
     async def test_failure_tolerance(self, *, leader_first):
         """Stop as many voters as the cluster says it can lose, and require a write. Return the stopped machines."""
@@ -140,10 +140,10 @@ class Oracle:
             await asyncio.sleep(1)
         return victims
 
-    async def test_nothing_is_lost(self):
-        """Require every acknowledged write in a consistent read at every member."""
+    async def test_nothing_is_lost(self, nodes=None):
+        """Require every acknowledged write in a consistent read at these members, by default at all."""
         expected, deadline = set(self.acknowledged), self._now() + RECOVERY_S
-        for node in self.members:
+        for node in nodes or self.members:
             while (rows := await self._all_keys(node)) is None:
                 assert self._now() < deadline, f"{node} serves no read\n{self._site.cluster.describe()}"
                 await asyncio.sleep(2)

@@ -30,7 +30,7 @@ def few_heartbeats(monkeypatch):
     monkeypatch.setattr(replication, "HEARTBEAT_S", HEARTBEAT_S)
 
 
-@pytest.mark.parametrize("seed", [1, *seeds([2, 3, 4], long=200)])
+@pytest.mark.parametrize("seed", [1, *seeds([2, 3, 4, 407922744, 407922752], long=200)])
 def test_what_a_cluster_claims_about_its_health_is_true(seed):
     async def scenario(site):
         draw = site.world.draw("layout")
@@ -126,5 +126,21 @@ def test_the_oracle_catches_a_lost_write():
         server.start()
         with pytest.raises(FalseClaim, match="acknowledged writes are lost"):
             await oracle.test_nothing_is_lost()
+
+    simulate(scenario)
+
+
+def test_a_wiped_founder_gives_way_to_servers_that_cannot_elect_a_leader():
+    async def scenario(site):
+        oracle = await start_cluster(site, is_enrolled=False, has_founder=True)
+        founder, follower, _ = site.cluster.servers
+        faults = Faults(site, oracle, is_enrolled=False)
+        faults.undialable(follower)
+        assert await oracle.write(founder)  # the follower lacks it, so it cannot be elected either
+        faults.wiped_disk(founder)
+        await site.cluster.until("it meets the others", lambda: founder.running and founder.raft.foreign_servers(), 10)
+        assert not await oracle.write(founder)
+        await asyncio.sleep(5)
+        assert founder.raft.is_stray and site.cluster.leader is None
 
     simulate(scenario)
