@@ -150,8 +150,6 @@ NOT_WALKED = {
     "History.Changes",
     "History.Kept",
     "KVS.Expiries",
-    "Peering.Exports",
-    "Peering.States",
     "Peering.TrustBundles",
 }
 """The journal, expiring keys and peerings have simulations of their own."""
