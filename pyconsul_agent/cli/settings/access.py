@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -218,19 +219,27 @@ def _plan_deletions(
     if not (old_roles or old_policies):
         return set()
     token = api.json(call(ACL.own_token))
-    needed = {
-        link["ID"]: "the token of this command" for name in ("Policies", "Roles") for link in token.get(name) or ()
-    }
+    needed = {link["ID"]: "the token of this command" for link in _links(token)}
     for name, role in roles.items():
         if name not in files.roles and role not in old_roles:
             needed |= {link["ID"]: f"the role {role['Name']}" for link in role.get("Policies") or ()}
     changes = [(Change(DELETE, "role", role["Name"], json_file(stored_role(role))), role) for role in old_roles]
     changes += [(Change(DELETE, "policy", policy["Name"], _policy_text(policy)), policy) for policy in old_policies]
+    users = Counter(link["ID"] for each in api.json(call(ACL.tokens)) or () for link in _links(each))
     for change, stored in changes:
+        if count := users[stored["ID"]]:
+            plan.notes.append(
+                f"Warning: pruning {change} takes it from {count} of the tokens. Creating it again does not undo that"
+            )
         if stored["ID"] in needed:
             plan.errors.append(f"Cannot prune {change}: {needed[stored['ID']]} uses it")
         plan.deletions.append(Step([change], partial(_perform, api, change, None, stored)))
     return {policy["Name"].lower() for policy in old_policies}
+
+
+def _links(token: Document) -> list[Document]:
+    """Return a token's policies and roles."""
+    return [link for name in ("Policies", "Roles") for link in token.get(name) or ()]
 
 
 def _perform(api: API, change: Change, body: Document | None, stored: Document | None) -> None:

@@ -260,3 +260,10 @@ def test_a_directory_with_only_leftovers_prunes_nothing(site):
     site.write({"kv/moved/.DS_Store": "", "kv/moved/sub/a~": "", "kv/emptied/.gitkeep": ""})
     code, _, err = site.apply("-prune")
     assert (code, set(site.keys())) == (0, {"moved/a"}) and "kv/moved: it has only ignored files" in err
+
+
+def test_pruning_a_policy_that_tokens_have_is_announced(site):
+    site.token(RULES)
+    site.write({"policies/other.hcl": RULES})
+    code, _, err = site.apply("-prune", "-dry-run")
+    assert code == 2 and "takes it from 1 of the tokens" in err
