@@ -3,6 +3,7 @@
 import asyncio
 import json
 import math
+from contextlib import suppress
 
 import pytest
 
@@ -34,7 +35,8 @@ class Receiver:
         length = int(head.lower().partition("content-length: ")[2].split()[0])
         message, status = json.loads(await reader.readexactly(length)), self.status
         if status is None:
-            await reader.read()
+            with suppress(ConnectionResetError):  # the sender may be killed while it waits
+                await reader.read()
         else:
             writer.write(b"HTTP/1.1 %d Status\r\nContent-Length: 0\r\n\r\n" % status)
         if status == 200:
