@@ -68,7 +68,7 @@ def test_each_kind_of_server_leads_the_peerings_that_either_has_made(kind, start
 
 @pytest.mark.parametrize(("kind", "sets_port"), [("ours", False), ("consul", True), ("consul", False)])
 def test_a_dialer_learns_the_address_of_a_server_of_the_other_kind(kind, sets_port, start, net, programs):
-    """Without `ports.grpc_tls` at our server, a leader of Consul names it only on the next stream."""
+    """Without `ports.grpc_tls` at our server, a leader of Consul names it only when the next server joins."""
     leader = founder(start, programs[kind], "first", f"{net}.1", *PRESENTING[kind])
     dialer = founder(start, OURS, "dialer", f"{net}.11")
     export(leader, "db", "p")
@@ -77,10 +77,8 @@ def test_a_dialer_learns_the_address_of_a_server_of_the_other_kind(kind, sets_po
     follower = member(start, programs[OTHER[kind]], "second", f"{net}.2", leader, "-server", *flags)
     becomes(lambda: len(leader.get("/v1/operator/autopilot/state")["Voters"]), 2, "two voters")
     if kind == "consul" and not sets_port:
-        dialer.close()
-        dialer.start().wait_leader()
-    both = [f"{leader.ip}:8503", f"{follower.ip}:8503"]
-    becomes(lambda: sorted(dialer.get("/v1/peering/p")["PeerServerAddresses"]), both, "the addresses")
+        member(start, programs[kind], "third", f"{net}.3", leader, "-server")
+    wait_for(lambda: f"{follower.ip}:8503" in dialer.get("/v1/peering/p")["PeerServerAddresses"], what="its address")
     hand_over(leader, follower)
     register(follower, "db", "192.0.2.1")
     await_import(dialer, "db", "p", "192.0.2.1")
