@@ -47,7 +47,7 @@ class Difference:
     @property
     def may_be_delay(self) -> bool:
         """Whether more time could end it."""
-        return self.harm in ("watch", "cache") or bool(self.read and self.read.is_local)
+        return self.harm in ("watch", "cache") or bool(self.read and (self.read.is_local or self.read.is_imported))
 
     @property
     def kind(self) -> str:

@@ -55,11 +55,11 @@ def _cases(config: pytest.Config) -> list[tuple[str, str, int]]:
         (layout, family)
         for layout in config.getoption("layouts").split(",")
         for family in config.getoption("families").split(",")
-        if not (FAMILIES[family].is_local and layout in LEADERS)
-        and (family != "later" or config.getoption("beside") == LATER)
+        if not ((FAMILIES[family].is_local or FAMILIES[family].is_peered) and layout in LEADERS)
+        and (family not in ("later", "peering") or config.getoption("beside") == LATER)
     ]
     cases = [(*choices[seed % len(choices)], seed) for seed in _seeds(config) if choices]
-    return sorted(cases, key=lambda case: (case[0], case[1] == "acl", FAMILIES[case[1]].is_local))
+    return sorted(cases, key=lambda case: (case[0], case[1] == "acl", case[1] == "peering", FAMILIES[case[1]].is_local))
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -91,9 +91,9 @@ def pair_of(pytestconfig: pytest.Config) -> Iterator[Callable[..., Pair]]:
     with claimed_net(own("127.0.77")) as net:
         pair = Pair(Setup(ours, real), net)
 
-        def pair_of(layout: str, acl: bool, grpc: bool = False) -> Pair:
+        def pair_of(layout: str, acl: bool, grpc: bool = False, peered: bool = False) -> Pair:
             nonlocal pair
-            if pair.setup != (setup := Setup(ours, real, layout, acl, grpc)):
+            if pair.setup != (setup := Setup(ours, real, layout, acl, grpc, peered)):
                 pair.close()
                 pair = Pair(setup, net)
             return pair

@@ -47,6 +47,8 @@ ACL_VIEWS = """acl/policy/name/p1 acl/role/name/r1 @acl/token/self @kv/?recurse 
     @config/service-defaults"""
 UI_VIEWS = """internal/ui/services internal/ui/nodes internal/ui/gateway-services-nodes/{g}
     internal/ui/gateway-intentions/{g} internal/ui/service-topology/{s}?kind="""
+PEER_VIEWS = """health/service/{s}?peer=p health/service/web?passing&peer=p health/service/web?tag=v1&peer=p
+    SRV:{s}.service.p.peer A:{n}.node.p.peer"""
 LATER_READS = re.compile(r"\.virtual|merge-central-config|catalog/services\?filter")
 """Additions that our default version answers and 1.10.11 does not."""
 
@@ -61,6 +63,8 @@ class Family:
     length: int = 60
     is_local: bool = False
     """Whether it registers services at the agent, which servers of one cluster do not share."""
+    is_peered: bool = False
+    """Whether each server exports to a cluster of its own kind, which gets the reads of imported rows."""
 
 
 ALL_ROWS = f"{CATALOG_ROWS} {MESH_ROWS}"
@@ -99,6 +103,13 @@ FAMILIES = {
     ),
     "envoy": Family(
         "local:5 local_end:1 entry:8 intention:3 instance:4", "agent/checks", "ENVOY:{p}", length=25, is_local=True
+    ),
+    "peering": Family(
+        "register:8 deregister:3 txn:2 export:2",
+        f"config/exported-services {CATALOG_ROWS}",
+        PEER_VIEWS,
+        length=30,
+        is_peered=True,
     ),
 }
 POOLS = {"{n}": NODES, "{s}": SERVICES, "{g}": GATEWAYS, "{k}": KEYS, "{c}": KINDS, "{p}": PROXIES}

@@ -15,6 +15,8 @@ Json = dict[str, Any]
 ROOT, ABSENT, *_FIXED = (f"{n:08x}-0000-4000-8000-000000000000" for n in range(0xA0, 0xAC))
 NODE_IDS, SECRETS, ACCESSORS, AGENT_IDS = _FIXED[:3], _FIXED[3:5], _FIXED[5:7], _FIXED[7:]
 SNAPSHOT = "/v1/snapshot"
+PEER = "p"
+"""The name of the peering, at both of its ends."""
 JUST_BEFORE = "<a snapshot taken just before>"
 
 
@@ -42,6 +44,11 @@ class Request:
     def is_local(self) -> bool:
         """Whether it concerns the agent's own services, which follow the servers' state with a delay."""
         return self.method == "ENVOY" or self.path.startswith("/v1/agent/")
+
+    @property
+    def is_imported(self) -> bool:
+        """Whether it is asked at the cluster peer, whose rows also follow with a delay."""
+        return self.path.endswith((f"peer={PEER}", f".{PEER}.peer"))
 
 
 @dataclass(frozen=True)

@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from conformance.differences.agents import Agent, ConsulDeadlock, Program, configuration, prepare
-from conformance.differences.caller import Caller
+from conformance.differences.caller import Caller, Line
 from conformance.differences.compare import Difference, compare
 from conformance.differences.families import KINDS, NODES
-from conformance.differences.messages import SNAPSHOT, Json, Reply, Request
+from conformance.differences.messages import PEER, SNAPSHOT, Json, Reply, Request
 from conformance.differences.watchers import REFRESHED, Watchers
 from tests.support.waiting import until
 
@@ -48,6 +48,7 @@ class Setup:
     acl: bool = False
     grpc: bool = True
     """Only proxies need the port, which a server of Consul also shows in the catalog."""
+    peered: bool = False
 
 
 class Side:
@@ -59,6 +60,38 @@ class Side:
         self.watchers = Watchers(asked, self.caller)
         self.empty = b""
         """The snapshot at which every sequence begins."""
+        self._importer: Caller | None = None
+
+    def read(self, request: Request) -> Reply:
+        """Return the normalized response, from the cluster peer if the read is for imported rows."""
+        if self._importer is None or not request.is_imported:
+            return self.caller.read(request)
+        reply = self._importer.read(request)
+        # Consul does not give an imported check the tags that its instance gets later. The manual says so.
+        for row in reply.body if request.method == "GET" and reply.status == 200 else ():
+            for check in row["Checks"]:
+                check.pop("ServiceTags", None)
+        return reply
+
+    def export_to(self, importer: Agent) -> None:
+        """Peer with another cluster at the start of each sequence."""
+        importer.wait_for(lambda: b"RootCert" in importer.http("GET", "/v1/connect/ca/roots").body, "the CA")
+        self._importer = Caller(importer)
+
+    def _peer(self, importer: Line) -> None:
+        def establishes() -> bool:
+            made = importer.http("POST", "/v1/peering/token", json.dumps({"PeerName": PEER}).encode())
+            asked = {"PeerName": PEER} | json.loads(made.body)
+            return self.server.http("POST", "/v1/peering/establish", json.dumps(asked).encode()).status == 200
+
+        importer.wait_for(establishes, "the peering")
+        importer.wait_for(lambda: b"ACTIVE" in importer.http("GET", "/v1/peerings").body, "the stream")
+
+    def _unpeer(self, importer: Line) -> None:
+        """A stream of Consul that opens during a restore can go on exporting the earlier state."""
+        for end in (self.server, importer):
+            end.http("DELETE", f"/v1/peering/{PEER}")
+            end.wait_for(lambda end=end: end.http("GET", f"/v1/peering/{PEER}").status == 404, "the deletion")
 
     def delete_entries(self) -> bool:
         """Delete the config entries; False if some remain because they need one another."""
@@ -71,11 +104,15 @@ class Side:
 
     def restore(self) -> None:
         """Return to the empty state."""
+        if self._importer:
+            self._unpeer(self._importer.line)
         for what in ("service", "check"):
             for name in json.loads(self.asked.http("GET", f"/v1/agent/{what}s").body):
                 self.asked.http("PUT", f"/v1/agent/{what}/deregister/{name}")
         if (reply := self.server.http("PUT", SNAPSHOT, self.empty)).status != 200:
             raise OSError(f"{self.server.address} restores no snapshot: {reply.body}")
+        if self._importer:
+            self._peer(self._importer.line)
 
 
 class Pair:
@@ -146,6 +183,8 @@ class Pair:
             leader.wait_for(lambda: leader.http("GET", path).body.count(b'"Voter":true') == 2, "two voters")
         for side in sides if self._leader is None else [sides[self._leader]]:
             prepare(side.caller, self.setup.real.version)
+            if self.setup.peered:
+                side.export_to(self._importer(sides.index(side)))
             side.empty = side.server.http("GET", SNAPSHOT).body
         self.sides = sides
 
@@ -158,6 +197,12 @@ class Pair:
             program = self.setup.real if self.setup.layout == "crossed" else program
             asked = self._agent(program, "client", 21 + at, self._joining(11 + at), number=2)
         return Side(server, asked, exact=is_mixed)
+
+    def _importer(self, at: int) -> Agent:
+        program = (self.setup.ours, self.setup.real)[at]
+        ports = configuration(program.version, acl=False, grpc=False)["ports"] | {"grpc_tls": 8503}
+        connect = {"enabled": True}  # with a trust domain of its own
+        return self._agent(program, "importer", 31 + at, {"bootstrap": True, "ports": ports, "connect": connect}, 1)
 
     def _joining(self, host: int) -> Json:
         return {"retry_join": [f"{self._net}.{host}"], "retry_interval": "1s"}
@@ -236,7 +281,7 @@ class Pair:
             time.sleep(COALESCE_S)
         found = []
         for read in reads:
-            if read.is_local:
+            if read.is_local or read.is_imported:
                 found += self._at_last(read, known, watch_s + CATCH_UP_S)
                 continue
             ours, real = (side.caller.read(read) for side in self.sides)
@@ -277,7 +322,7 @@ class Pair:
         found: list[Difference] = []
 
         def has_nothing_new() -> bool:
-            ours, real = (side.caller.read(read) for side in self.sides)
+            ours, real = (side.read(read) for side in self.sides)
             found[:] = compare(ours, real, read)
             return all(each in known for each in found)
 

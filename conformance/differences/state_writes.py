@@ -103,7 +103,7 @@ class StateWriter:
             {"Kind": "ingress-gateway", "Service": "in"},
             {"Kind": "terminating-gateway", "Service": "out"},
         ]
-        return body if self.family in ("kv", "catalog") else body | self.one(*forms)
+        return body if self.family in ("kv", "catalog", "peering") else body | self.one(*forms)
 
     def check(self, service: str) -> Json:
         check = "serfHealth" if self.family == "catalog" and self.random.random() < 0.1 else self.name(CHECKS)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.differences.families import FAMILIES, GATEWAYS, NODES, SERVICES
-from conformance.differences.messages import JUST_BEFORE, SECRETS, SNAPSHOT, Json, Request
+from conformance.differences.messages import JUST_BEFORE, PEER, SECRETS, SNAPSHOT, Json, Request
 from conformance.differences.shrink import smaller
 from conformance.differences.state_writes import StateWriter
 
@@ -31,9 +31,12 @@ class Writer(StateWriter):
         if self.family == "envoy" and self.random.random() < 0.7:  # routers, splitters and permissions need it
             defaults = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
             steps.append(Request("PUT", "/v1/config", defaults))
+        if family.is_peered:
+            steps.append(self.export())
+        restores = not (family.is_local or family.is_peered)
         while len(steps) < family.length:
             draw, earlier = self.random.random(), self.one(*steps[-12:])
-            if draw < 0.02 and not family.is_local and not NOT_RESTORED.search(str(steps)):
+            if draw < 0.02 and restores and not NOT_RESTORED.search(str(steps)):
                 steps.append(Request("PUT", SNAPSHOT, JUST_BEFORE))
             elif draw < 0.2 and not earlier.makes:  # the same again, or with one member less
                 body = earlier.body if family.is_local else self.one(earlier.body, *smaller(earlier.body))
@@ -45,6 +48,14 @@ class Writer(StateWriter):
         if family.is_local and '"Limits"' in " ".join(map(str, steps)):  # the manual says how the two are merged
             steps = [replace(step, body=_without(step.body, {"limits"})) for step in steps]
         return steps if later else [_as_of_1_10(step) for step in steps]
+
+    def export(self) -> Request:
+        """Replace the exports to the cluster peer, or delete them."""
+        if self.random.random() < 0.1:
+            return Request("DELETE", "/v1/config/exported-services/default")
+        names = self.one(["*"], SERVICES, self.few(SERVICES, 1))
+        services = [{"Name": name, "Consumers": [{"Peer": PEER}]} for name in names]
+        return Request("PUT", "/v1/config", {"Kind": "exported-services", "Name": "default", "Services": services})
 
     # --- services of the agent ------------------------------------------------------------------------------------
 

@@ -68,7 +68,8 @@ def imported_form(data: bytes, peer: str, service_name: str) -> Instance:
     # Consul's servers cannot apply a node ID that is no UUID, or a reserved key in an instance's metadata.
     node_id = "" if node_id_problem(node.id) else node.id.lower()
     meta = {key: value for key, value in (service.meta or {}).items() if not key.startswith(META_RESERVED_PREFIX)}
-    node = replace(node, id=node_id, peer_name=peer, create_index=0, modify_index=0)
+    # compat: Consul does not store the locality of a peer's node.
+    node = replace(node, id=node_id, peer_name=peer, locality=None, create_index=0, modify_index=0)
     service = stored_form(replace(_without_virtual_ip(service), meta=meta or None, peer_name=peer))
     return node, replace(service, create_index=0, modify_index=0), _overall_check(node, service, row.checks)
 
