@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.fsm.opaque.rows import MessageTable
-from pyconsul_agent.state.store import PEERING_INDEX, Txn, row_id, uuid_key
+from pyconsul_agent.state.store import PEERING_INDEX, Store, Txn, row_id, uuid_key
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raw_message import RawMessage
@@ -47,6 +47,12 @@ SECRETS = MessageTable(
     _id,
     lambda row: [row_id(each) for each in secrets_of(row) if each],
 )
+
+
+def standing_peerings(store: Store) -> tuple[str, ...]:
+    """Return the names of the peerings that have not ended."""
+    peerings = (RawMessage(row.data) for row in PEERINGS.all(store.tables))
+    return tuple(peering.text(NAME) for peering in peerings if not _has_ended(peering))
 
 
 def _dials(peering: RawMessage) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetTimeout, NoLeader, RPCError
+from pyconsul_agent.fsm.opaque.peering import standing_peerings
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
@@ -18,7 +19,6 @@ from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.presence import Presence
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.server.enrollment.tokens import is_of_enrollment
-from pyconsul_agent.server.peering.findings import standing_peerings
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.acl_builtin import ANONYMOUS_ID

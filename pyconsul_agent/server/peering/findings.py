@@ -1,22 +1,13 @@
-"""Finds the names of peers that an operator has to attend to. Pure."""
+"""Finds the names of peers that the configuration uses, but that no peering has. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from pyconsul_agent.fsm.opaque.peering import PEERINGS
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_kinds import EXPORTED_SERVICES
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
-
-
-def standing_peerings(store: Store) -> tuple[str, ...]:
-    """Return the names of the peerings that have not ended."""
-    from pyconsul_agent.wire.peering import PEERING
-
-    peerings = (PEERING.decode(row.data) for row in PEERINGS.all(store.tables))
-    return tuple(peering.name for peering in peerings if not peering.has_ended)
 
 
 def unknown_peers(store: Store, known: set[str]) -> dict[str, str]:
