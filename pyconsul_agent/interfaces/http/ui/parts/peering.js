@@ -135,7 +135,7 @@ export function establish() {
     action: "Establish",
     async send(value) {
       const body = { PeerName: value("peer"), PeeringToken: value("token").replace(/\s+/g, "") };
-      await ask("/v1/peering/establish", { method: "POST", body });
+      await ask("/v1/peering/establish?await-imports", { method: "POST", body });
       notice(`Established the peering with ${body.PeerName}`);
     },
   });
