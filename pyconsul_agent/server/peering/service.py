@@ -24,7 +24,6 @@ from pyconsul_agent.server.peering.rows import SIGNING_KEY, PeeringRows, is_same
 from pyconsul_agent.server.peering.status import STORING_S_MAX
 from pyconsul_agent.server.peering.tokens import Tokens
 from pyconsul_agent.server.protocols import Remote
-from pyconsul_agent.state.peer_catalog import peer_catalog
 from pyconsul_agent.state.system import SERVER_TOKEN
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.connect_ca import CASignRequest, IssuedCert
@@ -180,11 +179,7 @@ class PeeringService:
             state, cause = PeeringState.PENDING, "the token has expired unused"
         else:
             state, cause = PeeringState.PENDING, "the token has not been used"
-        status = link.status(cause)
-        if link.imported is None:  # the peer has sent this leader no list, but earlier imports are still served
-            rows = peer_catalog(self._core.store, peering.name).tables.services.scan()
-            status = replace(status, imported_services=tuple(sorted({row.service.service for row in rows})) or None)
-        return replace(peering, state=state, stream_status=status)
+        return replace(peering, state=state, stream_status=link.status(cause))
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Yield the leader's gauges of each peering that has been established and has not ended."""
