@@ -109,7 +109,7 @@ def peering(method: str, name: str) -> Call[Document]:
 
 def peering_write(action: str, body: Document) -> Call[Document]:
     """A request for a "token", or to "establish" a peering."""
-    query = {"await-imports": ""} if action == "establish" else {}
+    query = {"await-imports": True} if action == "establish" else {}
     return writing("POST", f"/v1/peering/{action}", document, {}, body, query)
 
 

@@ -68,7 +68,7 @@ class Peerings(Group[M]):
     ) -> Call[None]:
         """Peer with the cluster that has generated `peering_token`."""
         body = {"PeerName": name, "PeeringToken": peering_token.strip(), **given(Meta=meta)}
-        return command("POST", f"{PEERING}/establish", options, body, {"await-imports": ""})
+        return command("POST", f"{PEERING}/establish", options, body, {"await-imports": True})
 
     @operation
     def get(self, name: str, **options: Unpack[ReadOptions]) -> Call[Peering | None]:

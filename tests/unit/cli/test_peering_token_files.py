@@ -32,6 +32,7 @@ def test_the_token_in_a_file_is_sent_alone(form, tmp_path, monkeypatch):
     sent = []
 
     def reply(self, call):
+        assert call.target() == "/v1/peering/establish?await-imports=true"
         sent.append(json.loads(call.body)["PeeringToken"])
         return Reply(200, 0, b"{}")
 
