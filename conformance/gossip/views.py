@@ -26,6 +26,8 @@ _RTT = re.compile(r"rtt: ([0-9.]+) ms")
 
 ARRIVAL_S, MISSED_MAX = 5.0, 3
 """Of some dozens of events fired in a row, so many may wait for that push/pull."""
+HIDDEN_TAGS = ("pyconsul", "pyconsul_can")
+"""Our own tags, which only Consul shows."""
 
 
 def pool(agent: Agent, *, wan: bool = False) -> dict[str, Member]:
@@ -35,7 +37,7 @@ def pool(agent: Agent, *, wan: bool = False) -> dict[str, Member]:
         row["Name"]: (
             WORDS.get(row["Status"], "?"),
             f"{row['Addr']}:{row['Port']}",
-            tuple(sorted(tag for tag in row["Tags"].items() if tag[0] != "pyconsul")),  # which only Consul shows
+            tuple(sorted(tag for tag in row["Tags"].items() if tag[0] not in HIDDEN_TAGS)),
         )
         for row in rows
     }
