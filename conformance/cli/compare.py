@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from conformance.http.compare import UUID
+from pyconsul_agent.cli.listings import ANONYMOUS_ADVICE
 
 USAGE = "{{USAGE}}"
 MORE_LOG_LINES = "{{MORE LOG LINES}}"
@@ -28,6 +29,8 @@ NOTICED = re.compile(
 )
 """Lines that users wait for; the other lines of a log are our own words (docs/reference/differences.md)."""
 
+WITHOUT_TOKEN = frozenset({"acl-deny-catalog", "denied-intention-list", "denied-config-list"})
+"""Runs in which we first say that the result is empty for lack of a token (docs/reference/differences.md)."""
 WHILE_LEAVING = {"env-bad-ssl", "env-rpc-addr-ignored", "members-one-server"}
 """Recorded in the moment in which a member was leaving, or had just been ended."""
 UNORDERED = {"exec", "keyring"}
@@ -55,6 +58,8 @@ class Result:
 def problems(run: Mapping[str, Any], ours: Result, hostname: str) -> list[str]:
     """What differs, in words; empty when the run is as recorded."""
     found: list[str] = []
+    if run["name"] in WITHOUT_TOKEN:
+        run = {**run, "stderr": f"{ANONYMOUS_ADVICE}\n{run['stderr']}"}
     if ours.code != run["exit"]:
         found.append(f"exit code {ours.code}, recorded {run['exit']}")
     for stream, mine in (("stdout", ours.out), ("stderr", ours.err)):
