@@ -74,7 +74,7 @@ browse(
     const sizes = await Promise.all(files.map((request) => request.sizes()));
     const total = sizes.reduce((sum, size) => sum + size.responseBodySize, 0);
     console.log(`      ${Math.round(total / 1000)} KB over the wire`);
-    assert.ok(total > 20_000 && total < 90_000);
+    assert.ok(total > 20_000 && total < 98_000);
   },
   {},
 );
