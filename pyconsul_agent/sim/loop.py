@@ -111,6 +111,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self._timers: list[tuple[float, float, int, asyncio.TimerHandle]] = []
         self._timer_count = 0
         self._object_count = 0
+        self._generator_owners: dict[int, Owner | None] = {}
         self._cancelled_count = 0
         self._next_gc = GC_STEPS if collect_garbage else None
         self._ready: collections.deque[asyncio.Handle]
@@ -270,8 +271,14 @@ class SimLoop(asyncio.BaseEventLoop):
         self._object_count += 1
         return self._object_count
 
+    def _asyncgen_firstiter_hook(self, agen: Any) -> None:
+        # By ID, because weak references to a generator are cleared before its finalizer runs.
+        self._generator_owners[id(agen)] = OWNER.get()
+        super()._asyncgen_firstiter_hook(agen)  # type: ignore[misc]
+
     def _asyncgen_finalizer_hook(self, agen: Any) -> None:
-        if is_dead(OWNER.get()):
+        """Close an abandoned generator, unless its process is dead. The collector can find it in any process's turn."""
+        if is_dead(self._generator_owners.pop(id(agen), None)) or is_dead(OWNER.get()):
             return
         super()._asyncgen_finalizer_hook(agen)  # type: ignore[misc]
 

@@ -89,6 +89,32 @@ def test_clean_up_code_of_a_killed_process_has_no_effect():
     run_sim(1, test)
 
 
+def test_a_generator_of_a_killed_process_is_not_resumed_by_whoever_drops_it():
+    async def test(world):
+        ran, generators = [], []
+
+        async def generate():
+            try:
+                yield
+            finally:
+                await asyncio.sleep(1)
+                ran.append("after death")
+
+        async def main(env):
+            generators.append(generate())
+            await anext(generators[0])
+            await forever()
+
+        process = world.process(A, main)
+        await asyncio.sleep(1)
+        process.kill()
+        generators.clear()
+        await asyncio.sleep(5)
+        assert ran == []
+
+    run_sim(1, test)
+
+
 def test_peers_of_a_killed_process_see_an_end():
     async def test(world):
         async def main(env):
