@@ -84,6 +84,25 @@ def test_imported_rows_are_read_by_peer_and_never_taken_for_local_ones():
     simulate(scenario, ports={"dns": DNS_PORT, "serf_wan": -1})
 
 
+def test_a_changed_status_arrives_and_so_does_an_export_that_returns_unchanged():
+    async def scenario(east, west):
+        async def instances():
+            return west.imports()[1]
+
+        await east.register("db")
+        await east.export("west", "db")
+        await peer(east, west)
+        await east.register("db", status="critical")
+        failing = {("host", "db"): ("db", 80, "critical")}
+        await until(west, "the changed status", instances, failing)
+        await east.export("west", "web")
+        await until(west, "the withdrawn export", instances, {})
+        await east.export("west", "db")
+        await until(west, "the returned export", instances, failing)
+
+    simulate(scenario)
+
+
 def test_no_request_changes_an_imported_row():
     async def scenario(east, west):
         await east.register("db")
