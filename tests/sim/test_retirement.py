@@ -89,6 +89,29 @@ def test_servers_that_were_lost_with_the_quorum_can_be_retired_and_replaced(way)
     simulate(scenario)
 
 
+@pytest.mark.parametrize("retired_before_its_return", [False, True])
+def test_a_surviving_client_forgets_retired_servers_that_the_restored_one_has_never_seen(retired_before_its_return):
+    async def scenario(site):
+        *servers, client = await site.whole(**QUIET)
+        archive = await site.snapshot()
+        for server in servers:
+            server.kill()
+        await asyncio.sleep(60)
+        assert {client.statuses()[server.name] for server in servers} == {"failed"}
+        restored = restore(site, site.add(), archive)
+        await leading(site, restored)
+        for server in servers if retired_before_its_return else ():
+            assert (await retire(site, server.name))[0] == 200
+        await site.ok(f"POST {ROUTES}takeover")
+        await site.serving(client, within_s=90)
+        for server in servers:
+            assert (await retire(site, server.name))[0] == 200
+        await asyncio.sleep(10)
+        assert set(client.statuses()) == {restored.name, client.name}
+
+    simulate(scenario)
+
+
 def test_a_retirement_gives_no_use_back_to_a_limited_token():
     async def scenario(site):
         await site.found(**QUIET)

@@ -6,7 +6,7 @@ See docs/internals/decisions/0021-retirement.md.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.record import replace
@@ -16,6 +16,7 @@ from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment import stages
 from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.presence import Presence
+from pyconsul_agent.server.enrollment.rotation import Rotation
 from pyconsul_agent.server.enrollment.rows import Rows
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import CONSUL, SERVER, Machine, OperatorRequest, Retired, Trust
@@ -29,7 +30,7 @@ GOSSIP_KEY_KEPT_S = 3600.0
 
 
 class Retirement(Family):
-    """The leader runs it. `take_out_of_raft` raises RPCError if the other servers would have no quorum."""
+    """The leader runs it."""
 
     def __init__(
         self,
@@ -37,25 +38,33 @@ class Retirement(Family):
         rows: Rows,
         roll: MachineList,
         presence: Presence,
-        take_out_of_raft: Callable[[Machine], Awaitable[None]],
+        rotation: Rotation,
         is_ready: Callable[[], bool],
     ) -> None:
         self._env = core.env
+        self._lan = core.lan
         self._agreed_time = core.agreed_time
         self._log = core.log.named("enrollment")
         self._rows = rows
         self._roll = roll
         self._presence = presence
-        self._take_out_of_raft = take_out_of_raft
+        self._rotation = rotation
         self._is_ready = is_ready
         self._known_key = ("", 0.0)
         """The digest of the gossip key that a retired machine knows, and when this server noticed that."""
 
     @serves(enrollment.RETIRE)
     async def retire(self, request: OperatorRequest) -> Retired:
-        """Retire a machine that is gone. Repeating it succeeds and changes nothing."""
+        """Retire a machine that is gone. Repeating it succeeds, and tells members that have missed it."""
         if not self._is_ready():
             raise NoLeader
+        retired = await self._retire(request)
+        # `prune_strangers` covers the members that this server knows. After a restore, survivors know others.
+        if self._lan.member(retired.name) is None:
+            await self._rotation.forget(retired.name)
+        return retired
+
+    async def _retire(self, request: OperatorRequest) -> Retired:
         probed = self._rows.machine(request.subject)
         if probed is not None and await self._presence.is_living(probed):
             raise RPCError(f"{probed.name} is alive: stop its agent first, or run `cluster remove` if it was stolen")
@@ -78,7 +87,7 @@ class Retirement(Family):
     async def _refuse_key(self, trust: Trust, machine: Machine) -> None:
         """List the key as removed. The machine list then deletes its row, and the join token that the row names."""
         if machine.role == SERVER:
-            await self._take_out_of_raft(machine)
+            await self._rotation.take_out_of_raft(machine)
         if machine.join_token:
             await self._roll.keep_use(machine)
             await self._rows.put(replace(machine, join_token=""))

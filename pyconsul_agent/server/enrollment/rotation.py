@@ -173,7 +173,7 @@ class Rotation(Family):
             return
         if trust.stage == DROP:  # only now a removed machine cannot contradict
             for name in trust.leaving:
-                await self._forget(name)
+                await self.forget(name)
             await self._until_forgotten(trust.leaving)
         async with self._roll.changing() as current:
             if current.generation == trust.generation:
@@ -187,7 +187,7 @@ class Rotation(Family):
             is_gone = member.status in GONE and member.tags.get("id") not in peers
             if is_gone and self._rows.machine(member.name) is None:
                 names.append(member.name)
-        await asyncio.gather(*map(self._forget, names[:PRUNED_AT_ONCE_MAX]))
+        await asyncio.gather(*map(self.forget, names[:PRUNED_AT_ONCE_MAX]))
 
     async def _backdate_authorities(self) -> None:
         """Move the start of CAs that a fast clock has dated. Their keys stay, so no machine is cut off."""
@@ -204,8 +204,8 @@ class Rotation(Family):
         await self._roll.publish(following)
         self._log.info("rotation", stage=following.stage or "done")
 
-    async def _forget(self, name: str) -> None:
-        """Also one that gossip does not know here: after a restore, only the surviving machines do."""
+    async def forget(self, name: str) -> None:
+        """Make all members forget one, even if gossip does not know it here. After a restore, only survivors do."""
         try:
             await self._lan.force_leave(name, prune=True)
         except NetTimeout as error:  # the others find it failed by themselves

@@ -91,7 +91,7 @@ class EnrollmentService:
             is_ready=is_ready,
         )
         self._rotation = Rotation(core, rows, self._roll, identity_store, presence, is_ready)
-        self._retirement = Retirement(core, rows, self._roll, presence, self._rotation.take_out_of_raft, is_ready)
+        self._retirement = Retirement(core, rows, self._roll, presence, self._rotation, is_ready)
         self._issuer = Issuer(rows, self._roll, now=core.agreed_time.estimate_s, servers=self._gossip_addresses)
         self._backups = backups
         self._backup_key = BackupKeyEndpoints(backups.keys, self._roll, is_ready)
