@@ -63,8 +63,10 @@ def test_wan_addresses_are_given_for_another_datacenter_only_and_only_where_conf
 NAMES = {"/v1/kv/": "key", "/v1/health/state/": "any", "/v1/config/": "service-defaults", "/v1/agent/service/": "own"}
 NAMES |= {"/v1/session/info/": "11111111-2222-3333-4444-555555555555", "/v1/agent/connect/ca/leaf/": "web"}
 NAMES |= {"/v1/connect/intentions/match": "?by=source&name=web", "/v1/coordinate/node/": "server"}
-OF_THE_AGENT = ("/v1/agent/", "/v1/event/", "/v1/peerings", "/v1/exported-services")
+OF_THE_AGENT = ("/v1/agent/", "/v1/event/")
 """Routes that the servers do not answer."""
+OF_THE_LEADER = ("/v1/peerings", "/v1/peering/")
+"""Routes that ignore `stale`, because only the leader knows the state of a peering."""
 
 
 def blocking_reads(api):
@@ -122,7 +124,7 @@ def test_without_a_leader_every_route_answers_stale_reads_only_and_within_max_st
             api = await site.client(api)
         await fill(leader)
         await asyncio.sleep(1)
-        lines = [line for line in blocking_reads(api) if not line[4:].startswith(OF_THE_AGENT)]
+        lines = [line for line in blocking_reads(api) if not line[4:].startswith(OF_THE_AGENT + OF_THE_LEADER)]
         before = {line: (await api.ask(line)).status for line in lines}
         leader.node.kill()
         await asyncio.sleep(30)

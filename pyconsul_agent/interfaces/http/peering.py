@@ -123,12 +123,10 @@ class PeeringEndpoints(ServerHandlers):
         return self._json(shown, request, meta_headers(reply))
 
     async def _peerings(self, request: Request) -> IndexedPeerings:
-        asked = replace(DCSpecificRequest(**self._read_fields(request)), allow_stale=False)  # only the leader knows
+        """Ask the leader, even for a stale read: the state of the streams is only in its memory."""
+        asked = replace(DCSpecificRequest(**self._read_fields(request)), allow_stale=False)
         try:
-            reply = await self._delegate.call_peering(methods.PEERING_STATES, asked)
-            if asked.allow_stale and 0 < asked.max_stale_duration < reply.last_contact:
-                reply = await self._delegate.call_peering(methods.PEERING_STATES, replace(asked, allow_stale=False))
-            return reply
+            return await self._delegate.call_peering(methods.PEERING_STATES, asked)
         except UnknownMethod:  # servers that cannot peer have no peerings
             if asked.min_query_index:  # answered at once, a watcher would ask in a tight loop
                 await sleep(seconds(asked.max_query_time or WAIT_DEFAULT))

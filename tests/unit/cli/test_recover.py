@@ -121,7 +121,7 @@ def test_the_next_steps_are_named_only_for_an_enrolled_server(tmp_path):
     path = server(tmp_path, 1, term=3, index=9)
     assert "cluster takeover" not in recover("-yes", path)[1]
     (Path(path) / "enrollment.json").write_text("{}")
-    assert "run `cluster takeover`, then `cluster remove`" in recover("-yes", path)[1]
+    assert "run `cluster takeover`. Then run `cluster retire` for each lost server" in recover("-yes", path)[1]
 
 
 def test_a_quorum_is_told_to_just_start(tmp_path):
