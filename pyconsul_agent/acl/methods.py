@@ -13,8 +13,8 @@ from pyconsul_agent.acl.access import ANYONE, TXN_READS, TXN_WRITES, VALID, Acce
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.filters import redacted_queries, visible
 from pyconsul_agent.acl.rules import READ, WRITE
-from pyconsul_agent.acl.visible import OF_A_SERVICE, reads_config_entry, writes_config_name
-from pyconsul_agent.structs.config_kinds import kind_of, name_of, related_services
+from pyconsul_agent.acl.visible import reads_config_entry, writes_config_name
+from pyconsul_agent.structs.config_kinds import Rights, kind_of, name_of, related_services, rights_of
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.intention_requests import IntentionQueryRequest
 from pyconsul_agent.structs.requests import KVSRequest, ServiceSpecificRequest
@@ -68,7 +68,7 @@ def _writes_config_entry(authorizer: Authorizer, request: ConfigEntryRequest) ->
     if entry is None:
         return True  # the endpoint refuses it
     kind, name = kind_of(entry), name_of(entry)
-    related = related_services(entry) - {name} if kind in OF_A_SERVICE else ()
+    related = related_services(entry) - {name} if rights_of(kind) is Rights.OF_SERVICE else ()
     return writes_config_name(authorizer, kind, name) and all(map(authorizer.service_read, related))
 
 

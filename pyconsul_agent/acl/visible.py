@@ -8,7 +8,7 @@ from typing import TypeVar
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.rules import WRITE
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService, ServiceNode
-from pyconsul_agent.structs.config_kinds import KINDS, ConfigEntry, kind_of, name_of
+from pyconsul_agent.structs.config_kinds import KINDS, ConfigEntry, Rights, kind_of, name_of, rights_of
 from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck, ServiceInfo
 from pyconsul_agent.structs.intention import Intention
@@ -19,10 +19,8 @@ from pyconsul_agent.structs.txn import TxnResult
 
 RowT = TypeVar("RowT")
 
-PUBLIC_KINDS = ("mesh", "proxy-defaults")
+PUBLIC_KINDS = tuple(sorted(kind for kind, row in KINDS.items() if row.rights is Rights.PUBLIC))
 """Config entries that every caller may read."""
-
-OF_A_SERVICE = ("service-defaults", "service-router", "service-splitter", "service-resolver")
 
 
 def kept(
@@ -72,13 +70,14 @@ def sees_config_entry(authorizer: Authorizer, entry: ConfigEntry | None) -> bool
 
 def reads_config_entry(authorizer: Authorizer, kind: str, name: str) -> bool:
     """The same by kind and name."""
-    if kind in PUBLIC_KINDS:
+    rights = rights_of(kind)
+    if rights is Rights.PUBLIC:
         return True
-    if kind == "service-intentions":
+    if rights is Rights.OF_INTENTIONS:
         return authorizer.intention_read(name)
-    if kind in KINDS or kind in ("api-gateway", "bound-api-gateway"):
+    if rights in (Rights.OF_SERVICE, Rights.OF_GATEWAY):
         return authorizer.service_read(name)
-    return authorizer.mesh_read() or (kind == "jwt-provider" and authorizer.services.highest >= WRITE)
+    return authorizer.mesh_read() or (rights is Rights.MESH_OR_ANY_WRITER and authorizer.services.highest >= WRITE)
 
 
 def sees_intention(authorizer: Authorizer, intention: Intention) -> bool:
@@ -130,6 +129,9 @@ def sees_result(authorizer: Authorizer, result: TxnResult) -> bool:
 
 def writes_config_name(authorizer: Authorizer, kind: str, name: str) -> bool:
     """Whether the entry of this kind and name may be replaced or deleted."""
-    if kind == "service-intentions":
+    rights = rights_of(kind)
+    if rights is Rights.OF_INTENTIONS:
         return authorizer.intention_write(name)
-    return authorizer.service_write(name) if kind in OF_A_SERVICE else authorizer.mesh_write()
+    if rights is Rights.OF_SERVICE:
+        return authorizer.service_write(name)
+    return authorizer.mesh_write()

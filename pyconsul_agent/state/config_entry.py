@@ -33,10 +33,10 @@ from pyconsul_agent.structs.config_kinds import (
     EXPORTED_SERVICES,
     INGRESS_GATEWAY,
     JWT_PROVIDER,
-    KINDS,
     MESH,
     PROXY_DEFAULTS,
     PROXY_GLOBAL,
+    REFERENCE_KINDS,
     SERVICE_DEFAULTS,
     SERVICE_INTENTIONS,
     SERVICE_RESOLVER,
@@ -249,7 +249,7 @@ def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | N
     if kind == EXPORTED_SERVICES and entry is not None:
         for service in _exported(tables, entry):
             _check_exportable(service, chain_entries(tables, service)[0])
-    if kind == MESH or kind not in KINDS or (kind == PROXY_DEFAULTS and name != PROXY_GLOBAL):
+    if kind == MESH or kind not in REFERENCE_KINDS or (kind == PROXY_DEFAULTS and name != PROXY_GLOBAL):
         return
     if kind in (SERVICE_INTENTIONS, INGRESS_GATEWAY) and entry is None:
         return

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.config_errors import is_domain_name, meta_problems, methods_problem, several
+from pyconsul_agent.state.entry_rules import EntryRules, rules_of
 from pyconsul_agent.state.intention_rules import normalized_intentions, validate_intentions
 from pyconsul_agent.structs.base import Float32
 from pyconsul_agent.structs.config_entry import (
     IngressGatewayConfigEntry,
     IngressListener,
-    MeshConfigEntry,
     ProxyConfigEntry,
     ServiceConfigEntry,
     TerminatingGatewayConfigEntry,
@@ -38,7 +37,6 @@ from pyconsul_agent.structs.config_routing import (
     ServiceRouterConfigEntry,
     ServiceSplitterConfigEntry,
 )
-from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry
 from pyconsul_agent.version import DEFAULT, Presented
 from pyconsul_agent.wire.go.gotypes import format_duration, quote
 
@@ -59,29 +57,25 @@ def checked(entry: EntryT, presented: Presented = DEFAULT) -> EntryT:
 
     if presented.later_entry_answers:
         config_rules_later.validate_strictly(entry)
+    kind = kind_of(entry)
+    if kind not in KINDS or not KINDS[kind].written_by_users:
+        raise RPCError(f"invalid config entry kind: {kind}")
     entry = normalized(entry)
-    if isinstance(entry, IngressGatewayConfigEntry):
-        _validate_ingress(entry, presented)
-    elif isinstance(entry, ServiceSplitterConfigEntry):
-        _validate_splitter(entry, presented)
-    elif type(entry) in _VALIDATE:
-        _VALIDATE[type(entry)](entry)
-    if kind_of(entry) in KINDS:
-        config_rules_later.validate(entry)
-    else:
-        from pyconsul_agent.state import config_rules_kinds
-
-        config_rules_kinds.validate(entry)
+    for rules in rules_of(kind):
+        rules.check(entry, presented)
     return entry
 
 
 def normalized(entry: EntryT) -> EntryT:
     """The entry with its defaults filled in and its spelling settled."""
-    if type(entry) not in _NORMALIZE:
-        from pyconsul_agent.state import config_rules_kinds
-
-        return config_rules_kinds.normalized(entry)  # type: ignore[no-any-return]
-    return _NORMALIZE[type(entry)](entry)  # type: ignore[no-any-return]
+    kind = kind_of(entry)
+    result: Any = entry
+    for rules in rules_of(kind):
+        if rules.normalize is not None:
+            result = rules.normalize(result)
+    if kind in KINDS and KINDS[kind].has_kind_field:
+        result = replace(result, kind=kind)
+    return cast(EntryT, result)
 
 
 # --- defaults of services and proxies, the mesh -----------------------------------------------------------------
@@ -97,7 +91,7 @@ def _normalized_service(entry: ServiceConfigEntry) -> ServiceConfigEntry:
         overrides = None if upstreams.overrides is None else tuple(map(_upstream, upstreams.overrides))
         defaults = None if upstreams.defaults is None else _upstream(upstreams.defaults)
         upstreams = replace(upstreams, overrides=overrides, defaults=defaults)
-    return replace(entry, kind=kind_of(entry), protocol=entry.protocol.lower(), upstream_config=upstreams)
+    return replace(entry, protocol=entry.protocol.lower(), upstream_config=upstreams)
 
 
 def _validate_service(entry: ServiceConfigEntry) -> None:
@@ -119,7 +113,7 @@ def _validate_service(entry: ServiceConfigEntry) -> None:
 
 
 def _normalized_proxy(entry: ProxyConfigEntry) -> ProxyConfigEntry:
-    return replace(entry, kind=kind_of(entry), name=PROXY_GLOBAL)
+    return replace(entry, name=PROXY_GLOBAL)
 
 
 def _validate_meta(entry: Any) -> None:
@@ -145,7 +139,7 @@ def _normalized_route(route: ServiceRoute) -> ServiceRoute:
 
 def _normalized_router(entry: ServiceRouterConfigEntry) -> ServiceRouterConfigEntry:
     routes = None if entry.routes is None else tuple(map(_normalized_route, entry.routes))
-    return replace(entry, kind=kind_of(entry), routes=routes)
+    return replace(entry, routes=routes)
 
 
 def _validate_router(entry: ServiceRouterConfigEntry) -> None:
@@ -208,7 +202,7 @@ def _normalized_splitter(entry: ServiceSplitterConfigEntry) -> ServiceSplitterCo
     splits = entry.splits
     if splits is not None:
         splits = tuple(replace(split, weight=normalized_weight(split.weight)) for split in splits)
-    return replace(entry, kind=kind_of(entry), splits=splits)
+    return replace(entry, splits=splits)
 
 
 def _validate_splitter(entry: ServiceSplitterConfigEntry, presented: Presented) -> None:
@@ -227,10 +221,6 @@ def _validate_splitter(entry: ServiceSplitterConfigEntry, presented: Presented) 
     total = sum(scaled_weight(split.weight) for split in entry.splits)
     if total != WEIGHT_SUM:
         raise RPCError(f"the sum of all split weights must be 100, not {single(single(total) / 100):f}")
-
-
-def _with_kind(entry: Any) -> Any:
-    return replace(entry, kind=kind_of(entry))
 
 
 def _validate_resolver(entry: ServiceResolverConfigEntry) -> None:
@@ -351,7 +341,7 @@ def _normalized_ingress(entry: IngressGatewayConfigEntry) -> IngressGatewayConfi
     listeners = entry.listeners
     if listeners is not None:
         listeners = tuple(replace(each, protocol=(each.protocol or "tcp").lower()) for each in listeners)
-    return replace(entry, kind=kind_of(entry), listeners=listeners)
+    return replace(entry, listeners=listeners)
 
 
 def _validate_ingress(entry: IngressGatewayConfigEntry, presented: Presented) -> None:
@@ -424,27 +414,12 @@ def _validate_terminating(entry: TerminatingGatewayConfigEntry) -> None:
             )
 
 
-def _nothing(entry: Any) -> Any:
-    return entry
-
-
-_NORMALIZE: dict[type, Callable[[Any], Any]] = {
-    ServiceConfigEntry: _normalized_service,
-    ProxyConfigEntry: _normalized_proxy,
-    ServiceRouterConfigEntry: _normalized_router,
-    ServiceSplitterConfigEntry: _normalized_splitter,
-    ServiceResolverConfigEntry: _with_kind,
-    IngressGatewayConfigEntry: _normalized_ingress,
-    TerminatingGatewayConfigEntry: _with_kind,
-    ServiceIntentionsConfigEntry: normalized_intentions,
-    MeshConfigEntry: _nothing,
-}
-_VALIDATE: dict[type, Callable[[Any], None]] = {
-    ServiceConfigEntry: _validate_service,
-    ProxyConfigEntry: _validate_meta,
-    ServiceRouterConfigEntry: _validate_router,
-    ServiceResolverConfigEntry: _validate_resolver,
-    TerminatingGatewayConfigEntry: _validate_terminating,
-    ServiceIntentionsConfigEntry: validate_intentions,
-    MeshConfigEntry: _validate_meta,
-}
+SERVICE = EntryRules(normalize=_normalized_service, validate=_validate_service)
+PROXY = EntryRules(normalize=_normalized_proxy, validate=_validate_meta)
+ROUTER = EntryRules(normalize=_normalized_router, validate=_validate_router)
+SPLITTER = EntryRules(normalize=_normalized_splitter, validate_as_presented=_validate_splitter)
+RESOLVER = EntryRules(validate=_validate_resolver)
+INGRESS = EntryRules(normalize=_normalized_ingress, validate_as_presented=_validate_ingress)
+TERMINATING = EntryRules(validate=_validate_terminating)
+INTENTIONS = EntryRules(normalize=normalized_intentions, validate=validate_intentions)
+MESH = EntryRules(validate=_validate_meta)

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from typing import Any
 
 from pyconsul_agent import patterns
-from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.config_errors import HTTP_METHODS, is_domain_name, meta_problems
-from pyconsul_agent.state.config_rules_later import PORT_MAX, Problems, raise_first, tls_problems, together
+from pyconsul_agent.state.config_rules_later import PORT_MAX, Problems, tls_problems, together
+from pyconsul_agent.state.entry_rules import EntryRules
 from pyconsul_agent.structs import config_api_gateway as api
 from pyconsul_agent.structs import config_jwt as jwt
-from pyconsul_agent.structs.config_kinds import API_GATEWAY, INLINE_CERTIFICATE, WILDCARD, kind_of
+from pyconsul_agent.structs.config_kinds import API_GATEWAY, INLINE_CERTIFICATE, WILDCARD
 from pyconsul_agent.structs.config_peering import ExportedServicesConfigEntry, SamenessGroupConfigEntry
 from pyconsul_agent.wire.go.gotypes import base64_problem, quote
 
@@ -22,19 +22,24 @@ _LABEL = patterns.pattern(r"[a-z0-9](?:[-a-z0-9]*[a-z0-9])?")
 _URI = patterns.pattern(r"(?:[A-Za-z][A-Za-z0-9+.-]*:|/)[^\x00-\x1f\x7f]*")
 
 
-def normalized(entry: Any) -> Any:
-    """The entry with its defaults filled in."""
-    if isinstance(entry, api.APIGatewayConfigEntry):
-        entry = replace(entry, listeners=_each(entry.listeners, _normalized_listener))
-    if isinstance(entry, api.HTTPRouteConfigEntry):
-        entry = replace(entry, rules=_each(entry.rules, _normalized_rule))
-    if isinstance(entry, api.HTTPRouteConfigEntry | api.TCPRouteConfigEntry):
-        entry = replace(entry, parents=_of_kind(entry.parents, API_GATEWAY))
-    if isinstance(entry, jwt.JWTProviderConfigEntry):
-        entry = replace(entry, clock_skew_seconds=entry.clock_skew_seconds or CLOCK_SKEW_S)
-    if isinstance(entry, ExportedServicesConfigEntry):
-        entry = replace(entry, services=_each(entry.services, lambda each: replace(each, namespace="")))
-    return replace(entry, kind=kind_of(entry)) if hasattr(entry, "kind") else entry
+def _normalized_gateway(entry: api.APIGatewayConfigEntry) -> api.APIGatewayConfigEntry:
+    return replace(entry, listeners=_each(entry.listeners, _normalized_listener))
+
+
+def _normalized_http_route(entry: api.HTTPRouteConfigEntry) -> api.HTTPRouteConfigEntry:
+    return replace(entry, rules=_each(entry.rules, _normalized_rule), parents=_of_kind(entry.parents, API_GATEWAY))
+
+
+def _normalized_tcp_route(entry: api.TCPRouteConfigEntry) -> api.TCPRouteConfigEntry:
+    return replace(entry, parents=_of_kind(entry.parents, API_GATEWAY))
+
+
+def _normalized_provider(entry: jwt.JWTProviderConfigEntry) -> jwt.JWTProviderConfigEntry:
+    return replace(entry, clock_skew_seconds=entry.clock_skew_seconds or CLOCK_SKEW_S)
+
+
+def _normalized_exports(entry: ExportedServicesConfigEntry) -> ExportedServicesConfigEntry:
+    return replace(entry, services=_each(entry.services, lambda each: replace(each, namespace="")))
 
 
 def _each(items: tuple[Any, ...] | None, change: Callable[[Any], Any]) -> Any:
@@ -59,16 +64,20 @@ def _normalized_rule(rule: api.HTTPRouteRule) -> api.HTTPRouteRule:
     return replace(rule, matches=_each(rule.matches, match), services=services)
 
 
-def validate(entry: Any) -> None:
-    """Raises RPCError unless a normalized entry can be used."""
-    if isinstance(entry, SamenessGroupConfigEntry):
-        raise RPCError("sameness-groups are an enterprise-only feature")
-    if type(entry) not in _RULES:
-        raise RPCError(f"invalid config entry kind: {kind_of(entry)}")
-    raise_first(together(iter(meta_problems(entry.meta))))
-    raise_first(_RULES[type(entry)](entry))
-    if not entry.name:
-        raise RPCError("Name is required")
+def with_meta_and_name(problems: Callable[[Any], Problems]) -> Callable[[Any], Problems]:
+    """Extend the rules of a kind by those that all later kinds share, in Consul's order."""
+
+    def all_problems(entry: Any) -> Problems:
+        yield from together(iter(meta_problems(entry.meta)))
+        yield from problems(entry)
+        if not entry.name:
+            yield "Name is required"
+
+    return all_problems
+
+
+def _sameness_group(entry: SamenessGroupConfigEntry) -> Problems:
+    yield "sameness-groups are an enterprise-only feature"
 
 
 def _exports(entry: ExportedServicesConfigEntry) -> Problems:
@@ -239,11 +248,10 @@ def _locations(locations: tuple[jwt.JWTLocation, ...]) -> Problems:
             yield f"JWT location {unnamed[0]} name must be specified"
 
 
-_RULES: dict[type, Callable[[Any], Problems]] = {
-    ExportedServicesConfigEntry: _exports,
-    api.APIGatewayConfigEntry: _gateway,
-    api.HTTPRouteConfigEntry: _http_route,
-    api.TCPRouteConfigEntry: _tcp_route,
-    api.InlineCertificateConfigEntry: _certificate,
-    jwt.JWTProviderConfigEntry: _provider,
-}
+EXPORTS = EntryRules(normalize=_normalized_exports, problems=with_meta_and_name(_exports))
+SAMENESS = EntryRules(problems=_sameness_group)
+GATEWAY = EntryRules(normalize=_normalized_gateway, problems=with_meta_and_name(_gateway))
+HTTP_ROUTE = EntryRules(normalize=_normalized_http_route, problems=with_meta_and_name(_http_route))
+TCP_ROUTE = EntryRules(normalize=_normalized_tcp_route, problems=with_meta_and_name(_tcp_route))
+CERTIFICATE = EntryRules(problems=with_meta_and_name(_certificate))
+PROVIDER = EntryRules(normalize=_normalized_provider, problems=with_meta_and_name(_provider))

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state.config_errors import is_domain_name, several
+from pyconsul_agent.state.entry_rules import EntryRules
 from pyconsul_agent.structs import config_entry as entries
 from pyconsul_agent.structs import config_routing as routing
 from pyconsul_agent.structs.catalog import AccessLogsConfig, EnvoyExtension
@@ -35,12 +36,6 @@ UINT32_MAX = 0xFFFF_FFFF
 PORT_MAX = 65535
 ENTERPRISE = "requires Consul Enterprise"
 _CONSTRAINT = patterns.pattern(r"\s*(?:=|!=|>=?|<=?|~>)?\s*v?\d+(?:\.\d+)*(?:[-+][0-9A-Za-z.+~-]+)?\s*")
-
-
-def validate(entry: ConfigEntry) -> None:
-    """Raises RPCError unless the later fields of a normalized entry can be used."""
-    if type(entry) in _RULES:
-        raise_first(_RULES[type(entry)](entry))
 
 
 def raise_first(problems: Problems) -> None:
@@ -327,12 +322,10 @@ def _target(entry: routing.ServiceResolverConfigEntry, target: ServiceResolverFa
         yield f"ServiceSubset {quote(subset)} is not a valid subset of {quote(entry.name)}"
 
 
-_RULES: dict[type, Callable[[Any], Problems]] = {
-    entries.ServiceConfigEntry: _service,
-    entries.ProxyConfigEntry: _proxy,
-    entries.MeshConfigEntry: _mesh,
-    entries.IngressGatewayConfigEntry: _ingress,
-    routing.ServiceRouterConfigEntry: _router,
-    routing.ServiceSplitterConfigEntry: _splitter,
-    routing.ServiceResolverConfigEntry: _resolver,
-}
+SERVICE = EntryRules(problems=_service)
+PROXY = EntryRules(problems=_proxy)
+MESH = EntryRules(problems=_mesh)
+INGRESS = EntryRules(problems=_ingress)
+ROUTER = EntryRules(problems=_router)
+SPLITTER = EntryRules(problems=_splitter)
+RESOLVER = EntryRules(problems=_resolver)

@@ -45,7 +45,7 @@ AFTER_1_16 = {
 def unserved(entry: ConfigEntry) -> list[str]:
     """One line for each kind of thing in an entry that our agents store and do not act on."""
     kind = kind_of(entry)
-    if kind not in kinds.ALL_KINDS:
+    if kind not in kinds.KINDS:
         return [f"config entries of kind {ascii(kind)[1:-1][:NAME_MAX]}"]
     found = {OF_KINDS[kind]} if kind in OF_KINDS else set()
     for owner, name, value in _later_values(entry):
@@ -60,7 +60,7 @@ def unserved(entry: ConfigEntry) -> list[str]:
 
 def later_part(entry: ConfigEntry) -> str:
     """Names the first thing in an entry that a server of Consul 1.10 would lose; empty if none."""
-    if (kind := kind_of(entry)) not in kinds.KINDS:
+    if (kind := kind_of(entry)) not in kinds.REFERENCE_KINDS:
         return f"config entry kind {ascii(kind)[1:-1][:NAME_MAX]}"
     for owner, name, value in _later_values(entry):
         if name != "Hash" and not (name.endswith("Partition") and value == "default") and _says_something(value):
@@ -73,6 +73,8 @@ def needed_row(entry: ConfigEntry) -> tuple[str, str] | None:
     for owner, name, _ in _later_values(entry):
         if (owner, name) in AFTER_1_16:
             return AFTER_1_16[owner, name], f"{owner}.{name}"
+    if (row := kinds.KINDS.get(kind_of(entry))) and row.needs:
+        return row.needs, f"config entry kind {row.name}"
     return ("later_entries", part) if (part := later_part(entry)) else None
 
 

@@ -1,10 +1,13 @@
-"""The kinds of config entries, and what all of them have: a kind and a name."""
+"""The table of config-entry kinds. Each kind is one row of `KINDS`; CONTRIBUTING.md says how to add one."""
 
 from __future__ import annotations
 
+import enum
+from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import Open
 from pyconsul_agent.structs.config_entry import (
     IngressGatewayConfigEntry,
@@ -78,42 +81,208 @@ ConfigEntry: TypeAlias = (
     | LaterEntry
 )
 
-KINDS: dict[str, type[ConfigEntry]] = {
-    SERVICE_DEFAULTS: ServiceConfigEntry,
-    PROXY_DEFAULTS: ProxyConfigEntry,
-    SERVICE_ROUTER: ServiceRouterConfigEntry,
-    SERVICE_SPLITTER: ServiceSplitterConfigEntry,
-    SERVICE_RESOLVER: ServiceResolverConfigEntry,
-    INGRESS_GATEWAY: IngressGatewayConfigEntry,
-    TERMINATING_GATEWAY: TerminatingGatewayConfigEntry,
-    SERVICE_INTENTIONS: ServiceIntentionsConfigEntry,
-    MESH: MeshConfigEntry,
-}
-"""The kinds of Consul 1.10."""
 
-LATER_KINDS = {
-    EXPORTED_SERVICES: ("config_peering", "ExportedServicesConfigEntry"),
-    SAMENESS_GROUP: ("config_peering", "SamenessGroupConfigEntry"),
-    API_GATEWAY: ("config_api_gateway", "APIGatewayConfigEntry"),
-    BOUND_API_GATEWAY: ("config_api_gateway", "BoundAPIGatewayConfigEntry"),
-    HTTP_ROUTE: ("config_api_gateway", "HTTPRouteConfigEntry"),
-    TCP_ROUTE: ("config_api_gateway", "TCPRouteConfigEntry"),
-    INLINE_CERTIFICATE: ("config_api_gateway", "InlineCertificateConfigEntry"),
-    JWT_PROVIDER: ("config_jwt", "JWTProviderConfigEntry"),
-}
-"""The kinds that Consul 1.16 adds, each with the module and name of its struct."""
+class Rights(enum.Enum):
+    """The ACL permissions that reading and writing an entry need. `acl/visible.py` evaluates them."""
 
-ALL_KINDS = (*KINDS, *LATER_KINDS)
-_KIND_OF = {form: kind for kind, form in KINDS.items()}
+    OF_SERVICE = enum.auto()
+    """Read: `service:read` on the name. Write: `service:write` on it, and `service:read` on the related services."""
+    OF_INTENTIONS = enum.auto()
+    """Read and write: `intention:read` and `intention:write` on the name."""
+    OF_GATEWAY = enum.auto()
+    """Read: `service:read` on the name. Write: `mesh:write`."""
+    OF_MESH = enum.auto()
+    """Read and write: `mesh:read` and `mesh:write`."""
+    MESH_OR_ANY_WRITER = enum.auto()
+    """Read: `mesh:read`, or `service:write` on any service, as every sidecar has. Write: `mesh:write`."""
+    PUBLIC = enum.auto()
+    """Read: no permission. Write: `mesh:write`."""
+
+
+class EntryKind(Record):
+    """One kind of config entry. Code that a plain start does not need is given by name, and loaded at its first use."""
+
+    name: str
+    form: type[ConfigEntry] | str
+    """The struct, or its name as `module.Class` in this package."""
+    rights: Rights
+    rules: tuple[str, ...]
+    """The `EntryRules` that normalize and validate an entry, in this order, each as `module.NAME` in `state/`."""
+    related: Callable[[Any], set[str]] | None = None
+    """Returns the names of the services that an entry refers to."""
+    needs: str = ""
+    """The row of `Presented` that every server needs to store the kind. Empty for the kinds of Consul 1.10."""
+    has_kind_field: bool = True
+    written_by_users: bool = True
+    """False if only the leader writes entries of this kind."""
+
+
+def _router_targets(entry: ServiceRouterConfigEntry) -> set[str]:
+    named = {route.destination.service for route in entry.routes or () if route.destination is not None}
+    return (named | {entry.name}) - {""}
+
+
+def _splitter_targets(entry: ServiceSplitterConfigEntry) -> set[str]:
+    return {split.service for split in entry.splits or ()} - {""}
+
+
+def _resolver_targets(entry: ServiceResolverConfigEntry) -> set[str]:
+    rules = (entry.failover or {}).values()
+    named = {rule.service for rule in rules}
+    named |= {target.service for rule in rules for target in rule.targets or () if not target.peer}
+    if entry.redirect:
+        named.add(entry.redirect.service)
+    return named - {""}
+
+
+def _ingress_targets(entry: IngressGatewayConfigEntry) -> set[str]:
+    names = {service.name for listener in entry.listeners or () for service in listener.services or ()}
+    return names - {WILDCARD}
+
+
+_ROWS = (
+    EntryKind(
+        name=SERVICE_DEFAULTS,
+        form=ServiceConfigEntry,
+        rights=Rights.OF_SERVICE,
+        rules=("config_rules.SERVICE", "config_rules_later.SERVICE"),
+    ),
+    EntryKind(
+        name=PROXY_DEFAULTS,
+        form=ProxyConfigEntry,
+        rights=Rights.PUBLIC,
+        rules=("config_rules.PROXY", "config_rules_later.PROXY"),
+    ),
+    EntryKind(
+        name=SERVICE_ROUTER,
+        form=ServiceRouterConfigEntry,
+        rights=Rights.OF_SERVICE,
+        rules=("config_rules.ROUTER", "config_rules_later.ROUTER"),
+        related=_router_targets,
+    ),
+    EntryKind(
+        name=SERVICE_SPLITTER,
+        form=ServiceSplitterConfigEntry,
+        rights=Rights.OF_SERVICE,
+        rules=("config_rules.SPLITTER", "config_rules_later.SPLITTER"),
+        related=_splitter_targets,
+    ),
+    EntryKind(
+        name=SERVICE_RESOLVER,
+        form=ServiceResolverConfigEntry,
+        rights=Rights.OF_SERVICE,
+        rules=("config_rules.RESOLVER", "config_rules_later.RESOLVER"),
+        related=_resolver_targets,
+    ),
+    EntryKind(
+        name=INGRESS_GATEWAY,
+        form=IngressGatewayConfigEntry,
+        rights=Rights.OF_GATEWAY,
+        rules=("config_rules.INGRESS", "config_rules_later.INGRESS"),
+        related=_ingress_targets,
+    ),
+    EntryKind(
+        name=TERMINATING_GATEWAY,
+        form=TerminatingGatewayConfigEntry,
+        rights=Rights.OF_GATEWAY,
+        rules=("config_rules.TERMINATING",),
+    ),
+    EntryKind(
+        name=SERVICE_INTENTIONS,
+        form=ServiceIntentionsConfigEntry,
+        rights=Rights.OF_INTENTIONS,
+        rules=("config_rules.INTENTIONS",),
+    ),
+    EntryKind(
+        name=MESH,
+        form=MeshConfigEntry,
+        rights=Rights.PUBLIC,
+        rules=("config_rules.MESH", "config_rules_later.MESH"),
+        has_kind_field=False,
+    ),
+    EntryKind(
+        name=EXPORTED_SERVICES,
+        form="config_peering.ExportedServicesConfigEntry",
+        rights=Rights.OF_MESH,
+        rules=("config_rules_kinds.EXPORTS",),
+        needs="later_entries",
+        has_kind_field=False,
+    ),
+    EntryKind(
+        name=SAMENESS_GROUP,
+        form="config_peering.SamenessGroupConfigEntry",
+        rights=Rights.OF_MESH,
+        rules=("config_rules_kinds.SAMENESS",),
+        needs="later_entries",
+        has_kind_field=False,
+    ),
+    EntryKind(
+        name=API_GATEWAY,
+        form="config_api_gateway.APIGatewayConfigEntry",
+        rights=Rights.OF_GATEWAY,
+        rules=("config_rules_kinds.GATEWAY",),
+        needs="later_entries",
+    ),
+    EntryKind(
+        name=BOUND_API_GATEWAY,
+        form="config_api_gateway.BoundAPIGatewayConfigEntry",
+        rights=Rights.OF_GATEWAY,
+        rules=(),
+        needs="later_entries",
+        written_by_users=False,
+    ),
+    EntryKind(
+        name=HTTP_ROUTE,
+        form="config_api_gateway.HTTPRouteConfigEntry",
+        rights=Rights.OF_MESH,
+        rules=("config_rules_kinds.HTTP_ROUTE",),
+        needs="later_entries",
+    ),
+    EntryKind(
+        name=TCP_ROUTE,
+        form="config_api_gateway.TCPRouteConfigEntry",
+        rights=Rights.OF_MESH,
+        rules=("config_rules_kinds.TCP_ROUTE",),
+        needs="later_entries",
+    ),
+    EntryKind(
+        name=INLINE_CERTIFICATE,
+        form="config_api_gateway.InlineCertificateConfigEntry",
+        rights=Rights.OF_MESH,
+        rules=("config_rules_kinds.CERTIFICATE",),
+        needs="later_entries",
+    ),
+    EntryKind(
+        name=JWT_PROVIDER,
+        form="config_jwt.JWTProviderConfigEntry",
+        rights=Rights.MESH_OR_ANY_WRITER,
+        rules=("config_rules_kinds.PROVIDER",),
+        needs="later_entries",
+    ),
+)
+KINDS = {row.name: row for row in _ROWS}
+
+REFERENCE_KINDS = tuple(row.name for row in _ROWS if not row.needs)
+"""The kinds of Consul 1.10, which every server can store."""
+
+_KIND_OF = {row.form: row.name for row in _ROWS if isinstance(row.form, type)}
 
 
 def form_of(kind: str) -> type[ConfigEntry] | None:
-    """The struct of a kind; None for an unknown one."""
-    if kind not in LATER_KINDS:
-        return KINDS.get(kind)
-    module, name = LATER_KINDS[kind]
+    """Return the struct of a kind, or None for an unknown kind."""
+    if kind not in KINDS:
+        return None
+    named = KINDS[kind].form
+    if not isinstance(named, str):
+        return named
+    module, _, name = named.partition(".")
     form: type[ConfigEntry] = getattr(import_module(f"{__package__}.{module}"), name)
     return form
+
+
+def rights_of(kind: str) -> Rights:
+    """Return the permissions of a kind. A kind that only a later Consul server knows counts as part of the mesh."""
+    return KINDS[kind].rights if kind in KINDS else Rights.OF_MESH
 
 
 def kind_of(entry: Any) -> str:
@@ -127,18 +296,8 @@ def name_of(entry: ConfigEntry) -> str:
 
 
 def related_services(entry: ConfigEntry) -> set[str]:
-    """Names of the services that an entry of the discovery chain, or an ingress gateway, refers to."""
-    if isinstance(entry, ServiceRouterConfigEntry):
-        named = {route.destination.service for route in entry.routes or () if route.destination is not None}
-        return (named | {entry.name}) - {""}
-    if isinstance(entry, ServiceSplitterConfigEntry):
-        return {split.service for split in entry.splits or ()} - {""}
-    if isinstance(entry, ServiceResolverConfigEntry):
-        rules = (entry.failover or {}).values()
-        named = {rule.service for rule in rules}
-        named |= {target.service for rule in rules for target in rule.targets or () if not target.peer}
-        return (named | ({entry.redirect.service} if entry.redirect else set())) - {""}
-    if isinstance(entry, IngressGatewayConfigEntry):
-        names = {service.name for listener in entry.listeners or () for service in listener.services or ()}
-        return names - {WILDCARD}
-    return set()
+    """Return the services that an entry of the discovery chain, or an ingress gateway, refers to."""
+    row = KINDS.get(kind_of(entry))
+    if row is None or row.related is None:
+        return set()
+    return row.related(entry)

@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
-from pyconsul_agent.structs.config_kinds import KINDS
+from pyconsul_agent.structs.config_kinds import REFERENCE_KINDS
 from pyconsul_agent.structs.connect_ca import CASignRequest
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN_INTERMEDIATE
 from tests.sim.connect_ca_support import CONFIGURE, LEAF, ON, ROOTS, WEB, active, builtin
@@ -205,7 +205,7 @@ def test_a_secondary_asks_a_primary_of_an_earlier_release_only_for_the_kinds_tha
     list_all, refused = ConfigEntries.list_all, []
 
     def as_earlier(self, request, store, watch):
-        if later := [kind for kind in request.kinds or () if kind not in KINDS]:
+        if later := [kind for kind in request.kinds or () if kind not in REFERENCE_KINDS]:
             refused.append(later)
             raise RPCError(f"invalid config entry kind: {later[0]}")
         return list_all(self, request, store, watch)

@@ -12,15 +12,16 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.structs import config_kinds
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.documents import language_of, read, text_of
 
-KINDS = (
-    "ingress-gateway", "mesh", "proxy-defaults", "service-defaults", "service-intentions", "service-resolver",
-    "service-router", "service-splitter", "terminating-gateway",
-    "api-gateway", "exported-services", "http-route", "inline-certificate", "jwt-provider", "sameness-group",
-    "tcp-route",
-)  # fmt: skip
+KINDS = tuple(
+    row.name
+    for row in sorted(config_kinds.KINDS.values(), key=lambda row: (bool(row.needs), row.name))
+    if row.written_by_users
+)
+"""The kinds that users write, those of Consul 1.10 first."""
 LISTS = {
     "additionalheaders", "cidrblocks", "destinations", "hashpolicies", "header", "hosts", "listeners", "onlypassing",
     "overrides", "paths", "permissions", "queryparam", "routes", "services", "sources", "splits", "targets",

@@ -14,14 +14,10 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import converted
 from pyconsul_agent.structs.config_entry import MeshConfigEntry, ProxyConfigEntry, ServiceConfigEntry
 from pyconsul_agent.structs.config_kinds import (
-    ALL_KINDS,
     API_GATEWAY,
-    EXPORTED_SERVICES,
     HTTP_ROUTE,
     KINDS,
-    LATER_KINDS,
     MESH,
-    SAMENESS_GROUP,
     ConfigEntry,
     form_of,
     kind_of,
@@ -49,7 +45,7 @@ from pyconsul_agent.wire.go.gotypes import parse_uint, quote
 PREFIX = "/v1/config/"
 BODY_BYTES_MAX = 1024 * 1024
 INDEXES = ("createindex", "modifyindex")
-WITHOUT_KIND = (MESH, EXPORTED_SERVICES, SAMENESS_GROUP)
+WITHOUT_KIND = tuple(kind for kind, row in KINDS.items() if not row.has_kind_field)
 """Kinds whose struct has no field for the kind."""
 UNSET_GATEWAY_KEYS: dict[str, Any] = {
     **dict.fromkeys(("ExtAuthz", "ExtProc", "JWT", "RetryFilter", "TimeoutFilter")),
@@ -60,7 +56,13 @@ UNSET_GATEWAY_KEYS: dict[str, Any] = {
 
 
 def _form(kind: str, presented: Presented) -> type[ConfigEntry] | None:
-    return form_of(kind) if presented.later_entries else KINDS.get(kind)
+    return None if _is_hidden(kind, presented) else form_of(kind)
+
+
+def _is_hidden(kind: str, presented: Presented) -> bool:
+    """Return True for a kind that we know, but the presented version of Consul does not."""
+    needs = KINDS[kind].needs if kind in KINDS else ""
+    return bool(needs) and not getattr(presented, needs)
 
 
 def entry_of(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
@@ -75,8 +77,13 @@ def entry_of(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
     form = _form(kind, presented)
     if form is None:
         raise ValueError(f"invalid config entry kind: {kind}")
-    derived = ["kind"] * (kind in WITHOUT_KIND) + ["name"] * (kind == MESH) + ["hash"]
-    derived += ["protocol"] * (form is ProxyConfigEntry and presented.later_entry_answers)
+    derived = ["hash"]
+    if kind in WITHOUT_KIND:
+        derived.append("kind")
+    if kind == MESH:
+        derived.append("name")
+    if form is ProxyConfigEntry and presented.later_entry_answers:
+        derived.append("protocol")
     value = {name: item for name, item in value.items() if name.lower() not in derived}
     if presented.unset_gateway_keys and kind in (API_GATEWAY, HTTP_ROUTE):
         value = _without_unset(value)
@@ -183,7 +190,7 @@ class ConfigEntries(ServerHandlers):
         fields = self._read_fields(request)
         asked = ConfigEntryQuery(kind=kind, name=name, **fields)
         presented = self._defaults.presented
-        if kind in LATER_KINDS and not presented.later_entries:
+        if _is_hidden(kind, presented):
             raise HTTPError(500, f"invalid config entry kind: {kind}")
         if not slash:
             listed = await self._list(asked)
@@ -201,7 +208,8 @@ class ConfigEntries(ServerHandlers):
             require_of_servers("entry_filter", "filter", self._defaults)
         if asked.kind or (asked.filter and self._defaults.presented.entry_filter):
             return await read(self._caller, CONFIG_ENTRY_LIST, asked, error_headers=False)
-        kinds = tuple(KINDS) if self._defaults.gate.refusal("later_entries", "") else ALL_KINDS
+        gate = self._defaults.gate
+        kinds = tuple(kind for kind, row in KINDS.items() if not (row.needs and gate.refusal(row.needs, "")))
         of_all = converted(asked, ConfigEntryListAllRequest, kinds=kinds)
         return await read(self._caller, CONFIG_ENTRY_LIST_ALL, of_all, error_headers=False)
 

@@ -27,10 +27,9 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.config_kinds import (
-    ALL_KINDS,
-    BOUND_API_GATEWAY,
     INLINE_CERTIFICATE,
     KINDS,
+    REFERENCE_KINDS,
     SERVICE_DEFAULTS,
     SERVICE_INTENTIONS,
     ConfigEntry,
@@ -86,9 +85,9 @@ class ConfigEntries(StoreFamily):
         if request.entry is None:
             raise RPCError("no config entry was sent")
         kind = kind_of(request.entry)
-        if kind == BOUND_API_GATEWAY:
+        if kind in KINDS and not KINDS[kind].written_by_users:
             raise PermissionDenied("Permission denied: only writeable by controller")
-        if kind not in KINDS:
+        if kind not in REFERENCE_KINDS:
             self._require_stored(request.entry)
         _, known = config_entry.get(self._store, WatchSet(), kind, name_of(request.entry))
         allow(known is None or writes_config_name(who.authorizer, kind, name_of(known)))
@@ -219,7 +218,7 @@ class ConfigEntries(StoreFamily):
         self, request: ConfigEntryListAllRequest, store: Store, watch: WatchSet
     ) -> IndexedGenericConfigEntries:
         """Entries of several kinds, of those of 1.10 if none is named. An unknown kind has none."""
-        wanted = frozenset(request.kinds or KINDS)
+        wanted = frozenset(request.kinds or REFERENCE_KINDS)
         index, rows = config_entry.by_kind(store, watch, "")
         kept = tuple(self._hashed(row) for row in rows if kind_of(row) in wanted)
         return IndexedGenericConfigEntries(index=index, entries=kept)
@@ -244,5 +243,5 @@ def _check_subsets(entry: ServiceResolverConfigEntry) -> None:
 
 def _refuse_unknown(kind: str) -> None:
     """Later kinds can be read under every presented version: Consul's agents ask for them for each sidecar."""
-    if kind not in ALL_KINDS:
+    if kind not in KINDS:
         raise RPCError(f"invalid config entry kind: {kind}")

@@ -23,10 +23,10 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_kinds import (
-    ALL_KINDS,
     EXPORTED_SERVICES,
     KINDS,
     MESH,
+    REFERENCE_KINDS,
     SERVICE_INTENTIONS,
     ConfigEntry,
     kind_of,
@@ -86,7 +86,7 @@ class EntryReplication:
         from pyconsul_agent.state import config_order
 
         moved = in_config_entries(self._store.tables)
-        kinds = tuple(kind for kind in ALL_KINDS if kind != EXPORTED_SERVICES and (moved or kind not in SINCE_1_9))
+        kinds = tuple(kind for kind in KINDS if kind != EXPORTED_SERVICES and (moved or kind not in SINCE_1_9))
         reply = await self._fetch(kinds, after)
         there = config_order.by_key(self._storable(each for each in reply.entries or () if each is not None))
 
@@ -108,7 +108,8 @@ class EntryReplication:
             return await self._remote(CONFIG_ENTRY_LIST_ALL, asked)
         except UnknownEntryKind:
             # An earlier release of this agent refuses the kinds that it does not have.
-            return await self._remote(CONFIG_ENTRY_LIST_ALL, replace(asked, kinds=tuple(filter(KINDS.get, kinds))))
+            known = tuple(kind for kind in kinds if kind in REFERENCE_KINDS)
+            return await self._remote(CONFIG_ENTRY_LIST_ALL, replace(asked, kinds=known))
 
     def _storable(self, entries: Iterable[ConfigEntry]) -> list[ConfigEntry]:
         """The entries that every server here can hold. Intentions that one would widen deny instead."""

@@ -1,0 +1,44 @@
+"""The shape of the rules that a row of `structs.config_kinds.KINDS` names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from importlib import import_module
+from typing import Any
+
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.config_kinds import KINDS
+from pyconsul_agent.version import Presented
+
+
+class EntryRules(Record):
+    """Rules for one kind of config entry. They must be deterministic, and each part is optional."""
+
+    normalize: Callable[[Any], Any] | None = None
+    """Returns the entry with its defaults filled in."""
+    validate: Callable[[Any], None] | None = None
+    """Raises RPCError if the normalized entry is invalid."""
+    validate_as_presented: Callable[[Any, Presented], None] | None = None
+    """Like `validate`, for rules that differ between versions of Consul."""
+    problems: Callable[[Any], Iterator[str]] | None = None
+    """Yields what is wrong with the normalized entry. The first problem is reported."""
+
+    def check(self, entry: Any, presented: Presented) -> None:
+        """Raise RPCError if a normalized entry breaks one of these rules."""
+        if self.validate is not None:
+            self.validate(entry)
+        if self.validate_as_presented is not None:
+            self.validate_as_presented(entry, presented)
+        if self.problems is not None:
+            for problem in self.problems(entry):
+                raise RPCError(problem)
+
+
+def rules_of(kind: str) -> list[EntryRules]:
+    """Load the rules of a kind. An unknown kind has none."""
+    found = []
+    for named in KINDS[kind].rules if kind in KINDS else ():
+        module, _, name = named.partition(".")
+        found.append(getattr(import_module(f"{__package__}.{module}"), name))
+    return found

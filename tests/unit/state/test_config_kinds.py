@@ -1,0 +1,31 @@
+"""The table of config-entry kinds: its rows resolve, and their permissions are Consul's."""
+
+import pytest
+
+from pyconsul_agent.state.entry_rules import EntryRules, rules_of
+from pyconsul_agent.structs.config_kinds import KINDS, Rights, form_of, kind_of, rights_of
+from pyconsul_agent.version import STORED
+
+RIGHTS = {
+    Rights.OF_SERVICE: {"service-defaults", "service-router", "service-splitter", "service-resolver"},
+    Rights.OF_INTENTIONS: {"service-intentions"},
+    Rights.OF_GATEWAY: {"ingress-gateway", "terminating-gateway", "api-gateway", "bound-api-gateway"},
+    Rights.OF_MESH: {"exported-services", "sameness-group", "http-route", "tcp-route", "inline-certificate"},
+    Rights.MESH_OR_ANY_WRITER: {"jwt-provider"},
+    Rights.PUBLIC: {"mesh", "proxy-defaults"},
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_names_in_a_row_resolve(kind):
+    row, entry = KINDS[kind], form_of(kind)()
+    assert kind_of(entry) == kind
+    assert hasattr(entry, "kind") == row.has_kind_field
+    assert all(isinstance(rules, EntryRules) for rules in rules_of(kind))
+    assert bool(row.rules) == row.written_by_users
+    assert row.needs in ("", *STORED)
+
+
+def test_each_kind_needs_the_permissions_that_consul_asks_for():
+    assert {kind: rights_of(kind) for kind in KINDS} == {kind: each for each, kinds in RIGHTS.items() for kind in kinds}
+    assert rights_of("a-later-kind") is Rights.OF_MESH
