@@ -13,11 +13,12 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.catalog import ExposePath, GatewayService, NodeService, Upstream
 from pyconsul_agent.structs.config_entry import IngressGatewayConfigEntry, MeshConfigEntry
+from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
 from pyconsul_agent.structs.config_requests import ConfigEntryQuery, ConfigEntryResponse, ServiceConfigRequest
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry
 from pyconsul_agent.structs.connect_ca import IssuedCert
 from pyconsul_agent.structs.discovery_chain import DiscoveryChainRequest, DiscoveryTarget
-from pyconsul_agent.structs.intention import enforced
+from pyconsul_agent.structs.intention import Intention, local_sources, required_providers
 from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
 from pyconsul_agent.structs.requests import (
     DCSpecificRequest,
@@ -141,15 +142,26 @@ class ProxyWatch:
     # --- their parts ------------------------------------------------------------------------------------------
 
     def _destination(self, name: str, protocol: str) -> Destination | None:
-        match = IntentionQueryMatch(type="destination", entries=(IntentionMatchEntry(namespace="default", name=name),))
+        target = IntentionMatchEntry(partition="default", namespace="default", name=name)
+        match = IntentionQueryMatch(type="destination", entries=(target,))
         asked = IntentionQueryRequest(datacenter=self._here, token=self._token, match=match)
         leaf, intentions = self._leaf(name).value, self._reads.cached(f"intentions of {name}", INTENTIONS, asked)
         if leaf is not None and intentions.is_denied:  # a proxy that may not read its intentions lets nobody in
             return Destination(name, protocol, leaf, (), default_allow=False)
         if leaf is None or intentions.value is None:
             return None
-        rows = enforced([row for rows in intentions.value.matches or () for row in rows or ()])
-        return Destination(name, protocol, leaf, rows, self._sources.default_allow)
+        rows = local_sources(row for rows in intentions.value.matches or () for row in rows or ())
+        if (providers := self._jwt_providers(rows)) is None:
+            return None
+        return Destination(name, protocol, leaf, rows, self._sources.default_allow, jwt_providers=providers)
+
+    def _jwt_providers(self, intentions: Sequence[Intention]) -> dict[str, JWTProviderConfigEntry] | None:
+        """Return the providers that the intentions name and that can be read. None while some are pending."""
+        reads = {name: self._entry(kinds.JWT_PROVIDER, name) for name in sorted(required_providers(intentions))}
+        if any(each.is_pending for each in reads.values()):
+            return None
+        entries = {name: each.value.entry for name, each in reads.items() if each.value is not None}
+        return {name: entry for name, entry in entries.items() if isinstance(entry, JWTProviderConfigEntry)}
 
     def _linked(self, link: GatewayService) -> Destination | None:
         """Raises ValueError."""

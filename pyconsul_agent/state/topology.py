@@ -21,7 +21,7 @@ from pyconsul_agent.structs.config_kinds import (
     WILDCARD,
 )
 from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.intention import IntentionDecisionSummary, enforced
+from pyconsul_agent.structs.intention import IntentionDecisionSummary, local_sources
 from pyconsul_agent.structs.topology import ServiceTopology
 
 TABLES = (NODES, SERVICES, CHECKS, MESH_TOPOLOGY, GATEWAY_SERVICES, config_entry.CONFIG_ENTRIES, intention.INTENTIONS)
@@ -42,7 +42,7 @@ class Mesh:
         self.index = store.index(*TABLES, virtual_ip.TABLE, intention.MOVED)
         self._intentions = {
             (row.source_name.lower(), row.destination_name.lower()): row
-            for row in enforced(intention.list_all(store, watch)[1])
+            for row in local_sources(intention.list_all(store, watch)[1])
         }
         self._proxies = [row.service.proxy for row in store.tables.services.lookup("kind", CONNECT_PROXY.encode())]
 

@@ -22,13 +22,11 @@ OF_KINDS = {
     kinds.INLINE_CERTIFICATE: API_GATEWAYS,
     kinds.SAMENESS_GROUP: SAMENESS,
 }
-JWT = "JWT requirements of intentions: they deny, except at sidecars of Consul's agents"
 REQUIRED_EXTENSIONS = "required Envoy extensions: their sidecars serve nothing, except at Consul's agents"
 OPTIONAL_EXTENSIONS = "optional Envoy extensions: they are left out, except at Consul's agents"
 PEER_SOURCES = "intentions with a source at a cluster peer: they match no local caller"
 PEER_TARGETS = "redirects and failover to a cluster peer: they have no endpoints"
 OF_FIELDS = {
-    ("IntentionJWTRequirement", "Providers"): JWT,
     ("SourceIntention", "Peer"): PEER_SOURCES,
     ("ServiceResolverRedirect", "Peer"): PEER_TARGETS,
     ("ServiceResolverFailoverTarget", "Peer"): PEER_TARGETS,

@@ -131,18 +131,42 @@ def enforced(rows: Iterable[Intention]) -> list[Intention]:
     return [_denying(row) for row in rows if not (row.source_peer or row.source_sameness_group)]
 
 
+def understood(row: Intention) -> Intention:
+    """Return the intention, or a denial in its place if it has a field that may be a condition and is unknown."""
+    if row.unknown or any(map(_has_unknown, row.permissions or ())):
+        return _denial(row)
+    return row
+
+
+def _denial(row: Intention) -> Intention:
+    return replace(row, action="deny", permissions=None, jwt=None, unknown=None)
+
+
 def _denying(row: Intention) -> Intention:
+    row = understood(row)
     permissions = row.permissions or ()
-    if _needs_jwt(row) or row.unknown or any(map(_has_unknown, permissions)):
-        return replace(row, action="deny", permissions=None, jwt=None, unknown=None)
-    if any(map(_needs_jwt, permissions)):
-        denying = (replace(each, action="deny", jwt=None) if _needs_jwt(each) else each for each in permissions)
+    if needs_jwt(row):
+        return _denial(row)
+    if any(map(needs_jwt, permissions)):
+        denying = (replace(each, action="deny", jwt=None) if needs_jwt(each) else each for each in permissions)
         return replace(row, permissions=tuple(denying))
     return row
 
 
-def _needs_jwt(item: Intention | IntentionPermission) -> bool:
+def needs_jwt(item: Intention | IntentionPermission) -> bool:
+    """Return whether it has a JWT requirement of its own that is not empty."""
     return item.jwt is not None and bool(item.jwt.providers or item.jwt.unknown)
+
+
+def required_providers(rows: Iterable[Intention]) -> set[str]:
+    """Return the names of the `jwt-provider` entries that intentions or their permissions refer to."""
+    required = [each for row in rows for each in (row.jwt, *(permission.jwt for permission in row.permissions or ()))]
+    return {provider.name for each in required if each is not None for provider in each.providers or ()}
+
+
+def local_sources(rows: Iterable[Intention]) -> list[Intention]:
+    """Return the intentions of local callers for a proxy that checks JWTs. One with an unknown condition denies."""
+    return [understood(row) for row in rows if not (row.source_peer or row.source_sameness_group)]
 
 
 def _has_unknown(permission: IntentionPermission) -> bool:

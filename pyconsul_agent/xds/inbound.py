@@ -10,13 +10,14 @@ import re
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, ExposePath, NodeService
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
 from pyconsul_agent.wire.xds import CLUSTERS, LISTENERS, TYPE_PREFIX, Document, typed
-from pyconsul_agent.xds import elements, listeners, rbac, tls
+from pyconsul_agent.xds import elements, jwt, listeners, rbac, tls
 from pyconsul_agent.xds.settings import HTTP, Settings
 from pyconsul_agent.xds.snapshot import Destination, ProxySnapshot
 
 LOCAL_APP, PUBLIC = "local_app", "public_listener"
 PUBLIC_ROUTES = "inbound/public_listener"
 HTTP_RBAC, TCP_RBAC = "envoy.filters.http.rbac", "envoy.filters.network.rbac"
+GUARDS = (HTTP_RBAC, TCP_RBAC, jwt.FILTER)
 CLIENT_CERTIFICATE = {
     "forward_client_cert_details": "APPEND_FORWARD",
     "set_current_client_cert_details": dict.fromkeys(("subject", "cert", "chain", "dns", "uri"), True),
@@ -33,7 +34,11 @@ def filter_chain(
         if destination.protocol != "grpc" and not (http and http.sanitize_x_forwarded_client_cert):
             config |= CLIENT_CERTIFICATE
         nobody = _http_guard(rbac.rules((), default_allow=False, is_http=True))
-        filters = [listeners.http_filter(service, stat_prefix, destination.protocol, config, [nobody])]
+        filters = [
+            listeners.http_filter(
+                service, stat_prefix, destination.protocol, config, [*_jwt_filters(destination), nobody]
+            )
+        ]
     else:
         filters = [_tcp_guard(destination), listeners.tcp_filter(service, stat_prefix, cluster)]
     return {"filters": filters, "transport_socket": tls.inbound(snapshot, destination)}
@@ -57,12 +62,24 @@ def guards(listener: Document) -> list[Document]:
         outer = chain.get("filters", ())
         inner = (each for one in outer for each in one.get("typed_config", {}).get("http_filters", ()))
         match = chain.get("filter_chain_match")
-        found += [{**each, "match": match} for each in (*outer, *inner) if each.get("name") in (HTTP_RBAC, TCP_RBAC)]
+        found += [{**each, "match": match} for each in (*outer, *inner) if each.get("name") in GUARDS]
     return found
 
 
+def jwt_verifiers(destination: Destination) -> tuple[jwt.Verifiers, list[str]]:
+    """Return the usable JWT providers of a destination's intentions, and the problems with them."""
+    return jwt.verifiers(destination.intentions, destination.jwt_providers, is_http=destination.protocol in HTTP)
+
+
+def _jwt_filters(destination: Destination) -> list[Document]:
+    return jwt.http_filters(jwt_verifiers(destination)[0])
+
+
 def _rules(destination: Destination, *, is_http: bool) -> Document:
-    return rbac.rules(destination.intentions, default_allow=destination.default_allow, is_http=is_http)
+    verifiers, _ = jwt_verifiers(destination)
+    return rbac.rules(
+        destination.intentions, default_allow=destination.default_allow, is_http=is_http, verifiers=verifiers
+    )
 
 
 def _tcp_guard(destination: Destination) -> Document:
@@ -118,11 +135,11 @@ def _secure(snapshot: ProxySnapshot, destination: Destination, chain: Document) 
     if destination.protocol not in HTTP or last.get("@type") != TYPE_PREFIX + elements.HTTP_PROXY:
         filters.insert(0, _tcp_guard(destination))
         return
-    guard = _http_guard(_rules(destination, is_http=True))
-    last |= {"normalize_path": True, "http_filters": [guard, *last.get("http_filters", ())]}
+    checks = [*_jwt_filters(destination), _http_guard(_rules(destination, is_http=True))]
+    last |= {"normalize_path": True, "http_filters": [*checks, *last.get("http_filters", ())]}
     for upgrade in last.get("upgrade_configs", ()):
         if upgrade.get("filters"):
-            upgrade["filters"].insert(0, guard)
+            upgrade["filters"] = [*checks, *upgrade["filters"]]
 
 
 def public_routes(snapshot: ProxySnapshot, destination: Destination, cluster: str) -> Document:

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.structs.config_kinds import WILDCARD
-from pyconsul_agent.structs.intention import Intention, IntentionHTTPPermission, IntentionPermission
+from pyconsul_agent.structs.intention import Intention, IntentionHTTPPermission, IntentionPermission, needs_jwt
 from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.xds import Document
+from pyconsul_agent.xds import jwt
 from pyconsul_agent.xds.elements import header_matchers, string_matcher
 
 ANY: Document = {"any": True}
@@ -19,8 +20,13 @@ AMBIGUOUS_PATHS: list[Document] = [{"contains": text, "ignore_case": True} for t
 """An application may read these as another path, so they match every path that is denied."""
 
 
-def rules(intentions: Sequence[Intention], *, default_allow: bool, is_http: bool) -> Document:
-    """For a listener whose TLS admits services only. Without `is_http`, an intention with permissions denies."""
+def rules(
+    intentions: Sequence[Intention], *, default_allow: bool, is_http: bool, verifiers: jwt.Verifiers | None = None
+) -> Document:
+    """Build the rules for a listener whose TLS admits services only.
+
+    Without `is_http`, an intention with permissions or a JWT denies. So does a JWT that none of `verifiers` can check.
+    """
     default = Intention(source_name=WILDCARD, action="allow" if default_allow else "deny")
     policies: Document = {}
     allowed: list[Document] = []
@@ -33,9 +39,9 @@ def rules(intentions: Sequence[Intention], *, default_allow: bool, is_http: bool
             principal = decided[source] = _principal(source)
         else:
             principal = {"not_id": {"or_ids": {"ids": list(decided.values())}}} if decided else ANY
-        if not intention.permissions:
+        if not intention.permissions and not needs_jwt(intention):
             allowed += [principal] if intention.action == "allow" else []
-        elif is_http and (permitted := _permitted(intention.permissions, default_allow)):
+        elif is_http and (permitted := _requests(intention, default_allow, verifiers or {})):
             name = f"consul-intentions-layer7-{len(policies)}"
             policies[name] = {"principals": [principal], "permissions": permitted}
         if source == WILDCARD:
@@ -51,23 +57,55 @@ def _principal(service: str) -> Document:
     return {"authenticated": {"principal_name": {"suffix": suffix}}}
 
 
-def _permitted(permissions: Sequence[IntentionPermission], default_allow: bool) -> list[Document]:
-    """The first permission that matches decides, else the default."""
+def _requests(intention: Intention, default_allow: bool, verifiers: jwt.Verifiers) -> list[Document]:
+    """Return what an intention allows its source to request. Its own JWT requirement applies to all of that."""
+    if intention.permissions:
+        permitted = _permitted(intention.permissions, default_allow, verifiers)
+    else:
+        permitted = [ANY] if intention.action == "allow" else []
+    if intention.jwt is None or not needs_jwt(intention):
+        return permitted
+    token = jwt.satisfied(intention.jwt, verifiers)
+    if token is None or not permitted:
+        return []
+    return [{"and_rules": {"rules": [token, {"or_rules": {"rules": permitted}}]}}]
+
+
+def _permitted(
+    permissions: Sequence[IntentionPermission], default_allow: bool, verifiers: jwt.Verifiers
+) -> list[Document]:
+    """The first permission whose HTTP conditions match decides, else the default.
+
+    A request that matches a permission but lacks its JWT never reaches the later permissions. Otherwise
+    "allow /admin with a token, then allow /" would open /admin to everyone.
+    """
     permitted: list[Document] = []
-    not_denied: list[Document] = []
+    not_decided: list[Document] = []
     for each in (*permissions, IntentionPermission(action="allow" if default_allow else "deny")):
-        conditions = _conditions(each)
-        if each.action == "allow":
-            permitted.append({"and_rules": {"rules": conditions + not_denied}})
-        else:
-            not_denied.append({"not_rule": {"and_rules": {"rules": conditions}}})
+        conditions = _conditions(each, is_exact=True)
+        if each.action == "allow" and not needs_jwt(each):
+            permitted.append({"and_rules": {"rules": conditions + not_decided}})
+            continue
+        if (token := _allowing_token(each, default_allow, verifiers)) is not None:
+            permitted.append({"and_rules": {"rules": [*conditions, token, *not_decided]}})
+        not_decided.append({"not_rule": {"and_rules": {"rules": _conditions(each, is_exact=False)}}})
     return permitted
 
 
-def _conditions(permission: IntentionPermission) -> list[Document]:
+def _allowing_token(permission: IntentionPermission, default_allow: bool, verifiers: jwt.Verifiers) -> Document | None:
+    """Return the condition on JWTs under which a request that matches the permission passes. None if it never does."""
+    if permission.jwt is None or not needs_jwt(permission):
+        return None
+    if permission.action == "allow":
+        return jwt.satisfied(permission.jwt, verifiers)
+    return jwt.not_satisfied(permission.jwt, verifiers) if default_allow else None
+
+
+def _conditions(permission: IntentionPermission, *, is_exact: bool) -> list[Document]:
+    """Return the HTTP conditions. Unless `is_exact`, they also match the paths that may stand for the given one."""
     http = permission.http or IntentionHTTPPermission()
     found: list[Document] = [{"header": each} for each in header_matchers(http)]
     if path := string_matcher(exact=http.path_exact, prefix=http.path_prefix, regex=http.path_regex):
-        paths = [path] if permission.action == "allow" else [path, *AMBIGUOUS_PATHS]
+        paths = [path] if is_exact else [path, *AMBIGUOUS_PATHS]
         found.append({"or_rules": {"rules": [{"url_path": {"path": each}} for each in paths]}})
     return found or [ANY]

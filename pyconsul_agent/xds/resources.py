@@ -37,7 +37,16 @@ class ProxyResources:
         kinds = {INGRESS_GATEWAY: self._add_ingress, TERMINATING_GATEWAY: self._add_terminating}
         with self._part(snapshot.service.kind):
             kinds.get(snapshot.service.kind, self._add_sidecar)()
+        for destination in self._snapshot.destinations:
+            self._add_key_servers(destination)
         self.problems = list(dict.fromkeys(self.problems))
+
+    def _add_key_servers(self, destination: Destination) -> None:
+        verifiers, problems = inbound.jwt_verifiers(destination)
+        self.problems += [f"service {destination.name}: {problem}" for problem in problems]
+        for each in verifiers.values():
+            if each.cluster is not None:
+                self._add(CLUSTERS, each.cluster)
 
     def _add_sidecar(self) -> None:
         snapshot, proxy = self._snapshot, self._snapshot.service.proxy

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.catalog import ExposePath, GatewayService, NodeService, Upstream
 from pyconsul_agent.structs.config_entry import IngressGatewayConfigEntry, MeshConfigEntry
+from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry
 from pyconsul_agent.structs.connect_ca import IndexedCARoots, IssuedCert
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
@@ -48,6 +49,8 @@ class Destination(Record):
     intentions: Sequence[Intention]
     default_allow: bool
     external: ExternalService | None = None
+    jwt_providers: Mapping[str, JWTProviderConfigEntry] = field(default_factory=dict, repr=False)
+    """Those that the intentions name, as far as they exist."""
 
 
 class ProxySnapshot(Record, kw_only=True):

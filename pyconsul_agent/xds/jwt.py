@@ -1,0 +1,261 @@
+"""Builds Envoy's filter that verifies JWTs, the clusters that fetch their keys, and the RBAC matchers for their claims.
+
+The filter refuses no request. It puts the payload of each valid token into the request's metadata, and the RBAC rules
+decide. So whatever keeps the filter from working (a missing provider, a rejected listener, a key server that is down)
+leaves the metadata empty, and every rule that needs a token denies.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from urllib.parse import urlsplit
+
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.config_effect import unserved
+from pyconsul_agent.structs.config_jwt import JWKSCluster, JWTProviderConfigEntry, LocalJWKS, RemoteJWKS
+from pyconsul_agent.structs.config_options import IntentionJWTProvider, IntentionJWTRequirement
+from pyconsul_agent.structs.intention import Intention, required_providers
+from pyconsul_agent.wire.xds import Document
+from pyconsul_agent.xds import elements
+
+FILTER = "envoy.filters.http.jwt_authn"
+FETCH_TIMEOUT_NS = 5_000_000_000
+"""The default of `RequestTimeoutMs`. A listener waits for its first fetch, so there must be a limit."""
+RETRY_INTERVAL_NS = 1_000_000_000
+UINT32_MAX = 2**32 - 1
+DEFAULT_PORTS = {"http": 80, "https": 443}
+
+
+class Verifier(Record):
+    """A provider in the form in which Envoy uses it. `cluster` fetches remote keys."""
+
+    issuer: str
+    config: Document
+    cluster: Document | None = None
+
+
+Verifiers = Mapping[str, Verifier]
+"""The usable providers by name."""
+
+
+def verifiers(
+    intentions: Sequence[Intention], entries: Mapping[str, JWTProviderConfigEntry], *, is_http: bool
+) -> tuple[Verifiers, list[str]]:
+    """Return the providers that the intentions name and Envoy can use, and the problems with them."""
+    names = sorted(required_providers(intentions))
+    if names and not is_http:
+        return {}, ["intentions that require a JWT deny, because the protocol is not http, http2 or grpc"]
+    usable, problems = {}, []
+    for name in names:
+        try:
+            if name not in entries:
+                raise ValueError("it does not exist, or the proxy's token cannot read it")
+            usable[name] = _verifier(name, entries[name])
+        except ValueError as error:
+            problems.append(f"jwt-provider {name} accepts no token: {error}")
+            continue
+        if _is_key_server_unverified(entries[name]):
+            problems.append(f"jwt-provider {name}: the key server's certificate is not verified; set TrustedCA")
+    return usable, problems
+
+
+def http_filters(usable: Verifiers) -> list[Document]:
+    """Return the filter that must precede the RBAC filter, or none if there is no provider."""
+    if not usable:
+        return []
+    attempts = [
+        {"requires_any": {"requirements": [{"provider_name": name}, {"allow_missing_or_failed": {}}]}}
+        for name in usable
+    ]
+    requires = attempts[0] if len(attempts) == 1 else {"requires_all": {"requirements": attempts}}
+    config = {
+        "providers": {name: each.config for name, each in usable.items()},
+        "rules": [{"match": {"prefix": "/"}, "requires": requires}],
+    }
+    return [elements.extension(FILTER, "envoy.extensions.filters.http.jwt_authn.v3.JwtAuthentication", config)]
+
+
+# --- RBAC -----------------------------------------------------------------------------------------------------
+
+
+def satisfied(required: IntentionJWTRequirement, usable: Verifiers) -> Document | None:
+    """Return the RBAC permission that matches a token of any required provider. None if no token can match."""
+    options = [_token(each, usable, in_lists=False) for each in required.providers or () if _can_check(each, usable)]
+    if required.unknown or not options:
+        return None
+    return {"or_rules": {"rules": options}}
+
+
+def not_satisfied(required: IntentionJWTRequirement, usable: Verifiers) -> Document | None:
+    """Return the RBAC permission that matches a request without such a token. None if that cannot be established."""
+    providers = required.providers or ()
+    if required.unknown or not all(_can_check(each, usable) for each in providers):
+        return None
+    return {"not_rule": {"or_rules": {"rules": [_token(each, usable, in_lists=True) for each in providers]}}}
+
+
+def _can_check(provider: IntentionJWTProvider, usable: Verifiers) -> bool:
+    claims = provider.verify_claims or ()
+    are_claims_valid = all(claim.path and all(claim.path) and not claim.unknown for claim in claims)
+    return provider.name in usable and not provider.unknown and are_claims_valid
+
+
+def _token(provider: IntentionJWTProvider, usable: Verifiers, *, in_lists: bool) -> Document:
+    """Match a verified token with all of the claims. With `in_lists`, a list that contains the value matches too."""
+    rules = [_claim(provider.name, ("iss",), {"string_match": {"exact": usable[provider.name].issuer}})]
+    for claim in provider.verify_claims or ():
+        value = {"string_match": {"exact": claim.value}}
+        rule = _claim(provider.name, claim.path or (), value)
+        if in_lists:
+            in_list = _claim(provider.name, claim.path or (), {"list_match": {"one_of": value}})
+            rule = {"or_rules": {"rules": [rule, in_list]}}
+        rules.append(rule)
+    return {"and_rules": {"rules": rules}}
+
+
+def _claim(provider: str, path: Sequence[str], value: Document) -> Document:
+    keys = [{"key": key} for key in (_payload_key(provider), *path)]
+    return {"metadata": {"filter": FILTER, "path": keys, "value": value}}
+
+
+def _payload_key(provider: str) -> str:
+    return f"jwt_payload_{provider}"
+
+
+# --- providers ------------------------------------------------------------------------------------------------
+
+
+def _verifier(name: str, entry: JWTProviderConfigEntry) -> Verifier:
+    """Translate a config entry. Raises ValueError for one that Envoy would reject or enforce only in part."""
+    if unknown := unserved(entry):
+        raise ValueError(f"this agent does not know the {unknown[0]}")
+    if not entry.issuer:
+        raise ValueError("it has no Issuer")
+    config: Document = {
+        "issuer": entry.issuer,
+        "audiences": list(entry.audiences or ()),
+        "payload_in_metadata": _payload_key(name),
+        "clock_skew_seconds": _unsigned("ClockSkewSeconds", entry.clock_skew_seconds) or None,
+        **_locations(entry),
+    }
+    if entry.forwarding is not None:
+        config["forward_payload_header"] = entry.forwarding.header_name
+        config["pad_forward_payload_header"] = entry.forwarding.pad_forward_payload_header
+    if entry.cache_config is not None and entry.cache_config.size:
+        config["jwt_cache_config"] = {"jwt_cache_size": _unsigned("CacheConfig.Size", entry.cache_config.size)}
+    keys = entry.json_web_key_set
+    if keys is not None and keys.local is not None:
+        return Verifier(entry.issuer, {**config, "local_jwks": _local_keys(keys.local)})
+    if keys is not None and keys.remote is not None:
+        cluster = _key_server(f"jwks_cluster_{name}", keys.remote)
+        return Verifier(entry.issuer, {**config, "remote_jwks": _remote_keys(keys.remote, cluster["name"])}, cluster)
+    raise ValueError("it has no JSONWebKeySet")
+
+
+def _unsigned(field: str, value: int, most: int = UINT32_MAX) -> int:
+    if value < 0:
+        raise ValueError(f"{field} is negative")
+    if value > most:
+        raise ValueError(f"{field} is too large")
+    return value
+
+
+def _duration_ns(field: str, value: int) -> int:
+    return _unsigned(field, value, most=2**63 - 1)
+
+
+def _locations(entry: JWTProviderConfigEntry) -> Document:
+    """Envoy has one `forward` for all headers. As in Consul, the last header decides."""
+    locations = entry.locations or ()
+    headers = [each.header for each in locations if each.header is not None]
+    return {
+        "from_headers": [{"name": each.name, "value_prefix": each.value_prefix} for each in headers],
+        "from_params": [each.query_param.name for each in locations if each.query_param is not None],
+        "from_cookies": [each.cookie.name for each in locations if each.cookie is not None],
+        "forward": bool(headers) and headers[-1].forward,
+    }
+
+
+def _local_keys(local: LocalJWKS) -> Document:
+    """Check the form of inline keys here, because Envoy would reject the whole filter, with the other providers."""
+    if not local.jwks:
+        return {"filename": local.filename}
+    try:
+        text = base64.b64decode(local.jwks).decode("utf-8-sig")
+        parsed = json.loads(text)
+    except (ValueError, RecursionError):
+        raise ValueError("JWKS is not JSON in UTF-8, encoded as base64") from None
+    if not (isinstance(parsed, dict) and isinstance(parsed.get("keys"), list) and parsed["keys"]):
+        raise ValueError('JWKS has no list of "keys"')
+    return {"inline_string": text}
+
+
+def _remote_keys(remote: RemoteJWKS, cluster: str) -> Document:
+    """compat: Consul 1.16 rounds the timeout down to seconds, and takes the nanoseconds of the cache for seconds."""
+    timeout_ns = _unsigned("RequestTimeoutMs", remote.request_timeout_ms) * 1_000_000
+    config: Document = {
+        "http_uri": {"uri": remote.uri, "cluster": cluster, "timeout": timeout_ns or FETCH_TIMEOUT_NS},
+        "cache_duration": _duration_ns("CacheDuration", remote.cache_duration) or None,
+        "async_fetch": {"fast_listener": remote.fetch_asynchronously},
+    }
+    if (retry := remote.retry_policy) is not None:
+        config["retry_policy"] = {"num_retries": _unsigned("NumRetries", retry.num_retries)}
+        if (pause := retry.retry_policy_back_off) is not None:
+            longest_ns = _duration_ns("MaxInterval", pause.max_interval)
+            default_ns = min(RETRY_INTERVAL_NS, longest_ns or RETRY_INTERVAL_NS)
+            config["retry_policy"]["retry_back_off"] = {
+                "base_interval": _duration_ns("BaseInterval", pause.base_interval) or default_ns,
+                "max_interval": longest_ns or None,
+            }
+    return config
+
+
+def _key_server(name: str, remote: RemoteJWKS) -> Document:
+    """Return the cluster of the server in the URI."""
+    url, options = urlsplit(remote.uri), remote.jwks_cluster or JWKSCluster()
+    if url.scheme not in DEFAULT_PORTS or not url.hostname:
+        raise ValueError("URI must begin with http:// or https:// and a host")
+    discovery = options.discovery_type or "STRICT_DNS"
+    if discovery not in ("STRICT_DNS", "LOGICAL_DNS", "STATIC"):
+        raise ValueError(f"DiscoveryType {discovery} cannot find the host of the URI; use STRICT_DNS")
+    if discovery == "STATIC" and not elements.is_ip(url.hostname):
+        raise ValueError("DiscoveryType STATIC needs an IP address in the URI")
+    at = elements.address(url.hostname, url.port or DEFAULT_PORTS[url.scheme], by_name=True)
+    return {
+        "name": name,
+        "type": "STATIC" if elements.is_ip(url.hostname) else discovery,
+        "dns_lookup_family": "V4_PREFERRED",
+        "connect_timeout": _duration_ns("ConnectTimeout", options.connect_timeout) or elements.CONNECT_TIMEOUT_NS,
+        "load_assignment": elements.one_endpoint(name, at),
+        "transport_socket": _tls(url.hostname, options) if url.scheme == "https" else None,
+    }
+
+
+def _tls(host: str, options: JWKSCluster) -> Document:
+    """compat: Consul 1.16 sends no SNI, and accepts a certificate of the trusted CA for any name."""
+    context: Document = {"tls_params": {"tls_maximum_protocol_version": "TLSv1_3"}}
+    is_address = elements.is_ip(host)
+    if options.tls_certificates is not None:
+        name = {"san_type": "IP_ADDRESS" if is_address else "DNS", "matcher": {"exact": host}}
+        source = next(_trusted_ca(options), None)
+        if source is None:
+            raise ValueError("Envoy ignores CaCertificateProviderInstance; use TrustedCA")
+        context["validation_context"] = {"trusted_ca": source, "match_typed_subject_alt_names": [name]}
+    return elements.client_tls(context, "" if is_address else host)
+
+
+def _trusted_ca(options: JWKSCluster) -> Iterator[Document]:
+    """Yield the data sources that `TrustedCA` sets. A valid entry has one."""
+    ca = options.tls_certificates.trusted_ca if options.tls_certificates else None
+    for source in ("filename", "environment_variable", "inline_string", "inline_bytes"):
+        if value := getattr(ca, source, None):
+            yield {source: value}
+
+
+def _is_key_server_unverified(entry: JWTProviderConfigEntry) -> bool:
+    remote = entry.json_web_key_set.remote if entry.json_web_key_set else None
+    if remote is None or urlsplit(remote.uri).scheme != "https":
+        return False
+    return remote.jwks_cluster is None or remote.jwks_cluster.tls_certificates is None
