@@ -13,7 +13,8 @@ from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs.catalog import NodeService, ServiceAddress, ServiceName
-from pyconsul_agent.structs.config_entry import TerminatingGatewayConfigEntry
+from pyconsul_agent.structs.central_config import TRANSPARENT
+from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry, TerminatingGatewayConfigEntry
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 from pyconsul_agent.structs.virtual_ip import (
     VIRTUAL_TAG,
@@ -187,3 +188,45 @@ def set_manual(txn: Txn, asked: ServiceVirtualIP) -> ManualIPsResponse:
     txn.put(table, key, replace(table.rows[key], manual_ips=asked.manual_ips, modify_index=txn.index))
     _raise_indexes(txn, asked.service.peer)
     return ManualIPsResponse(found=True, unassigned_from=tuple(losers) or None)
+
+
+# --- enabling them in a cluster that already has a mesh ---------------------------------------------------------
+
+
+def is_on(tables: Tables) -> bool:
+    """Return whether services get virtual IPs, also behind terminating gateways."""
+    return bool(enabled_at(tables, VIRTUAL_IPS) and enabled_at(tables, GATEWAY_VIRTUAL_IPS))
+
+
+def is_transparent_mode_used(tables: Tables) -> bool:
+    """Return whether a proxy, the proxy defaults or a service's defaults have that mode."""
+    for kind in (kinds.PROXY_DEFAULTS, kinds.SERVICE_DEFAULTS):
+        for entry in tables.config_entries.scan(join(fold(kind), b"")):
+            if isinstance(entry, ProxyConfigEntry | ServiceConfigEntry) and entry.mode == TRANSPARENT:
+                return True
+    return any(row.service.proxy.mode == TRANSPARENT for row in tables.services.each("kind", fold(CONNECT_PROXY)))
+
+
+def lacks_address(tables: Tables, service: NodeService) -> bool:
+    """Return whether a stored instance would get a virtual IP if it were written again."""
+    if service.kind == kinds.TERMINATING_GATEWAY:
+        entry = tables.config_entries.get(join(fold(service.kind), fold(service.service)))
+        tags = {f"{VIRTUAL_TAG}:{name}" for name in _linked(entry)}
+    else:
+        tags = {VIRTUAL_TAG} if service.kind == CONNECT_PROXY or service.connect.native else set()
+    return bool(tags.difference(service.tagged_addresses or ())) and is_on(tables)
+
+
+def instances_without_address(tables: Tables) -> list[ServiceRow]:
+    """Return the local instances that were stored before virtual IPs were enabled."""
+    return [row for row in tables.services.rows.values() if lacks_address(tables, row.service)]
+
+
+def entries_without_address(tables: Tables) -> list[kinds.ConfigEntry]:
+    """Return, for each service without a virtual IP, one stored config entry that would give it one."""
+    found: dict[bytes, kinds.ConfigEntry] = {}
+    for entry in tables.config_entries.scan():
+        name = kinds.name_of(entry)
+        if entry_has_address(kinds.kind_of(entry), name) and not address_of(tables, name):
+            found.setdefault(fold(name), entry)
+    return list(found.values())

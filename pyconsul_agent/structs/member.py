@@ -14,7 +14,9 @@ ABILITIES = "pyconsul_can"
 KEY_EXPIRY = "expiry"
 HISTORY_PREFIXES = "prefixes"
 """Its journal follows the cluster's setting of kept prefixes, and can forget a prefix."""
-SERVER_ABILITIES = (KEY_EXPIRY, HISTORY_PREFIXES)
+ON_DEMAND_VIRTUAL_IPS = "vips"
+"""It supports virtual IPs whatever version it presents, and enables them at the first use of transparent mode."""
+SERVER_ABILITIES = (KEY_EXPIRY, HISTORY_PREFIXES, ON_DEMAND_VIRTUAL_IPS)
 
 
 class MemberStatus(enum.IntEnum):

@@ -37,7 +37,10 @@ class ManualIPs(Family):
         if problem := self._gate.refusal("manual_ips", "a manual virtual IP"):
             raise RPCError(problem)
         if not enabled_at(self._store.tables, VIRTUAL_IPS):
-            raise RPCError(f"virtual IPs are off: they need Connect and present_version {first_with('virtual_ips')}")
+            raise RPCError(
+                f"virtual IPs are off: they need Connect and present_version {first_with('virtual_ips')}"
+                ", or a transparent proxy"
+            )
         service = PeeredServiceName(service_name=ServiceName(name=request.service))
         row = ServiceVirtualIP(service=service, manual_ips=request.addresses)
         reply: ManualIPsResponse = await propose(self._proposer, CommandType.UPDATE_VIRTUAL_IP, row)

@@ -35,6 +35,7 @@ from pyconsul_agent.version import VersionGate
 from pyconsul_agent.wire import msgpack
 
 EXTERNAL_CHECKS_LOOK_S = 10.0
+CONNECT_POLL_S = 10.0
 
 
 def make_autopilot(core: Core, *, is_enrolled: bool) -> Autopilot:
@@ -81,7 +82,18 @@ def make_leader_loop(
         servers=lambda: core.datacenters.servers_in(config.datacenter), configuration=lambda: raft.configuration()[0],
     )  # fmt: skip
     reaper = KeyReaper(store, raft, now)
-    return LeaderLoop(
+
+    async def follow_transparent_mode() -> None:
+        """Load the duty only in a cluster that has a mesh."""
+        if not (config.presented.is_default or config.presented.virtual_ips):
+            return
+        while not connect.is_on():
+            await sleep(CONNECT_POLL_S)
+        from pyconsul_agent.server.leader.transparent_mode import TransparentMode
+
+        await TransparentMode(store, raft, features, log, import_again=partial(loop.restart, "peering")).run()
+
+    loop = LeaderLoop(
         raft,
         Reconciler(
             lambda: store, raft, raft, autopilot, log,
@@ -114,11 +126,13 @@ def make_leader_loop(
             *([("replication of config entries", methods.replication.run)] if methods.replication else []),
             ("connect CA", connect.run),
             ("peering", peering),
+            ("virtual IPs", follow_transparent_mode),
             ("external checks", partial(_watch_external_checks, core, VersionGate(config.presented, servers))),
         ),
         later=(*methods.federation.duties(), ("intentions", migration.run), ("features", features.run)),
         measure=meter,
     )  # fmt: skip
+    return loop
 
 
 async def _watch_external_checks(core: Core, gate: VersionGate) -> None:

@@ -13,6 +13,7 @@ from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, NODE_INDEXES, VIRTUAL_IPS, enabled_at
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
+from pyconsul_agent.structs.member import ON_DEMAND_VIRTUAL_IPS
 from pyconsul_agent.structs.raft import Configuration
 from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
 from pyconsul_agent.version import Presented, of_release
@@ -54,6 +55,23 @@ class Features:
         while self._missing():
             await sleep(LOOK_INTERVAL_S)
             await self.establish()
+
+    def servers_without_virtual_ips(self) -> list[str]:
+        """Return the names of the servers that may not apply virtual IPs, or the address of an unknown one."""
+        known = {server.id: server for server in self._servers()}
+        unknown = [server.address for server in self._configuration().servers or () if server.id not in known]
+        lacking = [
+            server.short_name
+            for server in known.values()
+            if ON_DEMAND_VIRTUAL_IPS not in server.abilities and not of_release(server.build).virtual_ips
+        ]
+        return sorted(lacking + unknown)
+
+    async def enable_virtual_ips(self) -> None:
+        """Enable them although the presented version has none. Raises RPCError."""
+        for feature in (VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS):
+            if not enabled_at(self._store.tables, feature):
+                await self._enable(feature)
 
     async def _enable(self, feature: str) -> None:
         if feature == NODE_INDEXES:  # which changes nothing in a Consul that joins later and reads the log

@@ -74,6 +74,7 @@ class LeaderLoop:
         self._events: asyncio.Queue[MemberEvent | None] = asyncio.Queue(EVENTS_MAX)
         self._reasserts: list[asyncio.Future[None]] = []
         self._running = TaskOwner(log)
+        self._begun: dict[str, tuple[Duty, asyncio.Task[None]]] = {}
         self._overflow = False
         self._task: asyncio.Task[None] | None = None
         self.ready = False
@@ -169,7 +170,14 @@ class LeaderLoop:
 
     def _begin(self, duties: Sequence[tuple[str, Duty]]) -> None:
         for name, duty in duties:
-            self._running.start(self._kept(duty, name), name)
+            self._begun[name] = duty, self._running.start_task(self._kept(duty, name), name)
+
+    async def restart(self, name: str) -> None:
+        """Cancel a duty and start it again. Only another duty may call this."""
+        duty, task = self._begun[name]
+        task.cancel()
+        await asyncio.wait([task])
+        self._begin([(name, duty)])
 
     def _begin_later(self) -> None:
         if self._later_due:

@@ -10,8 +10,9 @@ from pyconsul_agent.server.endpoints.shared import node_id_problem
 from pyconsul_agent.server.peering.stream import StreamError
 from pyconsul_agent.state.registration import stored_form
 from pyconsul_agent.state.store import Tables, peer_key
+from pyconsul_agent.state.virtual_ip import lacks_address
 from pyconsul_agent.structs.base import converted, equal_but_for_indexes
-from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService, ServiceConnect
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService, ServiceAddress, ServiceConnect
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
@@ -123,6 +124,9 @@ def _store(tables: Tables, node: Node, service: NodeService, check: HealthCheck 
     if check is not None:
         check = replace(check, node=node.node)
     old_check = None if check is None else old_checks.pop(check.check_id, None)
+    if old_row is not None and lacks_address(tables, old_row.service):
+        # Consul skips a registration that equals the stored one. Every server replaces this tag's empty address.
+        service = replace(service, tagged_addresses={**(service.tagged_addresses or {}), VIRTUAL_TAG: ServiceAddress()})
     is_unchanged = (
         old_node is not None
         and old_row is not None

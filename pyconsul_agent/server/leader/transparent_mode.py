@@ -1,0 +1,114 @@
+"""The leader's duty that turns virtual IPs on at the first use of transparent mode."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import RaftError, RPCError
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.leader.features import LOOK_INTERVAL_S, Features
+from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.state import config_entry, virtual_ip
+from pyconsul_agent.state.catalog import SERVICES
+from pyconsul_agent.state.store import ServiceRow, Store
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.config_kinds import kind_of, name_of
+from pyconsul_agent.structs.config_requests import ConfigEntryRequest
+from pyconsul_agent.structs.requests import TxnRequest
+from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
+
+SCAN_PAUSE_S = 0.5
+"""The shortest time between two searches of the catalog for a transparent proxy."""
+WRITES_PER_BATCH = 64
+
+
+class TransparentMode:
+    """Enables virtual IPs, and assigns them to what was stored before.
+
+    A service gets its address when one of its rows is written, so the older rows are written again. Each write is a
+    check-and-set that Consul's servers apply in the same way. If it loses a race, the row was deleted or has its
+    address from the other write. Imported rows have no check-and-set, so `import_again` has the peers send them again.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        proposer: Proposer,
+        features: Features,
+        log: Log,
+        *,
+        import_again: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._store = store
+        self._proposer = proposer
+        self._features = features
+        self._log = log
+        self._import_again = import_again
+
+    async def run(self) -> None:
+        """Wait for the first use, and return when every service has its address. Raises RPCError."""
+        while not virtual_ip.is_transparent_mode_used(self._store.tables):
+            await self._next_change()
+            await sleep(SCAN_PAUSE_S)
+        if not virtual_ip.is_on(self._store.tables):
+            await self._enable()
+            if self._store.tables.imported_services.rows:
+                await self._import_again()
+        await self._address_instances()
+        await self._address_entries()
+
+    async def _next_change(self) -> None:
+        changed = asyncio.Event()
+        watch = WatchSet()
+        watch.table(SERVICES)
+        watch.table(config_entry.CONFIG_ENTRIES)
+        token = self._store.watchers.register(watch, changed.set)
+        if token is None:  # the registry is full, so the caller polls
+            return
+        try:
+            await changed.wait()
+        finally:
+            self._store.watchers.unregister(token)
+
+    async def _enable(self) -> None:
+        """Wait until every server can apply virtual IPs, and enable them if transparent mode is still in use."""
+        reported: list[str] = []
+        while True:
+            lacking = self._features.servers_without_virtual_ips()
+            is_used = virtual_ip.is_transparent_mode_used(self._store.tables)
+            if is_used and not lacking:
+                break
+            if is_used and lacking != reported:
+                message = "Transparent mode needs virtual IPs, which some servers lack: upgrade or remove them"
+                self._log.warn(message, servers=",".join(lacking))
+                reported = lacking
+            await sleep(LOOK_INTERVAL_S)
+        await self._features.enable_virtual_ips()
+        self._log.info("Enabled virtual IPs, because transparent mode is in use")
+
+    async def _address_instances(self) -> None:
+        rows = virtual_ip.instances_without_address(self._store.tables)
+        for start in range(0, len(rows), WRITES_PER_BATCH):
+            batch = rows[start : start + WRITES_PER_BATCH]
+            for outcome in await asyncio.gather(*map(self._write_again, batch), return_exceptions=True):
+                if isinstance(outcome, BaseException):
+                    raise outcome
+
+    async def _write_again(self, row: ServiceRow) -> None:
+        operation = TxnOp(service=TxnServiceOp(verb="cas", node=row.node, service=row.service))
+        await propose(self._proposer, CommandType.TXN, TxnRequest(ops=(operation,)))
+
+    async def _address_entries(self) -> None:
+        for entry in virtual_ip.entries_without_address(self._store.tables):
+            request = ConfigEntryRequest(op="upsert-cas", entry=config_entry.for_log(entry))
+            try:
+                await propose(self._proposer, CommandType.CONFIG_ENTRY, request)
+            except RPCError as error:
+                if isinstance(error.__cause__, RaftError):
+                    raise
+                message = "A service has no virtual IP, because its config entry is no longer valid"
+                self._log.warn(message, service=name_of(entry), kind=kind_of(entry), error=str(error))
