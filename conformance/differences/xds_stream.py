@@ -60,7 +60,7 @@ def _route_names(value: Any) -> set[str]:
 class Stream:
     """`held` has the resources by type and name; `error` says why the agent ended the stream."""
 
-    def __init__(self, proxy: str) -> None:
+    def __init__(self, proxy: str, token: str = "") -> None:
         self.held: dict[str, dict[str, Json]] = {}
         self.error = ""
         self._wanted: dict[str, set[str]] = {xds.CLUSTERS: set(), xds.LISTENERS: set()}
@@ -68,6 +68,7 @@ class Stream:
         self._h2 = H2Connection(H2Configuration(header_encoding="ascii"))
         self._h2.initiate_connection()
         head = {":method": "POST", ":scheme": "http", ":path": xds.PATH, ":authority": "agent"}
+        head |= {"x-consul-token": token} if token else {}
         self._h2.send_headers(1, [*head.items(), ("content-type", "application/grpc")])
         version = bytes_field(8, bytes_field(1, number_field(1, 1) + number_field(2, ENVOY_MINOR)))
         node = bytes_field(1, bytes_field(1, proxy.encode()) + bytes_field(6, b"envoy") + version)

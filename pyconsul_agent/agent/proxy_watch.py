@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 
 from pyconsul_agent.agent.cache import CA_ROOTS, HEALTH_NODES, QUERY_EXECUTE, Cache, Cached, Kind
 from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, Answer, ProxyReads
+from pyconsul_agent.agent.transparent_watch import TransparentWatch
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.catalog import ExposePath, GatewayService, NodeService, Upstream
+from pyconsul_agent.structs.central_config import TRANSPARENT
 from pyconsul_agent.structs.config_entry import IngressGatewayConfigEntry, MeshConfigEntry
 from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
+from pyconsul_agent.structs.config_options import DestinationConfig
 from pyconsul_agent.structs.config_requests import ConfigEntryQuery, ConfigEntryResponse, ServiceConfigRequest
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry
 from pyconsul_agent.structs.connect_ca import IssuedCert
@@ -31,7 +35,14 @@ from pyconsul_agent.xds import ingress
 from pyconsul_agent.xds.clusters import PREPARED_QUERY, needs_no_failover
 from pyconsul_agent.xds.outbound import query_chain, upstream_id
 from pyconsul_agent.xds.settings import Settings
-from pyconsul_agent.xds.snapshot import Destination, ExternalService, Instances, ProxySnapshot, ResolvedUpstream
+from pyconsul_agent.xds.snapshot import (
+    Destination,
+    ExternalService,
+    Instances,
+    ProxySnapshot,
+    ResolvedUpstream,
+    Transparent,
+)
 
 INTENTIONS = Kind("intention-match", methods.INTENTION_MATCH)
 CHAINS = Kind("compiled-discovery-chain", methods.DISCOVERY_CHAIN_GET)
@@ -78,8 +89,7 @@ class ProxyWatch:
         join = {kinds.INGRESS_GATEWAY: self._ingress, kinds.TERMINATING_GATEWAY: self._terminating}
         with self._reads.round():
             roots = self._reads.cached("CA roots", CA_ROOTS, DCSpecificRequest(datacenter=self._here)).value
-            asked = ConfigEntryQuery(datacenter=self._here, kind=kinds.MESH, name=kinds.MESH)
-            mesh = self._reads.cached("mesh entry", MESH_ENTRY, asked)
+            mesh = self._mesh_entry()
             if roots is None or not roots.roots or mesh.is_pending:
                 return None
             entry = mesh.value.entry if mesh.value else None
@@ -99,7 +109,8 @@ class ProxyWatch:
         except ValueError:  # the public listener names it
             protocol = ""
         own = self._destination(proxy.destination_service_name, protocol)
-        upstreams = self._upstreams(base, proxy.upstreams or ())
+        upstreams = self._upstreams(base, (each for each in proxy.upstreams or () if not each.centrally_configured))
+        transparent = self._transparent(base) if proxy.mode == TRANSPARENT else None
         checks = self._sources.exposed_checks(proxy.destination_service_id) if proxy.expose.checks else ()
         if own is None:
             return None
@@ -108,9 +119,16 @@ class ProxyWatch:
             leaf=own.leaf,
             destinations=[own],
             upstreams=upstreams,
+            transparent=transparent,
             exposed_checks=checks,
             agent_address=self._sources.address,
         )
+
+    def _transparent(self, base: ProxySnapshot) -> Transparent:
+        """Nothing leaves the mesh while it is unknown whether the mesh entry forbids that."""
+        is_open = self._mesh_entry().value is not None and not base.mesh.transparent_proxy.mesh_destinations_only
+        watch = TransparentWatch(self._reads, self._here, self._token)
+        return watch.read(base.service.proxy, partial(self._upstreams, base), passes_through=is_open)
 
     def _ingress(self, base: ProxySnapshot) -> ProxySnapshot | None:
         name = base.service.service
@@ -181,9 +199,8 @@ class ProxyWatch:
             raise ValueError(f"the required {Unsupported.EXTENSION.refusal(required[0])}")
         for each in defaults.envoy_extensions or ():
             self._problems.append(f"service {name}: {Unsupported.EXTENSION.refusal(each.name)}")
-        if defaults.destination is not None and defaults.destination.addresses:
-            raise ValueError(Unsupported.DESTINATION.refusal())
-        return replace(found, external=ExternalService(link, resolver, instances))
+        addresses = defaults.destination or DestinationConfig()
+        return replace(found, external=ExternalService(link, resolver, instances, addresses))
 
     def _links(self, gateway: NodeService) -> list[GatewayService] | None:
         asked = ServiceSpecificRequest(datacenter=self._here, token=self._token, service_name=gateway.service)
@@ -193,6 +210,10 @@ class ProxyWatch:
     def _entry(self, kind: str, name: str) -> Answer[ConfigEntryResponse]:
         asked = ConfigEntryQuery(datacenter=self._here, token=self._token, kind=kind, name=name)
         return self._reads.cached(f"{kind} {name}", ENTRIES, asked)
+
+    def _mesh_entry(self) -> Answer[ConfigEntryResponse]:
+        asked = ConfigEntryQuery(datacenter=self._here, kind=kinds.MESH, name=kinds.MESH)
+        return self._reads.cached("mesh entry", MESH_ENTRY, asked)
 
     def _leaf(self, name: str, dns_names: tuple[str, ...] = ()) -> Answer[IssuedCert]:
         async def after(last: IssuedCert | None) -> IssuedCert:
@@ -229,8 +250,6 @@ class ProxyWatch:
         return list(filter(None, found))
 
     def _upstream(self, upstream: Upstream, trust_domain: str) -> ResolvedUpstream | None:
-        if upstream.centrally_configured:
-            return None
         if upstream.destination_peer:
             raise ValueError(Unsupported.PEER_UPSTREAM.refusal())
         if upstream.destination_type == PREPARED_QUERY:
@@ -242,7 +261,8 @@ class ProxyWatch:
             name=upstream.destination_name,
             evaluate_in_datacenter=upstream.datacenter or self._sources.datacenter,
             evaluate_in_namespace="default",
-            evaluate_in_partition=self._sources.partition,
+            # Only the later form of a chain has virtual IPs, which the upstreams of a transparent proxy need.
+            evaluate_in_partition="default" if upstream.centrally_configured else self._sources.partition,
             override_mesh_gateway=upstream.mesh_gateway,
             override_protocol=settings.protocol(),
             override_connect_timeout=Duration(settings.ms_as_ns("connect_timeout_ms") or 0),

@@ -72,14 +72,10 @@ def _of_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
 def _of_entry(entry: ConfigEntry, has_gateways: bool) -> Iterator[Unsupported]:
     if not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
         return
-    if entry.mode == "transparent":
-        yield Unsupported.TRANSPARENT
     if has_gateways and _uses_gateway(entry.mesh_gateway):
         yield Unsupported.MESH_GATEWAY
     if isinstance(entry, ProxyConfigEntry):
         yield from _of_config(entry.config)
-    elif entry.destination is not None and entry.destination.addresses:
-        yield Unsupported.DESTINATION
 
 
 def _of_definition(service: ServiceDefinition) -> Iterator[tuple[Unsupported, str]]:
@@ -95,8 +91,6 @@ def _of_instance(kind: str, given: ConnectProxyConfig | None, address: str) -> I
         yield Unsupported.GATEWAY_KIND
     if kind == "connect-proxy" and address and not _is_ip(address):
         yield Unsupported.HOST_NAME
-    if proxy.mode == "transparent":
-        yield Unsupported.TRANSPARENT
     if proxy.envoy_extensions:
         yield Unsupported.EXTENSION
     if unsupported.json_of_proxy(proxy):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state import config_entry, health, intention, virtual_ip
@@ -25,6 +25,8 @@ from pyconsul_agent.structs.intention import IntentionDecisionSummary, local_sou
 from pyconsul_agent.structs.topology import ServiceTopology
 
 TABLES = (NODES, SERVICES, CHECKS, MESH_TOPOLOGY, GATEWAY_SERVICES, config_entry.CONFIG_ENTRIES, intention.INTENTIONS)
+UPSTREAM_TABLES = (SERVICES, config_entry.CONFIG_ENTRIES, intention.INTENTIONS)
+"""Those behind the upstreams of a transparent proxy, which no change of a check should wake."""
 REGISTRATION = "proxy-registration"
 ROUTING = (SERVICE_ROUTER, SERVICE_SPLITTER, SERVICE_RESOLVER)
 
@@ -32,14 +34,17 @@ ROUTING = (SERVICE_ROUTER, SERVICE_SPLITTER, SERVICE_RESOLVER)
 class Mesh:
     """One reading of the state."""
 
-    def __init__(self, store: Store, watch: WatchSet, datacenter: str, *, default_allow: bool) -> None:
+    def __init__(
+        self, store: Store, watch: WatchSet, datacenter: str, *, default_allow: bool, tables: Sequence[str] = TABLES
+    ) -> None:
+        """`tables` are those on which the caller's result depends."""
         self._store = store
         self._watch = watch
         self._datacenter = datacenter
         self._default_allow = default_allow
-        for table in (*TABLES, virtual_ip.TABLE):
+        for table in (*tables, virtual_ip.TABLE):
             watch.table(table)
-        self.index = store.index(*TABLES, virtual_ip.TABLE, intention.MOVED)
+        self.index = store.index(*tables, virtual_ip.TABLE, intention.MOVED)
         self._intentions = {
             (row.source_name.lower(), row.destination_name.lower()): row
             for row in local_sources(intention.list_all(store, watch)[1])

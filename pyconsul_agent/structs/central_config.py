@@ -21,6 +21,8 @@ from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
 SERVICE = "service"
 TRANSPARENT = "transparent"
+OUTBOUND_PORT = 15001
+"""The default port to which the connections of a service with a transparent proxy are redirected."""
 Peered = tuple[str, str]
 """Peer, empty for a local service, and name."""
 ANY: Peered = ("", "*")

@@ -26,14 +26,6 @@ class Unsupported(enum.Enum):
     """Each row has the words of the refusal, with `{}` for what varies, and its effect on a cluster that moves."""
 
     GATEWAY_KIND = "{} is not supported by this agent", "mesh and API gateways: only agents of Consul configure them"
-    TRANSPARENT = (
-        "transparent mode is not supported by this agent",
-        "transparent proxies: only agents of Consul configure them",
-    )
-    DESTINATION = (
-        "a Destination needs transparent mode, which is not supported by this agent",
-        "service-defaults with a Destination: terminating gateways do not serve it",
-    )
     PEER_UPSTREAM = (
         "calls to a cluster peer through the mesh are not supported by this agent",
         "upstreams at a cluster peer: they have no endpoints",

@@ -58,12 +58,7 @@ def query_chain(
 def listener(service: NodeService, upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
     """Where the application connects. Raises ValueError."""
     name = upstream_id(upstream)
-    if chain.protocol in HTTP:
-        forward = listeners.http_filter(
-            service, _stat_prefix(chain), chain.protocol, listeners.routes_by_ads(service, name)
-        )
-    else:
-        forward = tcp_filter(service, chain)
+    forward = network_filter(service, upstream, chain)
     if upstream.local_bind_port:
         at = elements.address(upstream.local_bind_address or LOOPBACK, upstream.local_bind_port)
     else:
@@ -73,6 +68,14 @@ def listener(service: NodeService, upstream: Upstream, chain: CompiledDiscoveryC
         at = {"pipe": {"path": upstream.local_bind_socket_path, "mode": int(mode, 8)}}
     balance = Settings(upstream.config).text("balance_outbound_connections")
     return listeners.listener(service, name, at, "OUTBOUND", [{"filters": [forward]}], balance=balance)
+
+
+def network_filter(service: NodeService, upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
+    """Return the filter that forwards an application's connections or requests to an upstream. Raises ValueError."""
+    if chain.protocol not in HTTP:
+        return tcp_filter(service, chain)
+    source = listeners.routes_by_ads(service, upstream_id(upstream))
+    return listeners.http_filter(service, _stat_prefix(chain), chain.protocol, source)
 
 
 def tcp_filter(service: NodeService, chain: CompiledDiscoveryChain) -> Document:

@@ -11,13 +11,12 @@ from contextlib import contextmanager
 from functools import partial
 
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.central_config import TRANSPARENT
 from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY, TERMINATING_GATEWAY
 from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, Document, Resource, packed
-from pyconsul_agent.xds import clusters, inbound, ingress, listeners, outbound, terminating
+from pyconsul_agent.xds import clusters, inbound, ingress, listeners, outbound, terminating, transparent
 from pyconsul_agent.xds.settings import HTTP, Settings
-from pyconsul_agent.xds.snapshot import Destination, ProxySnapshot, ResolvedUpstream
+from pyconsul_agent.xds.snapshot import Destination, ProxySnapshot, ResolvedUpstream, Transparent
 
 
 class ProxyResources:
@@ -33,7 +32,8 @@ class ProxyResources:
             self.problems.append(f"{Unsupported.EXTENSION.refusal(each.name)}: {effect}")
         if any(each.required for each in snapshot.service.proxy.envoy_extensions or ()):
             closed = [_closed(each) for each in snapshot.destinations]
-            self._snapshot = replace(snapshot, destinations=closed, upstreams=())
+            strict = replace(snapshot.service, proxy=replace(snapshot.service.proxy, mutual_tls_mode=""))
+            self._snapshot = replace(snapshot, service=strict, transparent=None, destinations=closed, upstreams=())
         kinds = {INGRESS_GATEWAY: self._add_ingress, TERMINATING_GATEWAY: self._add_terminating}
         with self._part(snapshot.service.kind):
             kinds.get(snapshot.service.kind, self._add_sidecar)()
@@ -57,18 +57,46 @@ class ProxyResources:
             if destination.protocol in HTTP:
                 self._guard(ROUTES, partial(inbound.public_routes, snapshot, cluster=local["name"]), destination)
             self._guard(LISTENERS, partial(inbound.public_listener, snapshot, cluster=local["name"]), destination)
+            if transparent.is_permissive(snapshot.service):
+                self._admit_plain(destination, local["name"])
         for path in (*(proxy.expose.paths or ()), *snapshot.exposed_checks):
             with self._part(f"exposed path {path.path}"):
                 cluster, listener = inbound.exposed(snapshot, path)
                 self._add(CLUSTERS, cluster)
                 self._add(LISTENERS, listener)
+        if snapshot.transparent is not None:  # first, so that a listed upstream decides about a cluster that both use
+            with self._part("outbound listener"):
+                self._add_transparent(snapshot.transparent)
         for resolved in snapshot.upstreams:
             with self._part(f"upstream {outbound.upstream_id(resolved.upstream)}"):
                 self._add_upstream(resolved)
-        if proxy.mode == TRANSPARENT:
-            self.problems.append(Unsupported.TRANSPARENT.refusal())
 
-    def _add_upstream(self, resolved: ResolvedUpstream) -> None:
+    def _admit_plain(self, destination: Destination, cluster: str) -> None:
+        """Replace the public listener with its permissive form. Its fallback stays closed."""
+        with self._part("permissive mutual TLS"):
+            strict = inbound.public_listener(self._snapshot, destination, cluster)
+            permissive = transparent.with_plain_chain(self._snapshot.service, strict, cluster)
+            self._add(LISTENERS, permissive, self.resources[LISTENERS][strict["name"]].fallback)
+
+    def _add_transparent(self, found: Transparent) -> None:
+        snapshot, forwarded = self._snapshot, []
+        for inferred in found.upstreams:
+            with self._part(f"upstream {outbound.upstream_id(inferred.resolved.upstream)}"):
+                if (forward := self._add_upstream(inferred.resolved)) is not None:
+                    forwarded.append((inferred, forward))
+        builder = transparent.OutboundListener(snapshot, self._add, self.problems.append)
+        builder.add_upstreams(forwarded)
+        builder.add_direct([*(each.resolved for each in found.upstreams), *snapshot.upstreams])
+        for each in found.egresses:
+            with self._part(f"destination {each.name}"):
+                builder.add_egress(each)
+        listener = builder.finish(passes_through=found.passes_through)
+        # All upstreams share this listener. While some are being looked up, Envoy keeps the one that it has.
+        if listener is not None and snapshot.is_complete:
+            self._add(LISTENERS, listener)
+
+    def _add_upstream(self, resolved: ResolvedUpstream) -> Document | None:
+        """Add its resources. For an upstream without a listener, return its filter for the outbound listener."""
         upstream, settings = resolved.upstream, Settings(resolved.upstream.config)
         cluster = settings.resource("envoy_cluster_json", CLUSTERS)
         listener = settings.resource("envoy_listener_json", LISTENERS)
@@ -78,11 +106,15 @@ class ProxyResources:
             cluster = listener = None
         if cluster is not None:
             resolved = replace(resolved, chain=clusters.renamed(resolved.chain, cluster["name"]))
-        listener = listener or outbound.listener(self._snapshot.service, upstream, resolved.chain)
+        if listener is None and not upstream.centrally_configured:
+            listener = outbound.listener(self._snapshot.service, upstream, resolved.chain)
         self._add_clusters(resolved, cluster)
         if resolved.chain.protocol in HTTP:
             self._add(ROUTES, outbound.routes(upstream, resolved.chain))
+        if listener is None:
+            return outbound.network_filter(self._snapshot.service, upstream, resolved.chain)
         self._add(LISTENERS, listener)
+        return None
 
     def _add_clusters(self, resolved: ResolvedUpstream, custom: Document | None = None) -> None:
         """A custom cluster keeps the mesh's TLS."""
@@ -116,27 +148,25 @@ class ProxyResources:
         snapshot, chains, closed = self._snapshot, [], []
         for destination in snapshot.destinations:
             assert destination.external is not None
-            if not destination.external.instances[""]:
+            if not destination.external.instances[""] and not destination.external.configured.addresses:
                 self.absent.add(destination.name)
-            for subset in destination.external.instances:
+            for way in terminating.exits(snapshot, destination, self.problems.append):
                 with self._part(f"service {destination.name}"):
-                    self._add_external(destination, subset)
-                    chains.append(terminating.filter_chain(snapshot, destination, subset))
-                    closed.append(terminating.filter_chain(snapshot, _closed(destination), subset))
+                    self._add_external(destination, way)
+                    chains.append(terminating.filter_chain(snapshot, destination, way))
+                    closed.append(terminating.filter_chain(snapshot, _closed(destination), way))
         for place in listeners.gateway_addresses(snapshot.service):
             with self._part(f"listener {place[0]}"):
                 fallback = _resource(LISTENERS, terminating.listener(snapshot, place, closed))
                 self._add(LISTENERS, terminating.listener(snapshot, place, chains), fallback)
 
-    def _add_external(self, destination: Destination, subset: str) -> None:
-        cluster, endpoints = terminating.cluster_and_endpoints(
-            self._snapshot, destination, subset, self.problems.append
-        )
+    def _add_external(self, destination: Destination, way: terminating.Exit) -> None:
+        cluster, endpoints = terminating.cluster_and_endpoints(self._snapshot, destination, way, self.problems.append)
         self._add(CLUSTERS, cluster)
         if endpoints is not None:
             self._add(ENDPOINTS, endpoints)
         if destination.protocol in HTTP:
-            self._guard(ROUTES, partial(terminating.routes, self._snapshot, subset=subset), destination)
+            self._guard(ROUTES, partial(terminating.routes, self._snapshot, way=way), destination)
 
     def _guard(self, kind: str, build: Callable[[Destination], Document], destination: Destination) -> None:
         """Envoy keeps an old resource when it rejects the new one, and so the old intentions: then nobody may pass."""
@@ -160,6 +190,6 @@ def _closed(destination: Destination) -> Destination:
 
 def _resource(kind: str, document: Document, fallback: Resource | None = None) -> Resource:
     body = packed(kind, document)
-    guards = inbound.guards(document) if kind == LISTENERS else []
+    guards = inbound.guards(document) + transparent.plain_chains(document) if kind == LISTENERS else []
     rules = hashlib.sha256(repr(guards).encode()).hexdigest() if guards else ""
     return Resource(hashlib.sha256(body).hexdigest(), body, fallback, rules)

@@ -15,6 +15,7 @@ from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.catalog import ExposePath, GatewayService, NodeService, Upstream
 from pyconsul_agent.structs.config_entry import IngressGatewayConfigEntry, MeshConfigEntry
 from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
+from pyconsul_agent.structs.config_options import DestinationConfig
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry
 from pyconsul_agent.structs.connect_ca import IndexedCARoots, IssuedCert
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
@@ -38,6 +39,32 @@ class ExternalService(Record):
     link: GatewayService
     resolver: ServiceResolverConfigEntry
     instances: Instances
+    configured: DestinationConfig = DestinationConfig()
+    """The `Destination` of its defaults."""
+
+
+class InferredUpstream(Record):
+    """An upstream of a transparent sidecar, with the service's own instances, whose tagged addresses lead to it."""
+
+    resolved: ResolvedUpstream
+    instances: Sequence[CheckServiceNode]
+
+
+class Egress(Record):
+    """A service with a `Destination` that a transparent sidecar may call, and the terminating gateways before it."""
+
+    name: str
+    protocol: str
+    destination: DestinationConfig
+    gateways: Sequence[CheckServiceNode]
+
+
+class Transparent(Record):
+    """What a transparent sidecar calls. With `passes_through`, other connections go to their address unchanged."""
+
+    upstreams: Sequence[InferredUpstream]
+    egresses: Sequence[Egress]
+    passes_through: bool
 
 
 class Destination(Record):
@@ -63,6 +90,7 @@ class ProxySnapshot(Record, kw_only=True):
     leaf: IssuedCert | None = field(default=None, repr=False)
     destinations: Sequence[Destination] = ()
     upstreams: Sequence[ResolvedUpstream] = ()
+    transparent: Transparent | None = None
     ingress: IngressGatewayConfigEntry | None = None
     exposed_checks: Sequence[ExposePath] = ()
     agent_address: str = ""

@@ -1,15 +1,38 @@
-"""A terminating gateway: a filter chain, routes and a cluster for each service and subset. All raise ValueError."""
+"""A terminating gateway: a filter chain, routes and a cluster for each service, subset and address.
+
+All raise ValueError.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.catalog import GatewayService
 from pyconsul_agent.structs.config_routing import LoadBalancer
 from pyconsul_agent.wire.xds import Document
-from pyconsul_agent.xds import clusters, elements, inbound, listeners, outbound
+from pyconsul_agent.xds import clusters, egress, elements, inbound, listeners, outbound
 from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import Destination, ExternalService, ProxySnapshot
+
+
+class Exit(Record):
+    """One way out of the mesh: to a `subset` of a service's instances, or to one `address` of its `Destination`."""
+
+    name: str
+    subset: str = ""
+    address: str = ""
+
+
+def exits(snapshot: ProxySnapshot, destination: Destination, report: Callable[[str], None]) -> list[Exit]:
+    """Return the ways to a linked service, each named by the SNI that selects it."""
+    external = destination.external
+    assert external is not None
+    addresses = egress.addresses(snapshot, destination.name, external.configured, report)
+    found = [Exit(name, address=address) for name, address in addresses.items()]
+    if external.instances[""] or not addresses:
+        found += [Exit(server_name(snapshot, destination, subset), subset) for subset in external.instances]
+    return found
 
 
 def server_name(snapshot: ProxySnapshot, destination: Destination, subset: str) -> str:
@@ -18,9 +41,9 @@ def server_name(snapshot: ProxySnapshot, destination: Destination, subset: str) 
     return f"{subset}.{name}" if subset else name
 
 
-def filter_chain(snapshot: ProxySnapshot, destination: Destination, subset: str) -> Document:
+def filter_chain(snapshot: ProxySnapshot, destination: Destination, way: Exit) -> Document:
     """Shows the service's own leaf, and applies its intentions."""
-    name = server_name(snapshot, destination, subset)
+    name = way.name
     stat_prefix = f"upstream.{destination.name}.default.{snapshot.datacenter}"
     chain = inbound.filter_chain(snapshot, destination, stat_prefix, cluster=name, routes=name)
     return {**chain, "filter_chain_match": {"server_names": [name]}}
@@ -34,13 +57,13 @@ def listener(snapshot: ProxySnapshot, place: tuple[str, str, int], chains: list[
     return listeners.listener(snapshot.service, name, elements.address(host, port), "INBOUND", [*chains, {}])
 
 
-def routes(snapshot: ProxySnapshot, destination: Destination, subset: str) -> Document:
+def routes(snapshot: ProxySnapshot, destination: Destination, way: Exit) -> Document:
     """For a service that speaks HTTP. An instance with a host name gets that as `Host`."""
     assert destination.external is not None
-    name, resolver = server_name(snapshot, destination, subset), destination.external.resolver
+    name, resolver = way.name, destination.external.resolver
     action = {
         "cluster": name,
-        "auto_host_rewrite": True,
+        "auto_host_rewrite": not way.address,
         "timeout": resolver.request_timeout or None,
         "hash_policy": outbound.hash_policies(resolver.load_balancer),
     }
@@ -48,12 +71,12 @@ def routes(snapshot: ProxySnapshot, destination: Destination, subset: str) -> Do
 
 
 def cluster_and_endpoints(
-    snapshot: ProxySnapshot, destination: Destination, subset: str, report: Callable[[str], None]
+    snapshot: ProxySnapshot, destination: Destination, way: Exit, report: Callable[[str], None]
 ) -> tuple[Document, Document | None]:
     """Envoy resolves host names only in a cluster that holds its endpoints itself."""
     external, settings = destination.external, Settings(snapshot.service.proxy.config)
     assert external is not None
-    name, resolver = server_name(snapshot, destination, subset), external.resolver
+    name, resolver = way.name, external.resolver
     if external.link.sni and not external.link.ca_file:
         report(f"service {destination.name}: SNI has no effect without CAFile, so connections to it are not encrypted")
     cluster = {
@@ -68,7 +91,13 @@ def cluster_and_endpoints(
         **elements.protocol_options(destination.protocol),
         **clusters.balancing(resolver.load_balancer or LoadBalancer()),
     }
-    rows = _endpoints(external, subset, report)
+    if way.address:
+        at = elements.address(way.address, external.configured.port, by_name=True)
+        if elements.is_ip(way.address):
+            return {**cluster, "type": "STATIC", "load_assignment": elements.one_endpoint(name, at)}, None
+        row = {"endpoint": {"address": at}, "health_status": "HEALTHY"}
+        return {**cluster, **_by_dns(name, [row], settings, report)}, None
+    rows = _endpoints(external, way.subset, report)
     if all(elements.is_ip(_host(row)) for row in rows):
         assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]}
         return {**cluster, **clusters.by_eds(settings)}, assignment

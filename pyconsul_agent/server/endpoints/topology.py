@@ -63,14 +63,14 @@ class Topology(StoreFamily):
     def intention_upstreams(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, external: bool = False
     ) -> IndexedServiceList:
-        """The services, or `external` destinations, that a service may call: for transparent proxies of Consul."""
-        from pyconsul_agent.state.topology import Mesh
+        """The services, or `external` destinations, that a service may call: for transparent proxies."""
+        from pyconsul_agent.state.topology import UPSTREAM_TABLES, Mesh
 
         if self._ca() is None:
             raise RPCError(CONNECT_DISABLED)
         if not request.service_name:
             raise RPCError("Must provide a service name")
-        mesh = Mesh(store, watch, self._datacenter, default_allow=self._default_allow)
+        mesh = Mesh(store, watch, self._datacenter, default_allow=self._default_allow, tables=UPSTREAM_TABLES)
         names = (mesh.allowed_destinations if external else mesh.allowed_upstreams)(request.service_name)
         return IndexedServiceList(index=mesh.index, services=tuple(ServiceName(name=name) for name in names))
 

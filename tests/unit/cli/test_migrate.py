@@ -43,7 +43,7 @@ def test_a_data_dir_on_the_command_line_is_no_finding_and_a_missing_file_fails(t
 
 
 def test_a_service_in_a_file_is_judged_though_the_catalog_lacks_it(tmp_path):
-    sidecar = 'connect { sidecar_service { proxy { mode = "transparent" } } }'
+    sidecar = 'connect { sidecar_service { proxy { config { envoy_bootstrap_json_tpl = "{}" } } } }'
     (tmp_path / "web.hcl").write_text(f'bind_addr = "127.0.0.1"\nservice {{\nname = "web"\nport = 80\n{sidecar}\n}}')
     code, text = check("raft/snapB.snap", str(tmp_path))
-    assert code == 2 and "transparent proxies: only agents of Consul configure them (web)" in text
+    assert code == 2 and "envoy_bootstrap_json_tpl: `connect envoy` refuses it (web)" in text

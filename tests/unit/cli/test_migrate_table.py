@@ -12,7 +12,6 @@ from pyconsul_agent.state.migration import unknowns, unsupported_features
 from pyconsul_agent.state.store import ServiceRow, Store
 from pyconsul_agent.structs.acl import ACLAuthMethod, ACLToken
 from pyconsul_agent.structs.catalog import NodeService
-from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.connect_ca import CAConfiguration
 from pyconsul_agent.structs.prepared_query import PreparedQuery
 from pyconsul_agent.structs.unsupported import VAULT_LOGINS, Unsupported
@@ -48,13 +47,6 @@ def query(**fields):
 
 EXAMPLES = {
     "GATEWAY_KIND": sidecar(kind="api-gateway"),
-    "TRANSPARENT": sidecar(Mode="transparent"),
-    "DESTINATION": (
-        "config_entries",
-        decode(
-            ServiceConfigEntry, {"Kind": "service-defaults", "Name": "db", "Destination": {"Addresses": ["db.test"]}}
-        ),
-    ),
     "PEER_UPSTREAM": sidecar(Upstreams=[{"DestinationPeer": "other"}]),
     "PEER_QUERY": query(Service={"Failover": {"Targets": [{"Peer": "other"}]}}),
     "MESH_GATEWAY": sidecar(MeshGateway={"Mode": "local"}, Upstreams=[{"Datacenter": "dc2"}]),

@@ -1,0 +1,93 @@
+"""Follows what a transparent sidecar may call: services by intention, imported services, and destinations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from pyconsul_agent.agent.cache import HEALTH_NODES, Kind
+from pyconsul_agent.agent.proxy_reads import ProxyReads
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs import config_kinds as kinds
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, Upstream
+from pyconsul_agent.structs.central_config import ANY, SERVICE, Peered
+from pyconsul_agent.structs.config_entry import ServiceConfigEntry
+from pyconsul_agent.structs.config_requests import ConfigEntryQuery
+from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.requests import DCSpecificRequest, IndexedServiceList, ServiceSpecificRequest
+from pyconsul_agent.xds.snapshot import Egress, InferredUpstream, ResolvedUpstream, Transparent
+
+ALLOWED_SERVICES = Kind("intention-upstreams", methods.INTERNAL_INTENTION_UPSTREAMS)
+ALLOWED_DESTINATIONS = Kind("intention-upstreams-destination", methods.INTERNAL_INTENTION_UPSTREAMS_DESTINATION)
+IMPORTED_SERVICES = Kind("peered-upstreams", methods.INTERNAL_PEERED_UPSTREAMS)
+GATEWAYS = Kind("service-gateways", methods.INTERNAL_SERVICE_GATEWAYS)
+DEFAULTS_ENTRY = Kind("config-entry", methods.CONFIG_ENTRY_GET)
+
+
+class TransparentWatch:
+    """Reads with the proxy's token, inside a round of `reads`."""
+
+    def __init__(self, reads: ProxyReads, datacenter: str, token: str) -> None:
+        self._reads = reads
+        self._datacenter = datacenter
+        self._token = token
+
+    def read(
+        self,
+        proxy: ConnectProxyConfig,
+        resolve: Callable[[Iterable[Upstream]], list[ResolvedUpstream]],
+        *,
+        passes_through: bool,
+    ) -> Transparent:
+        """Return what is known so far. `resolve` looks up the chains and instances of upstreams."""
+        own = proxy.destination_service_name
+        local = [("", name) for name in self._allowed("upstreams", ALLOWED_SERVICES, own)]
+        resolved = resolve(inferred_upstreams(proxy, [*local, *self._imported()]))
+        egresses = [self._egress(name) for name in self._allowed("destinations", ALLOWED_DESTINATIONS, own)]
+        return Transparent(
+            upstreams=[InferredUpstream(each, self._own_instances(each.upstream)) for each in resolved],
+            egresses=[each for each in egresses if each is not None],
+            passes_through=passes_through,
+        )
+
+    def _request(self, service: str) -> ServiceSpecificRequest:
+        return ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=service)
+
+    def _allowed(self, what: str, kind: Kind[ServiceSpecificRequest, IndexedServiceList], source: str) -> list[str]:
+        reply = self._reads.cached(f"allowed {what} of {source}", kind, self._request(source)).value
+        return sorted(each.name for each in reply.services or ()) if reply else []
+
+    def _imported(self) -> list[Peered]:
+        """Return all imported services of the mesh: only their own cluster knows their intentions."""
+        asked = DCSpecificRequest(datacenter=self._datacenter, token=self._token)
+        reply = self._reads.cached("imported services", IMPORTED_SERVICES, asked).value
+        return sorted((each.peer, each.service_name.name) for each in reply.services or ()) if reply else []
+
+    def _own_instances(self, upstream: Upstream) -> tuple[CheckServiceNode, ...]:
+        asked = replace(self._request(upstream.destination_name), connect=True, peer_name=upstream.destination_peer)
+        reply = self._reads.cached(f"instances of {asked.service_name}", HEALTH_NODES, asked).value
+        return tuple(reply.nodes or ()) if reply else ()
+
+    def _egress(self, name: str) -> Egress | None:
+        query = ConfigEntryQuery(datacenter=self._datacenter, token=self._token, kind=kinds.SERVICE_DEFAULTS, name=name)
+        defaults = self._reads.cached(f"{kinds.SERVICE_DEFAULTS} {name}", DEFAULTS_ENTRY, query).value
+        asked = replace(self._request(name), service_kind=kinds.TERMINATING_GATEWAY)
+        gateways = self._reads.cached(f"terminating gateways of {name}", GATEWAYS, asked).value
+        entry = defaults.entry if defaults else None
+        if not isinstance(entry, ServiceConfigEntry) or entry.destination is None:
+            return None
+        return Egress(name, entry.protocol, entry.destination, (gateways.nodes if gateways else None) or ())
+
+
+def inferred_upstreams(proxy: ConnectProxyConfig, services: Iterable[Peered]) -> Iterator[Upstream]:
+    """Yield an upstream with its central settings for each service that has no listener of its own."""
+    named = {
+        (each.destination_peer, each.destination_name): each
+        for each in proxy.upstreams or ()
+        if each.destination_type in ("", SERVICE) and not each.datacenter
+    }
+    for peer, name in services:
+        upstream = named.get((peer, name)) or named.get(ANY) or Upstream(centrally_configured=True)
+        if upstream.centrally_configured:
+            gateway = upstream.mesh_gateway if upstream.mesh_gateway.mode else proxy.mesh_gateway
+            yield replace(upstream, destination_peer=peer, destination_name=name, mesh_gateway=gateway)

@@ -1,0 +1,275 @@
+"""Transparent mode: the listener to which a service's connections are redirected, and permissive mutual TLS.
+
+The listener chooses a filter chain by the address that the application dialed. Envoy rejects a listener in which two
+chains match the same connections, so each address goes to the first upstream that claims it.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.structs.central_config import OUTBOUND_PORT, TRANSPARENT
+from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY
+from pyconsul_agent.structs.discovery_chain import DiscoveryTarget
+from pyconsul_agent.structs.proxy_rules import LOOPBACK
+from pyconsul_agent.structs.virtual_ip import VIRTUAL_TAG
+from pyconsul_agent.wire.spiffe import Identity
+from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, ROUTES, Document
+from pyconsul_agent.xds import egress, elements, listeners, outbound, tls
+from pyconsul_agent.xds.settings import HTTP, Settings
+from pyconsul_agent.xds.snapshot import Egress, InferredUpstream, ProxySnapshot, ResolvedUpstream
+
+OUTBOUND, PASS_THROUGH = "outbound_listener", "original-destination"
+PERMISSIVE = "permissive_public_listener"
+PLATFORM_TAG = "virtual"
+"""The tagged address in which a platform such as Kubernetes registers its own IP for a service."""
+HELLO_TIMEOUT_NS = 2_000_000_000
+"""How long Envoy waits for a TLS handshake before it treats a connection as one without a server name."""
+ORIGINAL_DESTINATION = elements.extension(
+    "envoy.filters.listener.original_dst", "envoy.extensions.filters.listener.original_dst.v3.OriginalDst", {}
+)
+
+
+class OutboundListener:
+    """Collects the filter chains. `add` receives the clusters, endpoints and routes that they need, by type.
+
+    The methods raise ValueError.
+    """
+
+    def __init__(
+        self, snapshot: ProxySnapshot, add: Callable[[str, Document], None], report: Callable[[str], None]
+    ) -> None:
+        self._snapshot = snapshot
+        self._service = snapshot.service
+        self._add = add
+        self._report = report
+        self._owners: dict[tuple[str, int], str] = {}
+        """Who has claimed each address and port. The port 0 stands for all."""
+        self._by_address: list[Document] = []
+        self._by_port: list[Document] = []
+        self._http_hosts: dict[int, list[tuple[str, str]]] = {}
+        self._http_protocols: dict[int, str] = {}
+
+    def add_upstreams(self, upstreams: Sequence[tuple[InferredUpstream, Document]]) -> None:
+        """Match the virtual IPs of each upstream, which is given with its network filter.
+
+        Addresses from the servers' table come first, because any registration can have any tagged address.
+        """
+        names = [outbound.upstream_id(each.resolved.upstream) for each, _ in upstreams]
+        assigned = [self._claim(name, _assigned_ips(each)) for name, (each, _) in zip(names, upstreams, strict=True)]
+        for name, own, (inferred, forward) in zip(names, assigned, upstreams, strict=True):
+            tagged = _tagged_ips(inferred)
+            if addresses := own | self._claim(name, tagged):
+                self._by_address.append(_chain_for(addresses, [forward]))
+            elif not tagged and _needs_virtual_ip(inferred):
+                self._report(
+                    f"upstream {name} has no virtual IP: all servers must support them, "
+                    "and present_version must not be 1.10.11"
+                )
+
+    def add_direct(self, upstreams: Iterable[ResolvedUpstream]) -> None:
+        """Match the instances that may be dialed directly. The newest registration gets an address that two have."""
+        newest: dict[str, tuple[int, DiscoveryTarget]] = {}
+        for address, index, target in _direct_instances(upstreams, self._snapshot.datacenter):
+            if address not in newest or index > newest[address][0]:
+                newest[address] = index, target
+        targets = {target.service: target for _, target in newest.values()}
+        for service, target in sorted(targets.items()):
+            own = [address for address, (_, each) in newest.items() if each.service == service]
+            if addresses := self._claim(service, own):
+                cluster = self._direct_cluster(target)
+                self._add(CLUSTERS, cluster)
+                prefix = f"upstream.{service}.default.{self._snapshot.datacenter}"
+                forward = listeners.tcp_filter(self._service, prefix, cluster["name"])
+                self._by_address.append(_chain_for(addresses, [forward]))
+
+    def add_egress(self, given: Egress) -> None:
+        """Match a destination: for TCP by IP address or TLS server name, and for HTTP by the header `Host`."""
+        port = given.destination.port
+        for name, address in egress.addresses(self._snapshot, given.name, given.destination, self._report).items():
+            if not self._is_claimed_by(f"{given.name} (destination)", _normalized(address) or address, port):
+                continue
+            self._add(CLUSTERS, egress.cluster(self._snapshot, given, name))
+            self._add(ENDPOINTS, egress.endpoints(given, name, self._report))
+            if given.protocol in HTTP:
+                self._http_hosts.setdefault(port, []).append((address, name))
+                self._http_protocols.setdefault(port, given.protocol)
+                continue
+            match = {"prefix_ranges": _ranges([address])} if elements.is_ip(address) else {"server_names": [address]}
+            forward = listeners.tcp_filter(self._service, f"upstream.{name}", name)
+            self._by_port.append({"filter_chain_match": {**match, "destination_port": port}, "filters": [forward]})
+
+    def finish(self, *, passes_through: bool) -> Document | None:
+        """Return the listener, or None if it would refuse every connection.
+
+        compat: Envoy selects chains by port first and never goes back. So the chains of services are repeated for each
+        port of a destination. In Consul, a destination makes its port unusable for calls to virtual IPs.
+        """
+        by_port = [*self._by_port, *map(self._http_chain, sorted(self._http_hosts))]
+        by_address = list(self._by_address)
+        if passes_through and (LOOPBACK, 0) not in self._owners:
+            # compat: a connection to the listener's own address would be passed to the listener again, without end.
+            by_address.append(_chain_for([LOOPBACK], []))
+        ports = sorted({each["filter_chain_match"]["destination_port"] for each in by_port})
+        chains = [*by_address, *by_port, *(_on_port(each, port) for port in ports for each in by_address)]
+        if not chains:
+            return None
+        port = self._service.proxy.transparent_proxy.outbound_listener_port or OUTBOUND_PORT
+        listener = listeners.listener(self._service, OUTBOUND, elements.address(LOOPBACK, port), "OUTBOUND", chains)
+        listener |= _inspection(by_port)
+        if passes_through:
+            self._add(CLUSTERS, _to_dialed_address(PASS_THROUGH, elements.CONNECT_TIMEOUT_NS))
+            forward = listeners.tcp_filter(self._service, f"upstream.{PASS_THROUGH}", PASS_THROUGH)
+            listener["default_filter_chain"] = {"filters": [forward]}
+        return listener
+
+    def _claim(self, name: str, addresses: Iterable[str]) -> set[str]:
+        """Return those of the IP addresses that no other upstream has claimed."""
+        valid = sorted({_normalized(each) for each in addresses} - {""})
+        return {each for each in valid if self._is_claimed_by(name, each, 0)}
+
+    def _is_claimed_by(self, name: str, address: str, port: int) -> bool:
+        owner = self._owners.get((address, 0)) or self._owners.setdefault((address, port), name)
+        if owner != name:
+            self._report(f"upstream {name}: calls to {address} go to {owner}, which has the same address")
+        return owner == name
+
+    def _direct_cluster(self, target: DiscoveryTarget) -> Document:
+        domain, datacenter = self._snapshot.roots.trust_domain, self._snapshot.datacenter
+        sni = f"{target.service}.default.{datacenter}.internal.{domain}"
+        cluster = _to_dialed_address(f"passthrough~{sni}", target.connect_timeout or elements.CONNECT_TIMEOUT_NS)
+        identity = Identity(domain, datacenter, target.service)
+        return {**cluster, "transport_socket": tls.outbound(self._snapshot, [identity], sni)}
+
+    def _http_chain(self, port: int) -> Document:
+        name = egress.server_name(self._snapshot, "~http", str(port))
+        self._add(ROUTES, egress.routes(name, port, self._http_hosts[port]))
+        source = listeners.routes_by_ads(self._service, name)
+        forward = listeners.http_filter(self._service, f"upstream.{name}", self._http_protocols[port], source)
+        return {"filter_chain_match": {"destination_port": port}, "filters": [forward]}
+
+
+def _normalized(address: str) -> str:
+    """Return an IP address in its usual form, or an empty text for anything that Envoy cannot match."""
+    if not elements.is_ip(address) or "%" in address:
+        return ""
+    return str(ipaddress.ip_address(address))
+
+
+def _ranges(addresses: Iterable[str]) -> list[Document]:
+    return [{"address_prefix": each, "prefix_len": 128 if ":" in each else 32} for each in sorted(addresses)]
+
+
+def _chain_for(addresses: Iterable[str], filters: list[Document]) -> Document:
+    return {"filter_chain_match": {"prefix_ranges": _ranges(addresses)}, "filters": filters}
+
+
+def _on_port(chain: Document, port: int) -> Document:
+    return {**chain, "filter_chain_match": {**chain["filter_chain_match"], "destination_port": port}}
+
+
+def _to_dialed_address(name: str, connect_timeout_ns: int) -> Document:
+    return {
+        "name": name,
+        "type": "ORIGINAL_DST",
+        "lb_policy": "CLUSTER_PROVIDED",
+        "connect_timeout": connect_timeout_ns,
+    }
+
+
+def _inspection(chains: Iterable[Document]) -> Document:
+    """Return the listener's fields that recover the dialed address, and the server name where a chain needs it.
+
+    compat: Consul waits for a TLS handshake on every port, which stalls protocols in which the server speaks first.
+    """
+    matches = (each["filter_chain_match"] for each in chains)
+    ports = sorted({match["destination_port"] for match in matches if "server_names" in match})
+    if not ports:
+        return {"listener_filters": [ORIGINAL_DESTINATION]}
+    rules = [{"destination_port_range": {"start": port, "end": port + 1}} for port in ports]
+    needed = rules[0] if len(rules) == 1 else {"or_match": {"rules": rules}}
+    return {
+        "listener_filters": [
+            ORIGINAL_DESTINATION,
+            {**listeners.TLS_INSPECTOR, "filter_disabled": {"not_match": needed}},
+        ],
+        "listener_filters_timeout": HELLO_TIMEOUT_NS,
+        "continue_on_listener_filters_timeout": True,
+    }
+
+
+def _assigned_ips(inferred: InferredUpstream) -> list[str]:
+    chain = inferred.resolved.chain
+    return [*(chain.auto_virtual_ips or ()), *(chain.manual_virtual_ips or ())]
+
+
+def _tagged_ips(inferred: InferredUpstream) -> set[str]:
+    """Return the virtual IPs in registrations. A `consul-virtual` can be outdated, so the chain's replaces it."""
+    found = set()
+    for service in (row.service for row in inferred.instances if row.service is not None):
+        is_gateway = service.kind == TERMINATING_GATEWAY
+        tags = [] if is_gateway else [PLATFORM_TAG]
+        if not inferred.resolved.chain.auto_virtual_ips:
+            tags.append(f"{VIRTUAL_TAG}:{inferred.resolved.upstream.destination_name}" if is_gateway else VIRTUAL_TAG)
+        found |= {each.address for tag, each in (service.tagged_addresses or {}).items() if tag in tags}
+    return found
+
+
+def _needs_virtual_ip(inferred: InferredUpstream) -> bool:
+    """Return whether the service has an instance in the mesh that cannot be dialed directly."""
+    services = (row.service for row in inferred.instances if row.service is not None)
+    return any(
+        not each.proxy.transparent_proxy.dialed_directly for each in services if each.kind != TERMINATING_GATEWAY
+    )
+
+
+def _direct_instances(
+    upstreams: Iterable[ResolvedUpstream], datacenter: str
+) -> Iterator[tuple[str, int, DiscoveryTarget]]:
+    """Yield the address, the ModifyIndex and the target of each instance in this datacenter with `DialedDirectly`."""
+    for resolved in upstreams:
+        for target in (resolved.chain.targets or {}).values():
+            if target.peer or target.external or target.datacenter != datacenter:
+                continue
+            is_central = target.transparent_proxy is not None and target.transparent_proxy.dialed_directly
+            for row in resolved.instances.get(target.id, ()):
+                if row.node is None or row.service is None or row.service.kind == TERMINATING_GATEWAY:
+                    continue
+                if is_central or row.service.proxy.transparent_proxy.dialed_directly:
+                    yield row.service.address or row.node.address, row.service.modify_index, target
+
+
+# --- permissive mutual TLS ------------------------------------------------------------------------------------
+
+
+def is_permissive(service: NodeService) -> bool:
+    """Return whether the public listener admits plain connections that were redirected from the service's port."""
+    proxy = service.proxy
+    return proxy.mode == TRANSPARENT and proxy.mutual_tls_mode == "permissive" and proxy.local_service_port > 0
+
+
+def with_plain_chain(service: NodeService, listener: Document, cluster: str) -> Document:
+    """Return the public listener with a chain that has neither TLS nor intentions. Raises ValueError."""
+    port = service.proxy.local_service_port
+    if Settings(service.proxy.config).text("envoy_public_listener_json"):
+        raise ValueError("it does not apply to envoy_public_listener_json, so only mutual TLS is admitted")
+    if port == listener["address"]["socket_address"]["port_value"]:
+        raise ValueError(f"the service and its proxy both have port {port}, so only mutual TLS is admitted")
+    forward = listeners.tcp_filter(service, PERMISSIVE, cluster)
+    plain = {"filter_chain_match": {"destination_port": port}, "filters": [forward]}
+    return {
+        **listener,
+        "filter_chains": [*listener["filter_chains"], plain],
+        "listener_filters": [ORIGINAL_DESTINATION],
+    }
+
+
+def plain_chains(listener: Document) -> list[Document]:
+    """Return the chains that `with_plain_chain` has added. Like intentions, they decide who may connect."""
+    return [
+        chain
+        for chain in listener.get("filter_chains", ())
+        if any(each.get("typed_config", {}).get("stat_prefix") == PERMISSIVE for each in chain.get("filters", ()))
+    ]

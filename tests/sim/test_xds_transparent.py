@@ -1,0 +1,285 @@
+"""Transparent mode in virtual time. Traffic through real Envoys: conformance/mesh/test_paths_transparent.py."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+from conformance.differences.envoy import allows
+from conformance.differences.xds_stream import Stream
+from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.serf import consul
+from pyconsul_agent.wire import xds
+from tests.sim.xds_support import ON, PUBLIC, REGISTER, SIDECAR, web
+from tests.support.acl_cluster import ROOT, rule, simulate
+
+CONFIG, OUTBOUND = "PUT /v1/config", "outbound_listener:127.0.0.1:15001"
+SETTLE_S = 5
+NO_MESH_EXIT = {"Kind": "mesh", "TransparentProxy": {"MeshDestinationsOnly": True}}
+
+
+class Proxy:
+    """The resources that an Envoy would hold."""
+
+    def __init__(self, stream):
+        self.held = stream.held
+
+    async def listener(self, name=OUTBOUND):
+        await asyncio.sleep(SETTLE_S)
+        return self.held[xds.LISTENERS].get(name)
+
+    async def target(self, address, port=80, sni=""):
+        """The first label of the cluster or routes that Envoy selects: by port, then address, then server name."""
+        listener = await self.listener()
+        chains = listener["filter_chains"] if listener else []
+        for field, value in (("destination_port", port), ("prefix_ranges", address), ("server_names", sni)):
+            exact = [each for each in chains if value in matched(each, field)]
+            chains = exact or [each for each in chains if not matched(each, field)]
+        assert len(chains) <= 1, "Envoy would reject the listener"
+        chain = chains[0] if chains else (listener or {}).get("default_filter_chain", {})
+        if not chain.get("filters"):
+            return "closed"
+        config = chain["filters"][-1]["typed_config"]
+        assert "rds" in config or config["cluster"] in self.held[xds.CLUSTERS]
+        return (config.get("cluster") or config["rds"]["route_config_name"]).partition(".default.")[0]
+
+    def cluster(self, prefix):
+        (found,) = (each for name, each in self.held[xds.CLUSTERS].items() if name.startswith(prefix))
+        return found
+
+
+def matched(chain, field):
+    value = chain.get("filter_chain_match", {}).get(field)
+    if field == "prefix_ranges":
+        return [each["address_prefix"] for each in value or ()]
+    return value if isinstance(value, list) else [value] if value else []
+
+
+@asynccontextmanager
+async def connected(site, api, proxy=SIDECAR, token=ROOT):
+    reader, writer = await open_stream(site.env.net, api.node.ip, 8502)
+    stream = Stream(proxy, token)
+
+    async def follow():
+        writer.write(stream.outgoing())
+        while data := await reader.read(65536):
+            stream.feed(data)
+            writer.write(stream.outgoing())
+
+    following = asyncio.create_task(follow())
+    await asyncio.sleep(SETTLE_S)
+    yield Proxy(stream)
+    writer.close()
+    await following
+
+
+async def meshed(api, name, address="10.1.0.1", sidecar=None):
+    service = {"Name": name, "Address": address, "Port": 80, "Connect": {"SidecarService": sidecar or {}}}
+    await api.ok(REGISTER, service)
+
+
+async def intend(api, name, action="allow", source="web"):
+    await api.ok(CONFIG, {"Kind": "service-intentions", "Name": name, "Sources": [{"Name": source, "Action": action}]})
+
+
+async def virtual_ip(api, name):
+    await asyncio.sleep(SETTLE_S)
+    rows = await api.ok(f"GET /v1/health/connect/{name}")
+    return rows[0]["Service"].get("TaggedAddresses", {}).get("consul-virtual", {}).get("Address")
+
+
+async def destination(api, name, addresses, port, protocol="tcp"):
+    entry = {"Kind": "service-defaults", "Name": name, "Protocol": protocol}
+    await api.ok(CONFIG, {**entry, "Destination": {"Addresses": addresses, "Port": port}})
+    await intend(api, name)
+
+
+def test_upstreams_follow_intentions_and_other_addresses_follow_the_mesh_entry():
+    async def scenario(site):
+        server = await site.server(**ON)
+        api = await site.client(server, **ON)
+        for name in ("api", "db"):
+            await meshed(api, name)
+        await intend(api, "api")
+        await api.ok(REGISTER, web(Mode="transparent"))
+        token = await api.ok("PUT /v1/acl/token", {"ServiceIdentities": [{"ServiceName": "web"}]})
+        first, second = await virtual_ip(api, "api"), await virtual_ip(api, "db")
+        async with connected(site, api, token=token["SecretID"]) as proxy:
+            assert [await proxy.target(each) for each in (first, second)] == ["api", "original-destination"]
+            assert await proxy.target("127.0.0.1", 15001) == "closed", "the listener would call itself"
+            await api.ok(CONFIG, NO_MESH_EXIT)
+            await intend(api, "*", source="*")
+            await intend(api, "api", "deny")
+            assert [await proxy.target(each) for each in (first, second, "192.0.2.1")] == ["closed", "db", "closed"]
+            await intend(api, "*", "deny", source="*")
+            assert await proxy.listener() is None
+        assert [line for line in site.log if "left out" in line or "Cannot read" in line] == []
+
+    simulate(scenario)
+
+
+def test_by_default_allow_all_readable_services_are_upstreams_with_their_central_settings():
+    async def scenario(site):
+        api = await site.server(**ON, default_intention_policy="allow")
+        for name in ("api", "db", "listed", "secret"):
+            await meshed(api, name)
+        upstreams = {"Defaults": {"ConnectTimeoutMs": 7000}, "Overrides": [{"Name": "db", "ConnectTimeoutMs": 9000}]}
+        defaults = {"Mode": "transparent", "TransparentProxy": {"OutboundListenerPort": 15002}}
+        await api.ok(CONFIG, {"Kind": "service-defaults", "Name": "web", "UpstreamConfig": upstreams, **defaults})
+        await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "listed", "LocalBindPort": 9191}]))
+        reads = 'service_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }\n'
+        token = await api.token(reads + rule("service", "web", "write") + rule("service", "secret", "deny"))
+        wanted = {await virtual_ip(api, name) for name in ("api", "db")}
+        async with connected(site, api, token=token) as proxy:
+            chains = (await proxy.listener("outbound_listener:127.0.0.1:15002"))["filter_chains"]
+            assert {ip for each in chains for ip in matched(each, "prefix_ranges")} == wanted | {"127.0.0.1"}
+            targets = [each["filters"][0]["typed_config"]["cluster"] for each in chains[:2]]
+            assert [proxy.cluster(each)["connect_timeout"] for each in targets] == [7, 9]
+            assert await proxy.listener("listed:127.0.0.1:9191")
+
+    simulate(scenario)
+
+
+def test_virtual_ips_are_off_until_the_first_use_and_then_cover_what_was_stored():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await meshed(api, "api")
+        await api.ok(REGISTER, {"Name": "egress", "Kind": "terminating-gateway", "Port": 8443})
+        await api.ok(CONFIG, {"Kind": "terminating-gateway", "Name": "egress", "Services": [{"Name": "billing"}]})
+        await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "alias", "Redirect": {"Service": "api"}})
+        await intend(api, "*")
+        await asyncio.sleep(60)
+        assert await virtual_ip(api, "api") is None
+        await api.ok(REGISTER, web(Mode="transparent"))
+        async with connected(site, api) as proxy:
+            found = [await proxy.target(f"240.0.0.{last}") for last in range(1, 6)]
+        assert sorted(found) == ["api", "api", "billing", "original-destination", "original-destination"]
+        address = await virtual_ip(api, "api")
+        await api.ok("PUT /v1/agent/service/deregister/web")
+        await asyncio.sleep(200)
+        assert await virtual_ip(api, "api") == address, "anti-entropy leaves it"
+
+    simulate(scenario)
+
+
+def test_virtual_ips_wait_for_a_server_of_an_earlier_release(monkeypatch):
+    async def scenario(site):
+        api = await site.server(**ON)
+        with monkeypatch.context() as earlier:
+            earlier.setattr(consul, "SERVER_ABILITIES", ())
+            old = await site.agent("old", server=True, retry_join=[api.node.ip], **ON)
+        await meshed(api, "api")
+        await intend(api, "api")
+        await api.ok(REGISTER, web(Mode="transparent"))
+        async with connected(site, api) as proxy:
+            await asyncio.sleep(60)
+            assert await virtual_ip(api, "api") is None
+            (warning,) = (line for line in site.log if "needs virtual IPs" in line)
+            assert "servers=old" in warning
+            assert any("upstream api has no virtual IP" in line for line in site.log)
+            await old.ok("PUT /v1/agent/leave")
+            await asyncio.sleep(30)
+            assert await proxy.target(await virtual_ip(api, "api")) == "api"
+
+    simulate(scenario)
+
+
+def test_a_cluster_that_presents_1_10_11_gets_no_virtual_ips():
+    async def scenario(site):
+        api = await site.server(**ON, present_version="1.10.11")
+        await api.ok(REGISTER, web(Mode="transparent"))
+        assert await virtual_ip(api, "web") is None
+
+    simulate(scenario)
+
+
+def test_a_registration_cannot_take_the_virtual_ip_of_another_service():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await meshed(api, "bank")
+        await intend(api, "*")
+        await api.ok(REGISTER, web(Mode="transparent"))
+        address = await virtual_ip(api, "bank")
+        await meshed(api, "a", sidecar={"TaggedAddresses": {"virtual": {"Address": address}}})
+        await meshed(api, "b", sidecar={"TaggedAddresses": {"virtual": {"Address": "10.96.0.7"}}})
+        async with connected(site, api) as proxy:
+            assert [await proxy.target(each) for each in (address, "10.96.0.7")] == ["bank", "b"]
+        assert any(f"upstream a: calls to {address} go to bank" in line for line in site.log)
+
+    simulate(scenario)
+
+
+def test_an_instance_is_dialed_directly_only_if_it_says_so_and_with_its_identity():
+    async def scenario(site):
+        api = await site.server(**ON)
+        direct = {"Proxy": {"TransparentProxy": {"DialedDirectly": True}}}
+        await meshed(api, "api", "10.1.0.1")
+        await meshed(api, "db", "10.1.0.2", direct)
+        await intend(api, "*")
+        await api.ok(REGISTER, web(Mode="transparent"))
+        async with connected(site, api) as proxy:
+            assert await proxy.target("10.1.0.1") == "original-destination"
+            assert await proxy.target("10.1.0.2") == "passthrough~db"
+            assert "/svc/db'" in str(proxy.cluster("passthrough~db")["transport_socket"])
+            await meshed(api, "new", "10.1.0.2", direct)
+            assert await proxy.target("10.1.0.2") == "passthrough~new", "the address was reused"
+
+    simulate(scenario)
+
+
+def test_destinations_go_through_their_gateway_and_leave_their_ports_to_other_services():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await meshed(api, "api")
+        await intend(api, "api")
+        await destination(api, "pay", ["Pay.example", "192.0.2.1"], 443)
+        await destination(api, "pay2", ["192.0.2.1"], 443)
+        await destination(api, "news", ["news.example"], 80, "http")
+        await api.ok(REGISTER, {"Name": "egress", "Kind": "terminating-gateway", "Port": 8443})
+        await api.ok(CONFIG, {"Kind": "terminating-gateway", "Name": "egress", "Services": [{"Name": "*"}]})
+        await api.ok(CONFIG, NO_MESH_EXIT)
+        await api.ok(REGISTER, web(Mode="transparent"))
+        address = await virtual_ip(api, "api")
+        async with connected(site, api) as proxy, connected(site, api, "egress") as gateway:
+            assert await proxy.target("192.0.2.1", 443) == "destination.192-0-2-1.pay"
+            assert await proxy.target("192.0.2.9", 443, "pay.example") == "destination.pay-example.pay"
+            assert await proxy.target("192.0.2.9", 80) == "destination.80.~http"
+            assert await proxy.target("192.0.2.9", 443, "other.example") == "closed"
+            assert await proxy.target("192.0.2.1", 444) == "closed"
+            assert [await proxy.target(address, port) for port in (80, 443, 444)] == ["api"] * 3
+            name = proxy.cluster("destination.pay-example")["name"]
+            assert "8443" in str(proxy.held[xds.ENDPOINTS][name])
+            assert gateway.cluster(name)["type"] == "LOGICAL_DNS"
+            chains = (await gateway.listener("default:0.0.0.0:8443"))["filter_chains"]
+            (chain,) = (each for each in chains if name in matched(each, "server_names"))
+            rules = chain["filters"][0]["typed_config"]["rules"]
+            assert [allows(rules, source, "/") for source in ("web", "api")] == [True, False]
+            await intend(api, "pay", "deny")
+            assert await proxy.target("192.0.2.9", 443, "pay.example") == "closed"
+
+    simulate(scenario)
+
+
+def test_plain_connections_are_admitted_only_in_permissive_and_transparent_mode():
+    async def scenario(site):
+        async def plain_ports():
+            chains = (await proxy.listener(PUBLIC))["filter_chains"]
+            return [matched(each, "destination_port") for each in chains if "transport_socket" not in each]
+
+        api = await site.server(**ON)
+        permissive = {"Kind": "service-defaults", "Name": "web", "MutualTLSMode": "permissive"}
+        assert "AllowEnablingPermissiveMutualTLS=false" in (await api.said(CONFIG, permissive))[1]
+        await api.ok(CONFIG, {"Kind": "mesh", "AllowEnablingPermissiveMutualTLS": True})
+        await api.ok(CONFIG, permissive)
+        await api.ok(REGISTER, web())
+        async with connected(site, api) as proxy:
+            assert await plain_ports() == []
+            await api.ok(REGISTER, web(Mode="transparent"))
+            assert await plain_ports() == [[80]]
+            await api.ok(REGISTER, web(Mode="transparent", LocalServicePort=21000))
+            assert await plain_ports() == [], "the chain would take all connections of the mesh"
+            await api.ok(REGISTER, web(Mode="transparent"))
+            await api.ok(CONFIG, {**permissive, "EnvoyExtensions": [{"Name": "builtin/lua", "Required": True}]})
+            assert (await plain_ports(), await proxy.listener()) == ([], None)
+            await api.ok(CONFIG, {**permissive, "MutualTLSMode": "strict"})
+            assert await plain_ports() == []
+
+    simulate(scenario)
