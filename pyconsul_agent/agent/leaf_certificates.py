@@ -25,7 +25,7 @@ from pyconsul_agent.structs.connect_ca import NOT_INITIALIZED, CASignRequest, In
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN
 from pyconsul_agent.structs.requests import WAIT_MAX, DCSpecificRequest
 from pyconsul_agent.telemetry.log_limits import OnceLog
-from pyconsul_agent.wire.spiffe import Identity
+from pyconsul_agent.wire.spiffe import MESH_GATEWAY, Identity
 
 LEAVES_MAX = 4096
 """Beyond it the one that was asked for longest ago goes."""
@@ -70,7 +70,10 @@ class LeafCertificates:
         self._entries = BoundedCache[_Key, _Entry](LEAVES_MAX)
 
     async def get(self, service: str, asked: DCSpecificRequest, dns_names: tuple[str, ...] = ()) -> Cached[IssuedCert]:
-        """The leaf with its key; with the leaf's own index, once there is another. Raises ConsulError."""
+        """Return a leaf with its key. Without `service`, it is that of a mesh gateway. Raises ConsulError.
+
+        If the request has the leaf's own index, this waits for the next leaf.
+        """
         deadline = self._clock.monotonic() + seconds(asked.max_query_time or WAIT_MAX)
         for_roots = DCSpecificRequest(datacenter=asked.datacenter)
         key = (asked.datacenter, asked.token, service, dns_names)
@@ -117,7 +120,8 @@ class LeafCertificates:
             return old
         entry.outdated, entry.root_id = False, active.id
         try:
-            return await self._renew(entry, Identity(roots.trust_domain, asked.datacenter, service), asked.token)
+            identity = Identity(roots.trust_domain, asked.datacenter, service, role="" if service else MESH_GATEWAY)
+            return await self._renew(entry, identity, asked.token)
         except ConsulError as error:
             if old is None or isinstance(error, Refused) or old.valid_before.unix_seconds <= self._now():
                 entry.leaf = None

@@ -82,12 +82,22 @@ class ProxyReads:
         self, what: str, kind: Kind[RequestT, ReplyT], asked: RequestT, *, is_needed: bool = True
     ) -> Answer[ReplyT]:
         """The answer to a request that the cache keeps up to date. `what` names it in the log."""
+        if not kind.refreshed:
+            return self.polled(what, kind, asked, is_needed=is_needed)
 
         async def after(last: ReplyT | None) -> ReplyT:
-            if last is not None and not kind.refreshed:
-                await sleep(QUERY_POLL_S)
-            index = 0 if last is None or not kind.refreshed else max(last.index, 1)
+            index = 0 if last is None else max(last.index, 1)
             return (await self._cache.get(kind, replace(asked, min_query_index=index, max_query_time=WAIT))).value
+
+        return self.follow(key_of(kind, asked), what, after, is_needed=is_needed)
+
+    def polled(self, what: str, kind: Kind[RequestT, T], asked: RequestT, *, is_needed: bool = True) -> Answer[T]:
+        """Return the latest reply to a request that cannot block, and so is repeated at intervals."""
+
+        async def after(last: T | None) -> T:
+            if last is not None:
+                await sleep(QUERY_POLL_S)
+            return (await self._cache.get(kind, replace(asked, max_query_time=WAIT))).value
 
         return self.follow(key_of(kind, asked), what, after, is_needed=is_needed)
 

@@ -6,14 +6,16 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
 from pyconsul_agent.agent.cache import CA_ROOTS, HEALTH_NODES, QUERY_EXECUTE, Cache, Cached, Kind
+from pyconsul_agent.agent.mesh_gateway_watch import MeshGatewayWatch
 from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, Answer, ProxyReads
+from pyconsul_agent.agent.site_reads import CallPeering, SiteReads
 from pyconsul_agent.agent.transparent_watch import TransparentWatch
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import Duration, duration
-from pyconsul_agent.structs.catalog import ExposePath, GatewayService, NodeService, Upstream
+from pyconsul_agent.structs.catalog import ExposePath, GatewayService, MeshGatewayConfig, NodeService, Upstream
 from pyconsul_agent.structs.central_config import TRANSPARENT
 from pyconsul_agent.structs.config_entry import IngressGatewayConfigEntry, MeshConfigEntry
 from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
@@ -21,9 +23,10 @@ from pyconsul_agent.structs.config_options import DestinationConfig
 from pyconsul_agent.structs.config_requests import ConfigEntryQuery, ConfigEntryResponse, ServiceConfigRequest
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry
 from pyconsul_agent.structs.connect_ca import IssuedCert
-from pyconsul_agent.structs.discovery_chain import DiscoveryChainRequest, DiscoveryTarget
+from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, DiscoveryChainRequest, DiscoveryTarget
 from pyconsul_agent.structs.intention import Intention, local_sources, required_providers
 from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
+from pyconsul_agent.structs.peering import MESH_GATEWAY_KIND
 from pyconsul_agent.structs.requests import (
     DCSpecificRequest,
     PreparedQueryExecuteRequest,
@@ -32,7 +35,7 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.xds import ingress
-from pyconsul_agent.xds.clusters import PREPARED_QUERY, needs_no_failover
+from pyconsul_agent.xds.clusters import PREPARED_QUERY, is_ready
 from pyconsul_agent.xds.outbound import query_chain, upstream_id
 from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import (
@@ -57,6 +60,7 @@ class ProxySources(Record, kw_only=True):
 
     cache: Cache
     leaves: Callable[[str, DCSpecificRequest, tuple[str, ...]], Awaitable[Cached[IssuedCert]]]
+    call_peering: CallPeering
     exposed_checks: Callable[[str], Sequence[ExposePath]]
     datacenter: str
     partition: str | None = None
@@ -76,6 +80,9 @@ class ProxyWatch:
         self._token = token
         self._reads = ProxyReads(sources.cache, proxy_id, changed, log)
         self._problems: list[str] = []
+        self._sites = SiteReads(self._reads, sources.call_peering, self._here, token, self._report)
+        self._gateway_mode = MeshGatewayConfig()
+        """Of the upstreams that have none of their own."""
         self._has_served = False
         self._ingress_leaf: IssuedCert | None = None
 
@@ -86,7 +93,11 @@ class ProxyWatch:
     def snapshot(self, service: NodeService) -> ProxySnapshot | None:
         """None until the roots and the proxy's own certificates and rules are known."""
         self._problems = []
-        join = {kinds.INGRESS_GATEWAY: self._ingress, kinds.TERMINATING_GATEWAY: self._terminating}
+        join = {
+            MESH_GATEWAY_KIND: self._mesh_gateway,
+            kinds.INGRESS_GATEWAY: self._ingress,
+            kinds.TERMINATING_GATEWAY: self._terminating,
+        }
         with self._reads.round():
             roots = self._reads.cached("CA roots", CA_ROOTS, DCSpecificRequest(datacenter=self._here)).value
             mesh = self._mesh_entry()
@@ -95,15 +106,20 @@ class ProxyWatch:
             entry = mesh.value.entry if mesh.value else None
             entry = entry if isinstance(entry, MeshConfigEntry) else MeshConfigEntry()
             base = ProxySnapshot(service=service, datacenter=self._here, roots=roots, mesh=entry)
+            self._sites.begin(service.proxy.destination_service_name or service.service, roots.trust_domain)
             found = join.get(service.kind, self._sidecar)(base)
             return (
                 None if found is None else replace(found, is_complete=self._reads.is_complete, problems=self._problems)
             )
 
+    def _report(self, problem: str) -> None:
+        self._problems.append(problem)
+
     # --- the kinds of proxies ---------------------------------------------------------------------------------
 
     def _sidecar(self, base: ProxySnapshot) -> ProxySnapshot | None:
         proxy = base.service.proxy
+        self._gateway_mode = proxy.mesh_gateway
         try:
             protocol = Settings(proxy.config).protocol()
         except ValueError:  # the public listener names it
@@ -142,6 +158,13 @@ class ProxyWatch:
         upstreams = self._upstreams(base, filter(None, (ingress.upstream_of(entry, link) for link in links)))
         return None if leaf is None else replace(base, leaf=leaf, upstreams=upstreams, ingress=entry)
 
+    def _mesh_gateway(self, base: ProxySnapshot) -> ProxySnapshot | None:
+        asked = DCSpecificRequest(datacenter=self._here, token=self._token)
+        watch = MeshGatewayWatch(
+            self._reads, self._sites, asked, chain_of=self._chain, leaf=lambda: self._leaf(""), report=self._report
+        )
+        return watch.snapshot(base)
+
     def _terminating(self, base: ProxySnapshot) -> ProxySnapshot | None:
         if (links := self._links(base.service)) is None:
             return None
@@ -166,12 +189,18 @@ class ProxyWatch:
         leaf, intentions = self._leaf(name).value, self._reads.cached(f"intentions of {name}", INTENTIONS, asked)
         if leaf is not None and intentions.is_denied:  # a proxy that may not read its intentions lets nobody in
             return Destination(name, protocol, leaf, (), default_allow=False)
-        if leaf is None or intentions.value is None:
+        matches = intentions.value.matches if intentions.value else None
+        rows = [row for rows in matches or () for row in rows or ()]
+        callers = self._sites.callers(name, rows)
+        if leaf is None or intentions.value is None or callers is None:
             return None
-        rows = local_sources(row for rows in intentions.value.matches or () for row in rows or ())
-        if (providers := self._jwt_providers(rows)) is None:
+        local = local_sources(rows)
+        if (providers := self._jwt_providers([*local, *callers.intentions])) is None:
             return None
-        return Destination(name, protocol, leaf, rows, self._sources.default_allow, jwt_providers=providers)
+        peers = callers if callers.trusts else None
+        return Destination(
+            name, protocol, leaf, local, self._sources.default_allow, jwt_providers=providers, peers=peers
+        )
 
     def _jwt_providers(self, intentions: Sequence[Intention]) -> dict[str, JWTProviderConfigEntry] | None:
         """Return the providers that the intentions name and that can be read. None while some are pending."""
@@ -221,7 +250,7 @@ class ProxyWatch:
             asked = DCSpecificRequest(datacenter=self._here, token=self._token, min_query_index=index)
             return (await self._sources.leaves(name, asked, dns_names)).value
 
-        return self._reads.follow((name, dns_names), f"leaf certificate of {name}", after)
+        return self._reads.follow((name, dns_names), f"leaf certificate of {name or 'the gateway'}", after)
 
     def _instances(self, requests: dict[str, ServiceSpecificRequest]) -> Instances | None:
         """None while some are pending."""
@@ -250,10 +279,30 @@ class ProxyWatch:
         return list(filter(None, found))
 
     def _upstream(self, upstream: Upstream, trust_domain: str) -> ResolvedUpstream | None:
-        if upstream.destination_peer:
-            raise ValueError(Unsupported.PEER_UPSTREAM.refusal())
         if upstream.destination_type == PREPARED_QUERY:
+            if upstream.destination_peer:
+                raise ValueError("a prepared query cannot be executed at a peer")
             return self._query(upstream, trust_domain)
+        if not upstream.mesh_gateway.mode:
+            upstream = replace(upstream, mesh_gateway=self._gateway_mode)
+        if upstream.destination_peer:
+            return self._sites.at_peer(upstream)
+        if (chain := self._chain(upstream)) is None:
+            return None
+        # The second attempt makes the snapshot wait for the targets that are still pending.
+        return self._resolved(upstream, chain, is_needed=False) or self._resolved(upstream, chain, is_needed=True)
+
+    def _resolved(
+        self, upstream: Upstream, chain: CompiledDiscoveryChain, *, is_needed: bool
+    ) -> ResolvedUpstream | None:
+        requests = {key: self._instances_of(each) for key, each in (chain.targets or {}).items() if not each.peer}
+        known = self._known_instances(requests, is_needed=is_needed)
+        if (resolved := self._sites.resolved(upstream, chain, is_needed=is_needed)) is None:
+            return None
+        resolved = replace(resolved, instances={**resolved.instances, **known})
+        return resolved if is_ready(resolved, self._here) else None
+
+    def _chain(self, upstream: Upstream) -> CompiledDiscoveryChain | None:
         settings = Settings(upstream.config)
         asked = DiscoveryChainRequest(
             datacenter=self._sources.datacenter,
@@ -268,15 +317,7 @@ class ProxyWatch:
             override_connect_timeout=Duration(settings.ms_as_ns("connect_timeout_ms") or 0),
         )
         reply = self._reads.cached(f"discovery chain of {asked.name}", CHAINS, asked).value
-        if reply is None or reply.chain is None:
-            return None
-        targets = reply.chain.targets or {}
-        requests = {key: self._instances_of(each) for key, each in targets.items() if not each.peer}
-        known = self._known_instances(requests, is_needed=False)
-        if len(known) == len(requests) or needs_no_failover(reply.chain, known, self._here):
-            return ResolvedUpstream(upstream, reply.chain, known)
-        instances = self._instances(requests)  # the snapshot waits for them
-        return None if instances is None else ResolvedUpstream(upstream, reply.chain, instances)
+        return None if reply is None else reply.chain
 
     def _instances_of(self, target: DiscoveryTarget) -> ServiceSpecificRequest:
         return ServiceSpecificRequest(

@@ -185,7 +185,7 @@ class Agent:
             http_defaults(options, tokens),
         )
         leaves = factories.make_leaves(env, node, self._cache, log)
-        self._grpc = xds.make_port(options, env, self._registry, self._cache, leaves, node.tokens, log.named("envoy"))
+        self._grpc = xds.make_port(options, env, self._registry, self._cache, leaves, node, log.named("envoy"))
         if not isinstance(node, ClientNode):
             self._grpc.claim = node.peering.claim
         table = routes(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.agent.cache import Cache
+from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.agent.registry import Registry
 from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.config.options import Options
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def make_port(
-    options: Options, env: Env, registry: Registry, cache: Cache, leaves: LeafSource, tokens: TokenResolver, log: Log
+    options: Options, env: Env, registry: Registry, cache: Cache, leaves: LeafSource, node: Delegate, log: Log
 ) -> GRPCPort:
     """Not listening yet."""
 
@@ -39,6 +39,7 @@ def make_port(
         sources = ProxySources(
             cache=cache,
             leaves=leaves,
+            call_peering=node.call_peering,
             exposed_checks=registry.exposed.paths,
             datacenter=options.datacenter,
             partition="default" if options.presented.later_entry_answers else None,
@@ -47,7 +48,7 @@ def make_port(
             domains=tuple(filter(None, (options.domain, options.alt_domain))),
             default_allow=policy == "allow",
         )
-        discovery = Discovery(registry.state, registry.central, tokens, sources, log)
+        discovery = Discovery(registry.state, registry.central, node.tokens, sources, log)
         return GRPCServer(env.clock, log, {}, duplex={PATH: discovery.serve}, calls_max=CONNECTIONS_MAX)
 
     return GRPCPort(env.user_net, env.clock, log, make_server)

@@ -13,18 +13,21 @@ from pyconsul_agent.env.interfaces import RealInterfaces
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
+from pyconsul_agent.structs.unsupported import Unsupported
 
-SERVED = ("ingress-gateway", "terminating-gateway")
+SERVED = ("ingress-gateway", "mesh-gateway", "terminating-gateway")
 DEFAULT_PORT = 8443
 
 
 def kind_of(context: Context) -> str:
     """The kind of service that the flags ask for, empty for a sidecar."""
-    name = context.text("gateway")
-    if context.on("mesh-gateway") or context.on("expose-servers") or name in ("mesh", "api"):
-        raise ValueError("mesh and API gateways are not supported by this agent, only ingress and terminating ones")
+    name = context.text("gateway") or ("mesh" if context.on("mesh-gateway") else "")
+    if context.on("expose-servers"):
+        raise ValueError(f"-expose-servers: {Unsupported.WAN_FEDERATION.refusal()}")
+    if name == "api":
+        raise ValueError("API gateways are not supported by this agent")
     if name and f"{name}-gateway" not in SERVED:
-        raise ValueError("Gateway must be one of: terminating or ingress")
+        raise ValueError("Gateway must be one of: mesh, terminating or ingress")
     if context.on("register") and not name:
         raise ValueError("Auto-Registration can only be used for gateways")
     return name and f"{name}-gateway"

@@ -193,7 +193,7 @@ def _of_mesh(
     return (
         ManualIPs(store, raft, gate),
         Topology(store, blocking, ca=connect.ca, datacenter=own, default_allow=default_allow),
-        Peerings(store, blocking),
+        Peerings(store, blocking, datacenter=config.datacenter),
         ConfigEntries(store, raft, blocking, prove=consistency.prove, connect_enabled=connect.is_on, gate=gate),
         DiscoveryChains(store, blocking, datacenter=own, ca=connect.ca),
         ConnectCA(store, blocking, ca=connect.ca),

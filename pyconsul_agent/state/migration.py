@@ -11,7 +11,7 @@ from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.store import Store, Tables, is_template
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import unsupported
-from pyconsul_agent.structs.catalog import ConnectProxyConfig, MeshGatewayConfig, ServiceDefinition
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, ServiceDefinition
 from pyconsul_agent.structs.config_effect import unserved
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry
 from pyconsul_agent.structs.config_kinds import ConfigEntry, kind_of, name_of
@@ -55,13 +55,14 @@ def _name(entry: ConfigEntry) -> str:
 
 def _of_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
     instances = tables.services.scan()
-    has_gateways = any(each.service.kind == "mesh-gateway" for each in instances)
     for entry in tables.config_entries.scan():
-        yield from ((row, _name(entry)) for row in _of_entry(entry, has_gateways))
+        yield from ((row, _name(entry)) for row in _of_entry(entry))
     for each in instances:
         service, node = each.service, tables.nodes.get(fold(each.node))
         address = service.address or (node.address if node else "")
         yield from ((row, service.service) for row in _of_instance(service.kind, service.proxy, address))
+        if (service.meta or {}).get(unsupported.WAN_FEDERATION_KEY) == "1":
+            yield Unsupported.WAN_FEDERATION, service.service
     for config in tables.ca_config.scan():
         yield from _of_ca(config)
     for method in tables.acl_auth_methods.scan():
@@ -69,11 +70,9 @@ def _of_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
             yield Unsupported.AUTH_METHOD, method.name
 
 
-def _of_entry(entry: ConfigEntry, has_gateways: bool) -> Iterator[Unsupported]:
+def _of_entry(entry: ConfigEntry) -> Iterator[Unsupported]:
     if not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
         return
-    if has_gateways and _uses_gateway(entry.mesh_gateway):
-        yield Unsupported.MESH_GATEWAY
     if isinstance(entry, ProxyConfigEntry):
         yield from _of_config(entry.config)
 
@@ -96,13 +95,6 @@ def _of_instance(kind: str, given: ConnectProxyConfig | None, address: str) -> I
     if unsupported.json_of_proxy(proxy):
         yield Unsupported.ENVOY_JSON
     yield from _of_config(proxy.config)
-    for upstream in proxy.upstreams or ():
-        if upstream.destination_peer:
-            yield Unsupported.PEER_UPSTREAM
-        if upstream.datacenter and _uses_gateway(
-            upstream.mesh_gateway if upstream.mesh_gateway.mode else proxy.mesh_gateway
-        ):
-            yield Unsupported.MESH_GATEWAY
 
 
 def _of_config(config: Mapping[str, Any] | None) -> Iterator[Unsupported]:
@@ -121,10 +113,6 @@ def _of_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, str]]:
             kind = folded_keys(block).get("type") if isinstance(block, Mapping) else None
             if kind and kind not in unsupported.VAULT_LOGINS:
                 yield Unsupported.VAULT_LOGIN, str(kind)
-
-
-def _uses_gateway(config: MeshGatewayConfig) -> bool:
-    return config.mode in ("local", "remote")
 
 
 def _is_ip(address: str) -> bool:

@@ -24,13 +24,6 @@ OF_KINDS = {
 }
 REQUIRED_EXTENSIONS = "required Envoy extensions: their sidecars serve nothing, except at Consul's agents"
 OPTIONAL_EXTENSIONS = "optional Envoy extensions: they are left out, except at Consul's agents"
-PEER_SOURCES = "intentions with a source at a cluster peer: they match no local caller"
-PEER_TARGETS = "redirects and failover to a cluster peer: they have no endpoints"
-OF_FIELDS = {
-    ("SourceIntention", "Peer"): PEER_SOURCES,
-    ("ServiceResolverRedirect", "Peer"): PEER_TARGETS,
-    ("ServiceResolverFailoverTarget", "Peer"): PEER_TARGETS,
-}
 AFTER_1_16 = {
     ("ServiceRouteHTTPMatch", "CaseInsensitive"): "case_insensitive_routes",
     ("APIGatewayConfigEntry", "Defaults"): "gateway_limits",
@@ -51,8 +44,6 @@ def unserved(entry: ConfigEntry) -> list[str]:
             found.update(f"field {owner}.{ascii(key)[1:-1][:NAME_MAX]}" for key in value if value[key])
         elif name == "EnvoyExtensions":
             found.update(REQUIRED_EXTENSIONS if each.required else OPTIONAL_EXTENSIONS for each in value)
-        elif (owner, name) in OF_FIELDS:
-            found.add(OF_FIELDS[owner, name])
     return sorted(found)
 
 

@@ -128,3 +128,14 @@ def of_peer(rows: Sequence[CheckServiceNode], peer: str) -> Sequence[CheckServic
     """
     is_local = bool(rows) and rows[0].service is not None and not rows[0].service.peer_name
     return () if peer and is_local else rows
+
+
+def best_address(instance: CheckServiceNode, *, wan: bool) -> tuple[str, int]:
+    """Return the host and port of an instance. With `wan`, those for callers at other sites."""
+    node, service = instance.node or Node(), instance.service or NodeService()
+    host, port = service.address or node.address, service.port
+    if wan and (tagged := (service.tagged_addresses or {}).get("wan")):
+        return tagged.address or host, tagged.port or port
+    if wan:
+        return service.address or (node.tagged_addresses or {}).get("wan") or host, port
+    return host, port

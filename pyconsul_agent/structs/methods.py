@@ -74,6 +74,7 @@ from pyconsul_agent.structs.orders import OrderOutcome, OrderReport, OrderReques
 from pyconsul_agent.structs.peering import (
     ExchangeOutcome,
     ExchangeRequest,
+    IndexedExportedServiceList,
     IndexedExports,
     IndexedMessages,
     IndexedPeeredServiceList,
@@ -120,7 +121,6 @@ from pyconsul_agent.structs.requests import (
     PreparedQueryExplainResponse,
     PreparedQueryRequest,
     PreparedQuerySpecificRequest,
-    QueryMeta,
     QueryOptions,
     RaftRemovePeerRequest,
     RegisterRequest,
@@ -254,12 +254,9 @@ INTERNAL_ASSIGN_MANUAL_IPS = Method("Internal.AssignManualServiceVIPs", ManualIP
 INTERNAL_CATALOG_OVERVIEW = Method("Internal.CatalogOverview", DCSpecificRequest, CatalogSummary)
 INTERNAL_EVENT_FIRE = Method("Internal.EventFire", EventFireRequest, EventFireResponse)
 INTERNAL_EXPORTED_PEERED_SERVICES = Method(
-    "Internal.ExportedPeeredServices", DCSpecificRequest, QueryMeta, may_be_stale=False
+    "Internal.ExportedPeeredServices", DCSpecificRequest, IndexedExportedServiceList
 )
-INTERNAL_EXPORTED_SERVICES_FOR_PEER = Method(
-    "Internal.ExportedServicesForPeer", DCSpecificRequest, QueryMeta, may_be_stale=False
-)
-"""These two are left to the leader: one of Consul has exports, one of ours has none."""
+INTERNAL_EXPORTED_SERVICES_FOR_PEER = Method("Internal.ExportedServicesForPeer", ServiceDumpRequest, IndexedServiceList)
 INTERNAL_GATEWAY_INTENTIONS = Method("Internal.GatewayIntentions", IntentionQueryRequest, IndexedIntentions)
 INTERNAL_GATEWAY_SERVICE_DUMP = Method("Internal.GatewayServiceDump", ServiceSpecificRequest, IndexedServiceDump)
 INTERNAL_INTENTION_UPSTREAMS = Method("Internal.IntentionUpstreams", ServiceSpecificRequest, IndexedServiceList)

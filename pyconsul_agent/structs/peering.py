@@ -7,11 +7,17 @@ from collections.abc import Mapping
 
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import GoStruct, GoTime, wire
-from pyconsul_agent.structs.catalog import Locality
+from pyconsul_agent.structs.catalog import Locality, ServiceName
 from pyconsul_agent.structs.requests import QueryMeta, WriteRequest
 from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
 DEFAULT_PORT = 8503
+PORT_TAG = "grpc_tls_port"
+"""Names the port at which a server accepts peers, in gossip and in the metadata of the service `consul`."""
+MESH_GATEWAY_KIND = "mesh-gateway"
+SIDECAR_SUFFIX = "-sidecar-proxy"
+"""A service of the mesh is exported a second time, under a name with this suffix."""
+DISABLED = "peering must be enabled to use this endpoint"
 TOKEN_REFUSED = "a new peering token must be generated"  # noqa: S105  (an error message)
 """The start of the error for a token that its cluster has refused. HTTP gives it the status 403."""
 
@@ -149,6 +155,12 @@ class IndexedExports(QueryMeta):
     """Reply of `Peering.Exports`: the peers of each exported service."""
 
     services: Mapping[str, tuple[str, ...]] | None = wire("Services", default=None)
+
+
+class IndexedExportedServiceList(QueryMeta):
+    """Reply of `Internal.ExportedPeeredServices`: the exported services of each peer."""
+
+    services: Mapping[str, tuple[ServiceName, ...]] | None = wire("Services", default=None)
 
 
 class IndexedPeeredServiceList(QueryMeta):

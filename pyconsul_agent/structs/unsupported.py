@@ -13,11 +13,12 @@ from typing import Any
 from pyconsul_agent.structs.catalog import ConnectProxyConfig
 from pyconsul_agent.version import ENVOY_VERSION_MIN
 
-SERVED_PROXIES = ("connect-proxy", "ingress-gateway", "terminating-gateway")
+SERVED_PROXIES = ("connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway")
 CA_PROVIDERS = ("consul", "vault")
 NOT_FOR_VAULT = ("rootpkinamespace", "intermediatepkinamespace", "privatekey")
 VAULT_LOGINS = ("approle", "cert", "github", "jwt", "kubernetes", "ldap", "okta", "radius", "userpass")
 AUTH_METHODS = ("jwt", "kubernetes")
+WAN_FEDERATION_KEY = "consul-wan-federation"
 BOOTSTRAP_TEMPLATE = "envoy_bootstrap_json_tpl"
 _ENVOY_MIN = "{}.{}".format(*ENVOY_VERSION_MIN)
 
@@ -25,14 +26,10 @@ _ENVOY_MIN = "{}.{}".format(*ENVOY_VERSION_MIN)
 class Unsupported(enum.Enum):
     """Each row has the words of the refusal, with `{}` for what varies, and its effect on a cluster that moves."""
 
-    GATEWAY_KIND = "{} is not supported by this agent", "mesh and API gateways: only agents of Consul configure them"
-    PEER_UPSTREAM = (
-        "calls to a cluster peer through the mesh are not supported by this agent",
-        "upstreams at a cluster peer: they have no endpoints",
-    )
-    MESH_GATEWAY = (
-        "mesh gateways are not supported by this agent",
-        "calls to other datacenters through mesh gateways: they have no endpoints",
+    GATEWAY_KIND = "{} is not supported by this agent", "API gateways: only agents of Consul configure them"
+    WAN_FEDERATION = (
+        "WAN federation through mesh gateways is not supported by this agent",
+        "mesh gateways that federate servers: they carry only the mesh's traffic, so servers must reach each other",
     )
     EXTENSION = (
         "Envoy extension {} is not supported by this agent",

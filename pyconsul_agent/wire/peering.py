@@ -174,6 +174,16 @@ STREAM_MESSAGE = Message(
 )
 
 
+def server_name(datacenter: str, domain: str) -> str:
+    """Return the name in the certificate that the servers show to peers."""
+    return f"server.{datacenter}.peering.{domain}"
+
+
+def exported_server_name(service: str, peer: str, domain: str) -> str:
+    """Return the name that a peer asks our mesh gateways for. `peer` is our name for it."""
+    return f"{service}.default.default.{peer}.external.{domain}"
+
+
 def encode_token(token: PeeringToken) -> str:
     """Return a token as operators copy it."""
     return base64.b64encode(gojson.encode(token)).decode()

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import Weights
 from pyconsul_agent.structs.config_routing import LoadBalancer
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, DiscoveryGraphNode, DiscoveryTarget
-from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.unsupported import Unsupported
+from pyconsul_agent.structs.health import CheckServiceNode, best_address
 from pyconsul_agent.wire.spiffe import Identity
-from pyconsul_agent.wire.xds import Document
-from pyconsul_agent.xds import elements, tls
+from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, Document
+from pyconsul_agent.xds import elements, peers, tls
 from pyconsul_agent.xds.settings import Settings
-from pyconsul_agent.xds.snapshot import Instances, ProxySnapshot, ResolvedUpstream
+from pyconsul_agent.xds.snapshot import ProxySnapshot, ResolvedUpstream
 
 PREPARED_QUERY = "prepared_query"
 WEIGHT_MAX = 128
@@ -23,12 +22,17 @@ OVERPROVISIONING = 100_000
 NO_PANIC: Document = {"healthy_panic_threshold": {}}
 """Else Envoy also uses critical instances once they are the majority."""
 POLICIES = {"least_request": "LEAST_REQUEST", "ring_hash": "RING_HASH", "maglev": "MAGLEV", "random": "RANDOM"}
+NOBODY = "spiffe://nobody.invalid/"
+
+Part = tuple[str, Document]
+"""The type of a resource, and the resource."""
+Report = Callable[[str], None]
 
 
 def cluster_name(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> str:
     """Of a resolver."""
     target = _targets(chain, node)[0]
-    name = target.name or target.id  # one at a peer has no name
+    name = target.name or target.id  # one at an unknown peer has no name
     return f"{chain.customization_hash}~{name}" if chain.customization_hash else name
 
 
@@ -59,19 +63,93 @@ def _targets(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> list[Di
     return [(chain.targets or {})[each] for each in (node.resolver.target, *(failover or ()))]
 
 
-def cluster(snapshot: ProxySnapshot, resolved: ResolvedUpstream, node: DiscoveryGraphNode) -> Document:
-    """Raises ValueError."""
+def gateway_datacenter(target: DiscoveryTarget, here: str) -> str:
+    """Return the datacenter whose mesh gateways a proxy dials for a target. Empty if it dials the instances.
+
+    The instances of a target at a peer are that peer's gateways.
+    """
+    mode = "" if target.datacenter == here else target.mesh_gateway.mode
+    if mode == "local":
+        return here
+    return target.datacenter if mode == "remote" and not target.peer else ""
+
+
+def of_resolver(
+    snapshot: ProxySnapshot,
+    resolved: ResolvedUpstream,
+    node: DiscoveryGraphNode,
+    report: Report,
+    *,
+    has_tls: bool = True,
+) -> list[Part]:
+    """Return the clusters and endpoints of a resolver. `report` is told what is left out. Raises ValueError.
+
+    Failover is a priority of one cluster. But a gateway routes by the server name and a peer has roots of its own, and
+    a cluster has only one of each. Then each target gets a cluster, and an aggregate cluster puts them in order.
+    """
+    name, targets, here = cluster_name(resolved.chain, node), _targets(resolved.chain, node), snapshot.datacenter
+    groups = {name: targets}
+    if len(targets) > 1 and any(each.peer or gateway_datacenter(each, here) for each in targets):
+        groups = {f"failover-target~{place}~{name}": [each] for place, each in enumerate(targets)}
+    parts = []
+    for member, group in groups.items():
+        socket = _socket(snapshot, resolved, group) if has_tls else None
+        built = {"name": member, **_cluster(snapshot, resolved, node), "transport_socket": socket}
+        rows = [
+            {"priority": priority, "lb_endpoints": _of(resolved, target, here, report)}
+            for priority, target in enumerate(group)
+        ]
+        policy = {"overprovisioning_factor": OVERPROVISIONING} if len(targets) > 1 else None
+        parts += with_endpoints(built, {"cluster_name": member, "endpoints": rows, "policy": policy})
+    if name not in groups:
+        message = "envoy.extensions.clusters.aggregate.v3.ClusterConfig"
+        aggregate = {
+            "name": name,
+            "connect_timeout": parts[0][1]["connect_timeout"],
+            "lb_policy": "CLUSTER_PROVIDED",
+            "cluster_type": elements.extension("envoy.clusters.aggregate", message, {"clusters": list(groups)}),
+        }
+        parts.append((CLUSTERS, aggregate))
+    return parts
+
+
+def with_endpoints(cluster: Document, assignment: Document) -> list[Part]:
+    """Return a cluster and its endpoints. Envoy resolves host names only in a cluster that holds them itself."""
+    rows = (row for group in assignment["endpoints"] for row in group["lb_endpoints"])
+    if all(elements.is_ip(row["endpoint"]["address"]["socket_address"]["address"]) for row in rows):
+        return [(CLUSTERS, cluster), (ENDPOINTS, assignment)]
+    by_dns = {"type": "STRICT_DNS", "eds_cluster_config": None, "dns_lookup_family": "V4_PREFERRED"}
+    return [(CLUSTERS, {**cluster, **by_dns, "load_assignment": assignment})]
+
+
+def _socket(snapshot: ProxySnapshot, resolved: ResolvedUpstream, targets: Sequence[DiscoveryTarget]) -> Document:
+    first = targets[0]
+    if not first.peer:
+        uris = [Identity(snapshot.roots.trust_domain, each.datacenter, each.service).uri for each in targets]
+        return tls.outbound(snapshot, uris, first.sni)
+    trust = resolved.trusts.get(first.peer.lower())
+    meta = peers.imported_meta(resolved.instances.get(first.id, ()), trust)
+    if meta is None or not meta.sni or not meta.spiffe_id:
+        return tls.outbound(snapshot, [NOBODY], "")
+    return tls.outbound(snapshot, meta.spiffe_id, meta.sni[0], trust)
+
+
+def _cluster(snapshot: ProxySnapshot, resolved: ResolvedUpstream, node: DiscoveryGraphNode) -> Document:
+    """Return the fields that all clusters of a resolver share."""
     assert node.resolver is not None
-    settings, targets = Settings(resolved.upstream.config), _targets(resolved.chain, node)
+    settings = Settings(resolved.upstream.config)
     limits, passive = settings.block("limits"), settings.block("passive_health_check")
-    peers = [Identity(snapshot.roots.trust_domain, each.datacenter, each.service) for each in targets]
+    most_ejected = passive.number("max_ejection_percent", 100)
+    if most_ejected is None and resolved.upstream.destination_peer:
+        most_ejected = (
+            100  # a peer reports the health of its gateways only, so failed calls are the only other evidence
+        )
     thresholds = {
         "max_connections": limits.number("max_connections"),
         "max_pending_requests": limits.number("max_pending_requests"),
         "max_requests": limits.number("max_concurrent_requests"),
     }
     return {
-        "name": cluster_name(resolved.chain, node),
         **by_eds(Settings(snapshot.service.proxy.config)),
         "connect_timeout": node.resolver.connect_timeout or elements.CONNECT_TIMEOUT_NS,
         "common_lb_config": NO_PANIC,
@@ -80,10 +158,9 @@ def cluster(snapshot: ProxySnapshot, resolved: ResolvedUpstream, node: Discovery
             "interval": passive.duration_ns("interval") or None,
             "consecutive_5xx": passive.number("max_failures") or None,
             "enforcing_consecutive_5xx": passive.number("enforcing_consecutive_5xx", 100),
-            "max_ejection_percent": passive.number("max_ejection_percent", 100),
+            "max_ejection_percent": most_ejected,
             "base_ejection_time": passive.duration_ns("base_ejection_time") or None,
         },
-        "transport_socket": tls.outbound(snapshot, peers, targets[0].sni),
         **elements.protocol_options(resolved.chain.protocol),
         **balancing(node.load_balancer or LoadBalancer()),
     }
@@ -102,43 +179,44 @@ def balancing(balancer: LoadBalancer) -> Document:
     return found
 
 
-def endpoints(
-    resolved: ResolvedUpstream, node: DiscoveryGraphNode, datacenter: str, report: Callable[[str], None]
-) -> Document:
-    """One priority for each target. `report` hears of what is left out."""
-    groups = [
-        {
-            "priority": priority,
-            "lb_endpoints": list(_of(target, resolved.instances.get(target.id, ()), datacenter, report)),
-        }
-        for priority, target in enumerate(_targets(resolved.chain, node))
-    ]
-    policy = {"overprovisioning_factor": OVERPROVISIONING} if len(groups) > 1 else None
-    return {"cluster_name": cluster_name(resolved.chain, node), "endpoints": groups, "policy": policy}
+def is_ready(resolved: ResolvedUpstream, here: str) -> bool:
+    """Return whether each resolver has a healthy endpoint of its own, or else knows all about all its targets."""
 
-
-def needs_no_failover(chain: CompiledDiscoveryChain, known: Instances, datacenter: str) -> bool:
-    """Whether each resolver has a healthy endpoint of its own, or else knows the instances of all its targets."""
+    def is_known(target: DiscoveryTarget) -> bool:
+        has_gateways = target.id in resolved.gateways or not gateway_datacenter(target, here)
+        return target.id in resolved.instances and has_gateways
 
     def is_served(own: DiscoveryTarget, *others: DiscoveryTarget) -> bool:
-        rows = _of(own, known.get(own.id, ()), datacenter, lambda _: None)  # `endpoints` reports what is left out
-        is_healthy = any(row["health_status"] == "HEALTHY" for row in rows)
-        return is_healthy or all(each.peer or each.id in known for each in (own, *others))
+        rows = _of(resolved, own, here, lambda _: None)  # `of_resolver` reports what is left out
+        return _is_any_healthy(rows) or all(map(is_known, (own, *others)))
 
+    chain = resolved.chain
     return all(is_served(*_targets(chain, node)) for node in (chain.nodes or {}).values() if node.resolver is not None)
 
 
-def _of(
-    target: DiscoveryTarget, instances: Sequence[CheckServiceNode], datacenter: str, report: Callable[[str], None]
-) -> Iterator[Document]:
-    if target.peer:
-        report(f"target {target.id}: {Unsupported.PEER_UPSTREAM.refusal()}")
-        return
-    is_remote = target.datacenter != datacenter
-    if is_remote and target.mesh_gateway.mode in ("local", "remote"):
-        report(f"target {target.id}: {Unsupported.MESH_GATEWAY.refusal()}")
-        return
-    yield from lb_endpoints(instances, report, only_passing=target.subset.only_passing, is_remote=is_remote)
+def _is_any_healthy(rows: Iterable[Document]) -> bool:
+    return any(row["health_status"] == "HEALTHY" for row in rows)
+
+
+def _of(resolved: ResolvedUpstream, target: DiscoveryTarget, here: str, report: Report) -> list[Document]:
+    """Return the endpoints of a target. A gateway is a healthy one only while an instance behind it is healthy."""
+    instances, via = resolved.instances.get(target.id, ()), gateway_datacenter(target, here)
+    if target.peer and peers.imported_meta(instances, resolved.trusts.get(target.peer.lower())) is None:
+        return []
+    own = lb_endpoints(
+        instances,
+        report,
+        only_passing=target.subset.only_passing,
+        is_remote=target.datacenter != here,
+        by_name=bool(target.peer or via),
+    )
+    if not via:
+        return list(own)
+    if resolved.gateways.get(target.id) == ():
+        report(f"target {target.id}: datacenter {via} has no mesh gateway that the proxy's token can read")
+    gateways = resolved.gateways.get(target.id, ())
+    rows = list(lb_endpoints(gateways, report, only_passing=False, is_remote=via != here, by_name=True))
+    return rows if _is_any_healthy(own) else [{**row, "health_status": "UNHEALTHY"} for row in rows]
 
 
 def lb_endpoints(
@@ -154,11 +232,7 @@ def lb_endpoints(
         node, service = instance.node, instance.service
         if node is None or service is None:
             continue
-        host, port = service.address or node.address, service.port
-        if is_remote and (wan := (service.tagged_addresses or {}).get("wan")):
-            host, port = wan.address or host, wan.port or port
-        elif is_remote:
-            host = service.address or (node.tagged_addresses or {}).get("wan") or host
+        host, port = best_address(instance, wan=is_remote)
         try:
             at = elements.address(host, port, by_name=by_name)
         except ValueError as error:

@@ -44,7 +44,7 @@ def cluster(snapshot: ProxySnapshot, egress: Egress, name: str) -> Document:
         "connect_timeout": elements.CONNECT_TIMEOUT_NS,
         "common_lb_config": clusters.NO_PANIC,
         "outlier_detection": {},
-        "transport_socket": tls.outbound(snapshot, [identity], name),
+        "transport_socket": tls.outbound(snapshot, [identity.uri], name),
         **elements.protocol_options(egress.protocol),
     }
 

@@ -10,7 +10,7 @@ import re
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, ExposePath, NodeService
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
 from pyconsul_agent.wire.xds import CLUSTERS, LISTENERS, TYPE_PREFIX, Document, typed
-from pyconsul_agent.xds import elements, jwt, listeners, rbac, tls
+from pyconsul_agent.xds import elements, jwt, listeners, peer_rbac, rbac, tls
 from pyconsul_agent.xds.settings import HTTP, Settings
 from pyconsul_agent.xds.snapshot import Destination, ProxySnapshot
 
@@ -28,10 +28,10 @@ def filter_chain(
     snapshot: ProxySnapshot, destination: Destination, stat_prefix: str, *, cluster: str, routes: str
 ) -> Document:
     """Mutual TLS, then intentions. For HTTP it denies every request, unless `guarded_routes` replace its rules."""
-    service, http = snapshot.service, snapshot.mesh.http
+    service = snapshot.service
     if destination.protocol in HTTP:
         config = {**listeners.routes_by_ads(service, routes), "normalize_path": True}
-        if destination.protocol != "grpc" and not (http and http.sanitize_x_forwarded_client_cert):
+        if destination.peers is not None or _shows_client(snapshot, destination):
             config |= CLIENT_CERTIFICATE
         nobody = _http_guard(rbac.rules((), default_allow=False, is_http=True))
         filters = [
@@ -44,14 +44,22 @@ def filter_chain(
     return {"filters": filters, "transport_socket": tls.inbound(snapshot, destination)}
 
 
-def guarded_routes(destination: Destination, name: str, action: Document) -> Document:
+def _shows_client(snapshot: ProxySnapshot, destination: Destination) -> bool:
+    """Return whether the application gets `x-forwarded-client-cert`."""
+    http = snapshot.mesh.http
+    return destination.protocol != "grpc" and not (http and http.sanitize_x_forwarded_client_cert)
+
+
+def guarded_routes(snapshot: ProxySnapshot, destination: Destination, name: str, action: Document) -> Document:
     """The one route of a `filter_chain` for HTTP, with the intentions.
 
     compat: Consul has them in the listener, where a change does not reach the connections that sidecars keep open.
     """
     rules = _rules(destination, is_http=True)
     check = typed("envoy.extensions.filters.http.rbac.v3.RBACPerRoute", {"rbac": {"rules": rules}})
-    route = {"match": {"prefix": "/"}, "route": action, "typed_per_filter_config": {HTTP_RBAC: check}}
+    route: Document = {"match": {"prefix": "/"}, "route": action, "typed_per_filter_config": {HTTP_RBAC: check}}
+    if not _shows_client(snapshot, destination):  # the rules for peers have read it by now
+        route["request_headers_to_remove"] = [peer_rbac.CLIENT_HEADER]
     return elements.route_table(name, [route])
 
 
@@ -68,7 +76,8 @@ def guards(listener: Document) -> list[Document]:
 
 def jwt_verifiers(destination: Destination) -> tuple[jwt.Verifiers, list[str]]:
     """Return the usable JWT providers of a destination's intentions, and the problems with them."""
-    return jwt.verifiers(destination.intentions, destination.jwt_providers, is_http=destination.protocol in HTTP)
+    intentions = [*destination.intentions, *(destination.peers.intentions if destination.peers else ())]
+    return jwt.verifiers(intentions, destination.jwt_providers, is_http=destination.protocol in HTTP)
 
 
 def _jwt_filters(destination: Destination) -> list[Document]:
@@ -77,9 +86,7 @@ def _jwt_filters(destination: Destination) -> list[Document]:
 
 def _rules(destination: Destination, *, is_http: bool) -> Document:
     verifiers, _ = jwt_verifiers(destination)
-    return rbac.rules(
-        destination.intentions, default_allow=destination.default_allow, is_http=is_http, verifiers=verifiers
-    )
+    return peer_rbac.rules(destination, is_http=is_http, verifiers=verifiers)
 
 
 def _tcp_guard(destination: Destination) -> Document:
@@ -137,6 +144,8 @@ def _secure(snapshot: ProxySnapshot, destination: Destination, chain: Document) 
         return
     checks = [*_jwt_filters(destination), _http_guard(_rules(destination, is_http=True))]
     last |= {"normalize_path": True, "http_filters": [*checks, *last.get("http_filters", ())]}
+    if destination.peers is not None:
+        last |= CLIENT_CERTIFICATE
     for upgrade in last.get("upgrade_configs", ()):
         if upgrade.get("filters"):
             upgrade["filters"] = [*checks, *upgrade["filters"]]
@@ -150,7 +159,7 @@ def public_routes(snapshot: ProxySnapshot, destination: Destination, cluster: st
         "timeout": settings.ms_as_ns("local_request_timeout_ms"),
         "idle_timeout": settings.ms_as_ns("local_idle_timeout_ms"),
     }
-    return guarded_routes(destination, PUBLIC_ROUTES, action)
+    return guarded_routes(snapshot, destination, PUBLIC_ROUTES, action)
 
 
 def exposed(snapshot: ProxySnapshot, path: ExposePath) -> tuple[Document, Document]:

@@ -32,6 +32,8 @@ from pyconsul_agent.xds.settings import HTTP, Settings
 
 def upstream_id(upstream: Upstream) -> str:
     """The name of its routes, and the beginning of that of its listener."""
+    if upstream.destination_peer:
+        return f"{upstream.destination_name}?peer={upstream.destination_peer}"
     kind = f"{PREPARED_QUERY}:" if upstream.destination_type == PREPARED_QUERY else ""
     return kind + upstream.destination_name + (f"?dc={upstream.datacenter}" if upstream.datacenter else "")
 

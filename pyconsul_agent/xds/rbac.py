@@ -6,7 +6,7 @@ name is therefore denied.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from pyconsul_agent.structs.config_kinds import WILDCARD
 from pyconsul_agent.structs.intention import Intention, IntentionHTTPPermission, IntentionPermission, needs_jwt
@@ -20,10 +20,28 @@ AMBIGUOUS_PATHS: list[Document] = [{"contains": text, "ignore_case": True} for t
 """An application may read these as another path, so they match every path that is denied."""
 
 
+PrincipalOf = Callable[[str], Document]
+
+
+def uri_suffix(service: str) -> str:
+    """Return the end of a service's identity, which is the same in every datacenter."""
+    return Identity("", "", service).uri.partition("/dc/")[2]
+
+
+def certified(service: str) -> Document:
+    """Match a service by its certificate. No regular expression: Envoy rejects those of long names as too large."""
+    return {"authenticated": {"principal_name": {"suffix": uri_suffix(service)}}}
+
+
 def rules(
-    intentions: Sequence[Intention], *, default_allow: bool, is_http: bool, verifiers: jwt.Verifiers | None = None
+    intentions: Sequence[Intention],
+    *,
+    default_allow: bool,
+    is_http: bool,
+    verifiers: jwt.Verifiers | None = None,
+    principal_of: PrincipalOf = certified,
 ) -> Document:
-    """Build the rules for a listener whose TLS admits services only.
+    """Build the rules for the services of one cluster. `peer_rbac` limits them to callers from that cluster.
 
     Without `is_http`, an intention with permissions or a JWT denies. So does a JWT that none of `verifiers` can check.
     """
@@ -36,7 +54,7 @@ def rules(
         if source in decided:
             continue
         if source != WILDCARD:
-            principal = decided[source] = _principal(source)
+            principal = decided[source] = principal_of(source)
         else:
             principal = {"not_id": {"or_ids": {"ids": list(decided.values())}}} if decided else ANY
         if not intention.permissions and not needs_jwt(intention):
@@ -49,12 +67,6 @@ def rules(
     if allowed:
         policies["consul-intentions-layer4"] = {"principals": allowed, "permissions": [ANY]}
     return {"action": "ALLOW", "policies": policies}
-
-
-def _principal(service: str) -> Document:
-    """A service of any datacenter. No regular expression: Envoy rejects those of long names as too large."""
-    suffix = Identity("", "", service).uri.partition("/dc/")[2]
-    return {"authenticated": {"principal_name": {"suffix": suffix}}}
 
 
 def _requests(intention: Intention, default_allow: bool, verifiers: jwt.Verifiers) -> list[Document]:

@@ -12,11 +12,12 @@ from functools import partial
 
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY, TERMINATING_GATEWAY
+from pyconsul_agent.structs.peering import MESH_GATEWAY_KIND
 from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, Document, Resource, packed
-from pyconsul_agent.xds import clusters, inbound, ingress, listeners, outbound, terminating, transparent
+from pyconsul_agent.xds import clusters, inbound, ingress, listeners, mesh_gateway, outbound, terminating, transparent
 from pyconsul_agent.xds.settings import HTTP, Settings
-from pyconsul_agent.xds.snapshot import Destination, ProxySnapshot, ResolvedUpstream, Transparent
+from pyconsul_agent.xds.snapshot import Destination, MeshRoutes, ProxySnapshot, ResolvedUpstream, Transparent
 
 
 class ProxyResources:
@@ -33,8 +34,14 @@ class ProxyResources:
         if any(each.required for each in snapshot.service.proxy.envoy_extensions or ()):
             closed = [_closed(each) for each in snapshot.destinations]
             strict = replace(snapshot.service, proxy=replace(snapshot.service.proxy, mutual_tls_mode=""))
-            self._snapshot = replace(snapshot, service=strict, transparent=None, destinations=closed, upstreams=())
-        kinds = {INGRESS_GATEWAY: self._add_ingress, TERMINATING_GATEWAY: self._add_terminating}
+            self._snapshot = replace(
+                snapshot, service=strict, transparent=None, destinations=closed, upstreams=(), mesh_routes=MeshRoutes()
+            )
+        kinds = {
+            MESH_GATEWAY_KIND: self._add_mesh_gateway,
+            INGRESS_GATEWAY: self._add_ingress,
+            TERMINATING_GATEWAY: self._add_terminating,
+        }
         with self._part(snapshot.service.kind):
             kinds.get(snapshot.service.kind, self._add_sidecar)()
         for destination in self._snapshot.destinations:
@@ -120,13 +127,28 @@ class ProxyResources:
         """A custom cluster keeps the mesh's TLS."""
         for node in (resolved.chain.nodes or {}).values():
             if node.resolver is not None:
-                cluster = clusters.cluster(self._snapshot, resolved, node)
-                if custom is not None:
-                    cluster = {**custom, "transport_socket": cluster["transport_socket"]}
-                self._add(CLUSTERS, cluster)
-                self._add(
-                    ENDPOINTS, clusters.endpoints(resolved, node, self._snapshot.datacenter, self.problems.append)
-                )
+                for kind, document in clusters.of_resolver(self._snapshot, resolved, node, self.problems.append):
+                    is_replaced = custom is not None and kind == CLUSTERS
+                    self._add(
+                        kind,
+                        {**(custom or {}), "transport_socket": document["transport_socket"]}
+                        if is_replaced
+                        else document,
+                    )
+
+    def _add_mesh_gateway(self) -> None:
+        snapshot = self._snapshot
+        assert snapshot.mesh_routes is not None
+        gateway = mesh_gateway.MeshGateway(snapshot, self.problems.append)
+        for kind, document in gateway.parts():
+            self._add(kind, document)
+        for exported in snapshot.mesh_routes.exports:
+            with self._part(f"exported service {exported.resolved.chain.service_name}"):
+                for kind, document in gateway.export(exported):
+                    self._add(kind, document)
+        for place in listeners.gateway_addresses(snapshot.service):
+            with self._part(f"listener {place[0]}"):
+                self._add(LISTENERS, gateway.listener(place))
 
     def _add_ingress(self) -> None:
         snapshot = self._snapshot
@@ -185,7 +207,7 @@ class ProxyResources:
 
 
 def _closed(destination: Destination) -> Destination:
-    return replace(destination, intentions=(), default_allow=False)
+    return replace(destination, intentions=(), default_allow=False, peers=None)
 
 
 def _resource(kind: str, document: Document, fallback: Resource | None = None) -> Resource:

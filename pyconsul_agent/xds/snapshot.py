@@ -5,6 +5,7 @@
 | sidecar             | its own service     | of its registration |
 | ingress gateway     | none                | of its config entry |
 | terminating gateway | the linked services | none                |
+| mesh gateway        | none                | none                |
 """
 
 from __future__ import annotations
@@ -25,12 +26,44 @@ from pyconsul_agent.structs.intention import Intention
 Instances = Mapping[str, Sequence[CheckServiceNode]]
 
 
+class PeerTrust(Record):
+    """A trust domain with its roots, and the cluster peers that have it."""
+
+    peers: tuple[str, ...]
+    trust_domain: str
+    roots: tuple[str, ...]
+    partition: str = "default"
+
+    @property
+    def prefix(self) -> str:
+        """The start of every identity in the domain."""
+        return f"spiffe://{self.trust_domain}/"
+
+    @property
+    def service_prefix(self) -> str:
+        """The start of the identities of services."""
+        return self.prefix + ("" if self.partition == "default" else f"ap/{self.partition}/") + "ns/default/dc/"
+
+
+class PeerCallers(Record, kw_only=True):
+    """The peers that may call a destination, and their intentions. `gateway` is the identity of our mesh gateways."""
+
+    own: PeerTrust
+    gateway: str
+    trusts: Sequence[PeerTrust]
+    intentions: Sequence[Intention]
+
+
 class ResolvedUpstream(Record):
     """An upstream with its chain, and the instances by the ID of their target."""
 
     upstream: Upstream
     chain: CompiledDiscoveryChain
     instances: Instances
+    gateways: Instances = field(default_factory=dict)
+    """The mesh gateways of the targets that are reached through some."""
+    trusts: Mapping[str, PeerTrust] = field(default_factory=dict)
+    """By the name of the peer in lower case."""
 
 
 class ExternalService(Record):
@@ -78,6 +111,42 @@ class Destination(Record):
     external: ExternalService | None = None
     jwt_providers: Mapping[str, JWTProviderConfigEntry] = field(default_factory=dict, repr=False)
     """Those that the intentions name, as far as they exist."""
+    peers: PeerCallers | None = None
+    """None unless the service is exported. `intentions` has only those of local callers."""
+
+
+class RoutedService(Record):
+    """A local service that a mesh gateway leads to, with its proxies by subset; the subset "" has all."""
+
+    name: str
+    resolver: ServiceResolverConfigEntry
+    instances: Instances
+
+
+class ExportedService(Record):
+    """A service that a mesh gateway offers, and the peers that get it."""
+
+    resolved: ResolvedUpstream
+    peers: Mapping[str, PeerTrust]
+
+
+class PeeringServers(Record):
+    """The hosts and ports at which a cluster accepts peers."""
+
+    addresses: Sequence[tuple[str, int]]
+    is_remote: bool
+
+
+class MeshRoutes(Record, kw_only=True):
+    """Where a mesh gateway leads. `imports` and `peering_servers` are keyed by server name."""
+
+    services: Sequence[RoutedService] = ()
+    datacenters: Instances = field(default_factory=dict)
+    """The gateways of the other datacenters."""
+    exports: Sequence[ExportedService] = ()
+    peer_domains: Sequence[str] = ()
+    imports: Instances = field(default_factory=dict)
+    peering_servers: Mapping[str, PeeringServers] = field(default_factory=dict)
 
 
 class ProxySnapshot(Record, kw_only=True):
@@ -92,6 +161,7 @@ class ProxySnapshot(Record, kw_only=True):
     upstreams: Sequence[ResolvedUpstream] = ()
     transparent: Transparent | None = None
     ingress: IngressGatewayConfigEntry | None = None
+    mesh_routes: MeshRoutes | None = None
     exposed_checks: Sequence[ExposePath] = ()
     agent_address: str = ""
     is_complete: bool = True

@@ -67,7 +67,7 @@ def routes(snapshot: ProxySnapshot, destination: Destination, way: Exit) -> Docu
         "timeout": resolver.request_timeout or None,
         "hash_policy": outbound.hash_policies(resolver.load_balancer),
     }
-    return inbound.guarded_routes(destination, name, action)
+    return inbound.guarded_routes(snapshot, destination, name, action)
 
 
 def cluster_and_endpoints(
@@ -87,7 +87,7 @@ def cluster_and_endpoints(
         "outlier_detection": {},
         "common_lb_config": clusters.NO_PANIC,
         "transport_socket": _tls(external.link),
-        "upstream_connection_options": _keepalive(settings),
+        "upstream_connection_options": keepalive(settings),
         **elements.protocol_options(destination.protocol),
         **clusters.balancing(resolver.load_balancer or LoadBalancer()),
     }
@@ -145,7 +145,8 @@ def _tls(link: GatewayService) -> Document | None:
     return elements.client_tls(context, link.sni)
 
 
-def _keepalive(settings: Settings) -> Document | None:
+def keepalive(settings: Settings) -> Document | None:
+    """Return the options of a gateway's connections that leave the datacenter."""
     if not settings.flag("envoy_gateway_remote_tcp_enable_keepalive"):
         return None
     names = ("keepalive_time", "keepalive_interval", "keepalive_probes")

@@ -10,11 +10,10 @@ from collections.abc import Sequence
 from pyconsul_agent.structs.config_entry import GatewayTLSConfig
 from pyconsul_agent.structs.config_options import CIPHER_SUITES, MeshDirectionalTLSConfig
 from pyconsul_agent.structs.connect_ca import IssuedCert
-from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements
 from pyconsul_agent.xds.settings import HTTP, HTTP2
-from pyconsul_agent.xds.snapshot import Destination, ProxySnapshot
+from pyconsul_agent.xds.snapshot import Destination, PeerTrust, ProxySnapshot
 
 VERSIONS = ("TLS_AUTO", "TLSv1_0", "TLSv1_1", "TLSv1_2", "TLSv1_3")
 
@@ -46,34 +45,65 @@ def certificate(leaf: IssuedCert) -> Document:
 
 
 def inbound(snapshot: ProxySnapshot, destination: Destination) -> Document:
-    """The transport socket that admits every service of the trust domain, and nobody else."""
-    services = {"prefix": f"spiffe://{snapshot.roots.trust_domain}/ns/default/dc/"}
-    context = _mutual(snapshot, destination.leaf, [services], snapshot.mesh.tls.incoming if snapshot.mesh.tls else None)
-    context["alpn_protocols"] = application_protocols(destination.protocol)
+    """Return the transport socket that admits the services of the trust domain, and the callers from its peers.
+
+    Over TCP those show their own certificate. Over HTTP they come through our mesh gateway, which shows its own.
+    """
+    own, callers = _own(snapshot), destination.peers
+    services = [{"prefix": own.service_prefix}]
+    if callers is None:
+        validation = _by_roots(own, services)
+    elif destination.protocol in HTTP:
+        validation = _by_roots(own, [*services, {"exact": callers.gateway}])
+    else:
+        validation = _by_trust_domain([own, *callers.trusts])
+    return _server(snapshot, destination.leaf, validation, destination.protocol)
+
+
+def from_peer(snapshot: ProxySnapshot, trust: PeerTrust, protocol: str) -> Document:
+    """Return the transport socket with which a mesh gateway admits the services of one peer."""
+    assert snapshot.leaf is not None
+    return _server(snapshot, snapshot.leaf, _by_trust_domain([trust]), protocol)
+
+
+def outbound(snapshot: ProxySnapshot, uris: Sequence[str], sni: str, trust: PeerTrust | None = None) -> Document:
+    """Return the transport socket that connects only to one of these identities: local ones, or those of `trust`."""
+    assert snapshot.leaf is not None
+    validation = _by_roots(trust or _own(snapshot), [{"exact": uri} for uri in uris])
+    config = snapshot.mesh.tls.outgoing if snapshot.mesh.tls else None
+    return elements.client_tls(_mutual(snapshot.leaf, validation, config), sni)
+
+
+def _own(snapshot: ProxySnapshot) -> PeerTrust:
+    return PeerTrust((), snapshot.roots.trust_domain, tuple(root.root_cert for root in snapshot.roots.roots or ()))
+
+
+def _server(snapshot: ProxySnapshot, leaf: IssuedCert, validation: Document, protocol: str) -> Document:
+    context = _mutual(leaf, validation, snapshot.mesh.tls.incoming if snapshot.mesh.tls else None)
+    context["alpn_protocols"] = application_protocols(protocol)
     return elements.server_tls(context, is_mutual=True)
 
 
-def outbound(snapshot: ProxySnapshot, peers: Sequence[Identity], sni: str) -> Document:
-    """The transport socket that connects only to one of these services."""
-    assert snapshot.leaf is not None
-    matchers = [{"exact": each.uri} for each in peers]
-    context = _mutual(snapshot, snapshot.leaf, matchers, snapshot.mesh.tls.outgoing if snapshot.mesh.tls else None)
-    return elements.client_tls(context, sni)
+def _mutual(leaf: IssuedCert, validation: Document, config: MeshDirectionalTLSConfig | None) -> Document:
+    return {"tls_params": parameters(config), "tls_certificates": [certificate(leaf)], "validation_context": validation}
 
 
-def _mutual(
-    snapshot: ProxySnapshot, leaf: IssuedCert, peers: Sequence[Document], config: MeshDirectionalTLSConfig | None
-) -> Document:
-    """Shows the leaf, trusts every root, and takes only a peer whose URI fits one of these string matchers."""
-    assert peers, "without a matcher Envoy would take any name"
-    return {
-        "tls_params": parameters(config),
-        "tls_certificates": [certificate(leaf)],
-        "validation_context": {
-            "trusted_ca": _pem(*(root.root_cert for root in snapshot.roots.roots or ())),
-            "match_typed_subject_alt_names": [{"san_type": "URI", "matcher": peer} for peer in peers],
-        },
-    }
+def _by_roots(trust: PeerTrust, matchers: Sequence[Document]) -> Document:
+    """Accept a certificate from these roots whose URI fits one of the string matchers."""
+    return {"trusted_ca": _pem(*trust.roots), **_with_uri(matchers)}
+
+
+def _by_trust_domain(trusts: Sequence[PeerTrust]) -> Document:
+    """Accept a service of these trust domains, if the roots of its own domain have signed its certificate."""
+    domains = [{"name": each.trust_domain, "trust_bundle": _pem(*each.roots)} for each in trusts]
+    message = "envoy.extensions.transport_sockets.tls.v3.SPIFFECertValidatorConfig"
+    validator = elements.extension("envoy.tls.cert_validator.spiffe", message, {"trust_domains": domains})
+    return {"custom_validator_config": validator, **_with_uri([{"prefix": each.service_prefix} for each in trusts])}
+
+
+def _with_uri(matchers: Sequence[Document]) -> Document:
+    assert matchers, "without a matcher Envoy would take any name"
+    return {"match_typed_subject_alt_names": [{"san_type": "URI", "matcher": each} for each in matchers]}
 
 
 def _pem(*blocks: str) -> Document:

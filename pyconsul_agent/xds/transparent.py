@@ -141,7 +141,7 @@ class OutboundListener:
         sni = f"{target.service}.default.{datacenter}.internal.{domain}"
         cluster = _to_dialed_address(f"passthrough~{sni}", target.connect_timeout or elements.CONNECT_TIMEOUT_NS)
         identity = Identity(domain, datacenter, target.service)
-        return {**cluster, "transport_socket": tls.outbound(self._snapshot, [identity], sni)}
+        return {**cluster, "transport_socket": tls.outbound(self._snapshot, [identity.uri], sni)}
 
     def _http_chain(self, port: int) -> Document:
         name = egress.server_name(self._snapshot, "~http", str(port))

@@ -81,7 +81,8 @@ def test_a_gateway_is_registered_with_a_check_of_the_address_where_envoy_is_read
 @pytest.mark.parametrize(
     ("flags", "words"),
     [
-        ("-gateway=mesh", "gateways are not supported"),
+        ("-gateway=mesh -register -expose-servers", "WAN federation through mesh gateways is not supported"),
+        ("-mesh-gateway", "No mesh-gateway services registered"),
         ("-gateway=terminating", "No terminating-gateway services registered"),
         ("-gateway=ingress -register -address=host", "Invalid -address"),
         ("-proxy-id=web", "is not a proxy"),

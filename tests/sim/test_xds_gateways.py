@@ -79,7 +79,7 @@ def test_a_gateway_whose_service_is_redirected_to_a_peer_gets_no_local_endpoints
             assert (db[:3], far[:4]) == ("db.", "web.")
         async with subscribed(site, api, proxy="edge", kind=xds.ENDPOINTS, more=bytes_field(3, far.encode())) as stream:
             assert api.node.ip not in stream.held[far]
-        assert any("calls to a cluster peer through the mesh are not supported" in line for line in site.log)
+        assert any("service web at peer other: this cluster has no trust bundle" in line for line in site.log)
 
     simulate(scenario)
 
@@ -138,8 +138,9 @@ def test_a_source_or_an_upstream_at_a_peer_is_not_taken_for_the_local_service():
             REGISTER, web(Upstreams=[{"DestinationName": "db", "DestinationPeer": "other", "LocalBindPort": 1}])
         )
         async with subscribed(site, api) as stream:
-            assert set(stream.held) == {PUBLIC}
+            assert set(stream.held) == {PUBLIC, "db?peer=other:127.0.0.1:1"}
             assert SOMEBODY_MAY not in stream.held[PUBLIC]
+            assert ".internal." not in stream.held["db?peer=other:127.0.0.1:1"]
 
     simulate(scenario)
 

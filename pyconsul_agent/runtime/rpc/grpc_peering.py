@@ -13,11 +13,11 @@ from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.methods import Empty, Method
-from pyconsul_agent.structs.peering import IndexedPeerings
-from pyconsul_agent.structs.requests import WAIT_DEFAULT
+from pyconsul_agent.structs.peering import IndexedMessages, IndexedPeerings
+from pyconsul_agent.structs.requests import WAIT_DEFAULT, ServiceSpecificRequest
 from pyconsul_agent.wire import peering
 from pyconsul_agent.wire.grpc import GRPCError, NotOffered, Status
-from pyconsul_agent.wire.protobuf import BYTES, fields_of
+from pyconsul_agent.wire.protobuf import BYTES, bytes_field, fields_of
 from pyconsul_agent.wire.raw_message import RawMessage
 
 TIMEOUT_S = 60.0
@@ -26,6 +26,15 @@ TIMEOUT_S = 60.0
 def _peerings(reply: bytes) -> IndexedPeerings:
     rows = (peering.PEERING.decode(value) for number, kind, value in fields_of(reply) if (number, kind) == (1, BYTES))
     return IndexedPeerings(index=max(1, RawMessage(reply).integer(2)), peerings=tuple(rows), known_leader=True)
+
+
+def _bundles_request(request: ServiceSpecificRequest) -> bytes:
+    return bytes_field(1, request.service_name.encode()) + bytes_field(4, request.service_kind.encode())
+
+
+def _bundles(reply: bytes) -> IndexedMessages:
+    rows = (value for number, kind, value in fields_of(reply) if (number, kind) == (2, BYTES))
+    return IndexedMessages(index=max(1, RawMessage(reply).integer(1)), messages=tuple(rows), known_leader=True)
 
 
 _SERVICE = peering.PEERING_SERVICE
@@ -38,6 +47,7 @@ _CALLS: dict[str, tuple[str, Callable[[Any], bytes], Callable[[bytes], Any]]] = 
     methods.PEERING_ESTABLISH.name: (f"{_SERVICE}Establish", peering.ESTABLISH_REQUEST.encode, lambda _: Empty()),
     methods.PEERING_DELETE.name: (f"{_SERVICE}PeeringDelete", peering.NAME_REQUEST.encode, lambda _: Empty()),
     methods.PEERING_STATES.name: (f"{_SERVICE}PeeringList", lambda _: b"", _peerings),
+    methods.PEERING_TRUST_BUNDLES.name: (f"{_SERVICE}TrustBundleListByService", _bundles_request, _bundles),
     methods.PEERING_EXCHANGE.name: (
         peering.EXCHANGE_PATH,
         peering.EXCHANGE_REQUEST.encode,

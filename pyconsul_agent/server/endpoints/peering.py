@@ -1,30 +1,60 @@
-"""The cluster peering RPCs that Consul's agents make for each proxy, whether or not there is a peering.
-
-No service is exported through a mesh gateway, so those lists are empty.
-"""
+"""The RPCs by which agents learn what their proxies need of cluster peering: exports and trust bundles."""
 
 from __future__ import annotations
 
-from pyconsul_agent.server.endpoints.family import StoreFamily, queries, serves
-from pyconsul_agent.state import config_entry, virtual_ip
-from pyconsul_agent.state.store import Store
+from pyconsul_agent.acl.resolved import ResolvedToken
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.server.blocking import Blocking
+from pyconsul_agent.server.endpoints.family import StoreFamily, queries
+from pyconsul_agent.state import virtual_ip
+from pyconsul_agent.state.store import INDEX_TABLE, PEERING_INDEX, Store, raw
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.config_kinds import EXPORTED_SERVICES
-from pyconsul_agent.structs.peering import IndexedMessages, IndexedPeeredServiceList
-from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta, ServiceSpecificRequest
-
-OPAQUE = "opaque"
+from pyconsul_agent.structs.catalog import ServiceName
+from pyconsul_agent.structs.peering import (
+    MESH_GATEWAY_KIND,
+    IndexedExportedServiceList,
+    IndexedMessages,
+    IndexedPeeredServiceList,
+)
+from pyconsul_agent.structs.requests import (
+    DCSpecificRequest,
+    IndexedServiceList,
+    ServiceDumpRequest,
+    ServiceSpecificRequest,
+)
 
 
 class Peerings(StoreFamily):
-    """Reads trust bundles and virtual IPs, and answers the other calls with empty lists."""
+    """Reads exports, trust bundles and virtual IPs."""
 
-    @serves(methods.INTERNAL_EXPORTED_PEERED_SERVICES)
-    @serves(methods.INTERNAL_EXPORTED_SERVICES_FOR_PEER)
-    async def nothing(self, request: DCSpecificRequest) -> QueryMeta:
-        """A reply without rows; a blocking query waits out its time."""
-        return await self._blocking.run(request, lambda watch: QueryMeta())
+    def __init__(self, store: Store, blocking: Blocking, *, datacenter: str) -> None:
+        super().__init__(store, blocking)
+        self._datacenter = datacenter
+
+    @queries(methods.INTERNAL_EXPORTED_PEERED_SERVICES)
+    def exported(
+        self, request: DCSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> IndexedExportedServiceList:
+        """List the services that a mesh gateway offers to each peer."""
+        index, by_peer = _exports(store, watch, with_chains=True)
+        lists = {
+            peer: tuple(ServiceName(name=name) for name in sorted(names) if who.authorizer.service_read(name))
+            for peer, names in sorted(by_peer.items())
+        }
+        return IndexedExportedServiceList(index=index, services={peer: rows for peer, rows in lists.items() if rows})
+
+    @queries(methods.INTERNAL_EXPORTED_SERVICES_FOR_PEER)
+    def exported_to(
+        self, request: ServiceDumpRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> IndexedServiceList:
+        """List the services that are exported to one peer."""
+        if not request.peer_name:
+            raise RPCError("must provide PeerName")
+        index, by_peer = _exports(store, watch, with_chains=False)
+        names = sorted(by_peer.get(request.peer_name.lower(), ()))
+        shown = (name for name in names if who.authorizer.mesh_write() or who.authorizer.service_read(name))
+        return IndexedServiceList(index=index, services=tuple(ServiceName(name=name) for name in shown) or None)
 
     @queries(methods.INTERNAL_PEERED_UPSTREAMS)
     def upstreams(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedPeeredServiceList:
@@ -35,14 +65,27 @@ class Peerings(StoreFamily):
 
     @queries(methods.PEERING_TRUST_BUNDLES)
     def trust_bundles(self, request: ServiceSpecificRequest, store: Store, watch: WatchSet) -> IndexedMessages:
-        """The bundles of the peers to which a service is exported; of all peers if none is named."""
+        """List the bundles of the peers that may call a service; of all peers for a mesh gateway or without a name."""
         from pyconsul_agent.fsm.opaque.peering import BUNDLES, NAME
-        from pyconsul_agent.state.config_exports import consumers
 
-        watch.table(OPAQUE)
+        watch.row(INDEX_TABLE, raw(BUNDLES.index))
         index, rows = store.index(BUNDLES.index), BUNDLES.all(store.tables)
-        if request.service_name:
-            changed, exports = config_entry.get(store, watch, EXPORTED_SERVICES, "default")
-            peers = consumers(exports, request.service_name)
-            index, rows = max(index, changed), [row for row in rows if row.text(NAME) in peers]
+        if index and request.service_name and request.service_kind != MESH_GATEWAY_KIND:
+            from pyconsul_agent.state.mesh_exports import calling_peers
+
+            changed, peers = calling_peers(store, watch, request.service_name, self._datacenter)
+            index, rows = max(index, changed), [row for row in rows if row.text(NAME).lower() in peers]
         return IndexedMessages(index=index, messages=tuple(row.data for row in rows))
+
+
+def _exports(store: Store, watch: WatchSet, *, with_chains: bool) -> tuple[int, dict[str, set[str]]]:
+    """Return the index, and the exports to the peerings that exist."""
+    from pyconsul_agent.fsm.opaque.peering import standing_peerings
+    from pyconsul_agent.state.mesh_exports import exports
+
+    watch.row(INDEX_TABLE, raw(PEERING_INDEX))
+    if not store.index(PEERING_INDEX):
+        return 0, {}
+    index, by_peer = exports(store, watch, with_chains=with_chains)
+    standing = {name.lower() for name in standing_peerings(store)}
+    return max(index, store.index(PEERING_INDEX)), {peer: names for peer, names in by_peer.items() if peer in standing}

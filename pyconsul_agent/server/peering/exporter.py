@@ -7,16 +7,15 @@ from functools import partial
 
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.peering.gateways import exported_proxies, mesh_gateways
 from pyconsul_agent.server.peering.identity import own_addresses, own_bundle
-from pyconsul_agent.server.peering.instances import exported_form, is_exportable
+from pyconsul_agent.server.peering.instances import exported_form
 from pyconsul_agent.server.peering.stream import Key, PeerStream, StreamError
-from pyconsul_agent.state import config_entry, connect_ca, health
-from pyconsul_agent.state.catalog import SERVICES
-from pyconsul_agent.state.store import Store
+from pyconsul_agent.state import connect_ca, health
+from pyconsul_agent.state.mesh_exports import exports, is_exportable
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.config_kinds import EXPORTED_SERVICES, WILDCARD
-from pyconsul_agent.structs.config_peering import ExportedServicesConfigEntry
 from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.peering import SIDECAR_SUFFIX
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.peering import (
@@ -30,28 +29,11 @@ from pyconsul_agent.wire.peering import (
     Names,
 )
 from pyconsul_agent.wire.protobuf import bytes_field
+from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.subscribe import INSTANCE
 
 INSTANCES_PER_TURN = 64
 ENVELOPE_BYTES = 4096
-
-
-def exports(store: Store, watch: WatchSet) -> tuple[int, dict[str, set[str]]]:
-    """Return the index, and the exported services of each peer that the entry `exported-services` names."""
-    index, entry = config_entry.get(store, watch, EXPORTED_SERVICES, "default")
-    by_peer: dict[str, set[str]] = {}
-    for service in (entry.services or ()) if isinstance(entry, ExportedServicesConfigEntry) else ():
-        names = {service.name} - {"consul"}
-        if service.name == WILDCARD:
-            watch.table(SERVICES)
-            index = max(index, store.index(SERVICES))
-            names = {
-                row.service.service for row in store.tables.services.each("kind", b"") if is_exportable(row.service)
-            }
-        for consumer in service.consumers or ():
-            if consumer.peer:
-                by_peer.setdefault(consumer.peer.lower(), set()).update(names)
-    return index, by_peer
 
 
 class Exporter:
@@ -67,6 +49,9 @@ class Exporter:
         self._stream = stream
         self._wake = wake
         self._watchers: dict[Key, int] = {}
+        self._proxies: set[str] = set()
+        """The names under which the exported services are offered to the peer's mesh."""
+        self._has_gateways = False
         for type_url in (BUNDLE, ADDRESSES, SERVICE_LIST):
             stream.mark((type_url, ""))
 
@@ -80,19 +65,20 @@ class Exporter:
         store, watch = self._core.store, WatchSet()
         type_url, name = key
         if type_url == ADDRESSES:
-            self._stream.publish(key, NAMES.encode(Names(names=own_addresses(self._core))))
+            if addresses := own_addresses(self._core):  # without any, the peer keeps those that it has
+                self._stream.publish(key, NAMES.encode(Names(names=addresses)))
         elif type_url == BUNDLE:
             watch.table(connect_ca.ROOTS)
             self._watch(key, watch)
             if (bundle := own_bundle(store)) is not None:
                 self._stream.publish(key, TRUST_BUNDLE.encode(bundle))
         elif type_url == SERVICE_LIST:
-            self._set_names(exports(store, watch)[1].get(self._peer, set()))
+            self._set_names(exports(store, watch, with_chains=True)[1].get(self._peer, set()))
+            self._note_gateways(has_gateways=bool(mesh_gateways(store, watch)))
             self._watch(key, watch)
             self._stream.publish(key, NAMES.encode(Names(names=self.names)))
         else:
-            _, rows = health.service_nodes(store, watch, name)
-            self._watch(key, watch)
+            rows = self._proxies_of(name) if name in self._proxies else self._instances_of(name)
             payload = await paced(_encoded(rows))
             if len(payload) > MESSAGE_BYTES_MAX - ENVELOPE_BYTES:
                 self.oversized.add(name)
@@ -108,15 +94,40 @@ class Exporter:
             return f"the peer has not stored {quote(name) if name else 'an update'}: {quote(reason[:200])}"
         return ""
 
+    def _instances_of(self, name: str) -> list[CheckServiceNode]:
+        watch = WatchSet()
+        _, rows = health.service_nodes(self._core.store, watch, name)
+        self._watch((SERVICE, name), watch)
+        return rows
+
+    def _proxies_of(self, name: str) -> list[CheckServiceNode]:
+        """Without gateways there are none, and nothing is watched: `_note_gateways` marks them when one appears."""
+        store, watch = self._core.store, WatchSet()
+        if not self._has_gateways or (bundle := own_bundle(store)) is None:
+            self._unwatch((SERVICE, name))
+            return []
+        own = Identity(bundle.trust_domain, self._core.config.datacenter, name.removesuffix(SIDECAR_SUFFIX))
+        rows = exported_proxies(store, watch, self._peer, own)
+        self._watch((SERVICE, name), watch)
+        return rows
+
+    def _note_gateways(self, *, has_gateways: bool) -> None:
+        if has_gateways != self._has_gateways:
+            self._has_gateways = has_gateways
+            for name in sorted(self._proxies):
+                self._stream.mark((SERVICE, name))
+
     def _set_names(self, names: set[str]) -> None:
-        gone, new = set(self.names) - names, names - set(self.names)
-        for name in gone:
+        proxies = {name + SIDECAR_SUFFIX for name in names}
+        before, after = {*self.names, *self._proxies}, names | proxies
+        for name in before - after:
             self._unwatch((SERVICE, name))
             self._stream.forget((SERVICE, name))
             self.oversized.discard(name)
-        for name in sorted(new):
-            self._stream.mark((SERVICE, name))
-        self.names = tuple(sorted(names))
+        for name in (*sorted(names - before), *sorted(proxies ^ self._proxies)):
+            if name in after:
+                self._stream.mark((SERVICE, name))
+        self.names, self._proxies = tuple(sorted(names)), proxies
 
     def _watch(self, key: Key, watch: WatchSet) -> None:
         self._unwatch(key)
@@ -137,7 +148,9 @@ class Exporter:
 def _encoded(rows: list[CheckServiceNode]) -> Steps[bytes]:
     parts = []
     for row in rows:
-        if row.node is not None and row.service is not None and is_exportable(row.service):
+        if row.node is None or row.service is None:
+            continue
+        if is_exportable(row.service) or row.service.connect.peer_meta is not None:
             parts.append(bytes_field(1, INSTANCE.encode(exported_form(row))))
             if len(parts) % INSTANCES_PER_TURN == 0:
                 yield

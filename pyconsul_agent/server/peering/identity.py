@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from pyconsul_agent import hostport, patterns
 from pyconsul_agent.env import issuing
 from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.peering.gateways import gateway_addresses, peers_through_gateways
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.store import SINGLETON, Store
 from pyconsul_agent.structs.connect_ca import trust_domain
-from pyconsul_agent.structs.peering import RemoteInfo, TrustBundle
+from pyconsul_agent.structs.peering import PORT_TAG, Peering, RemoteInfo, TrustBundle
 
-PORT_TAG = "grpc_tls_port"
 ROOTS_MAX = 32
 ROOT_CHARACTERS_MAX = 16 * 1024
 _HOST = patterns.pattern(r"[A-Za-z0-9_.:%-]{1,253}")
@@ -27,18 +27,18 @@ def own_bundle(store: Store) -> TrustBundle | None:
     return TrustBundle(trust_domain=trust_domain(config.cluster_id), root_pems=roots, exported_partition="default")
 
 
-def server_name(datacenter: str, domain: str) -> str:
-    """Return the name in the certificate that the servers show to peers."""
-    return f"server.{datacenter}.peering.{domain}"
-
-
 def own_remote_info(core: Core) -> RemoteInfo:
     """Return what a peer is told about this cluster's place."""
     return RemoteInfo(datacenter=core.config.datacenter)
 
 
 def own_addresses(core: Core) -> tuple[str, ...]:
-    """Return the addresses at which the servers accept peers. One that announces no port is taken to use ours."""
+    """Return the addresses that peers dial: those of the mesh gateways, or else those of the servers.
+
+    A server that announces no port is taken to use ours.
+    """
+    if peers_through_gateways(core.store):
+        return gateway_addresses(core.store, wan=True)
     addresses = []
     for server in core.datacenters.servers_in(core.config.datacenter):
         member = core.lan.member(server.name)
@@ -47,6 +47,12 @@ def own_addresses(core: Core) -> tuple[str, ...]:
             port = int(announced) if announced.isdecimal() else core.config.peering_port
             addresses.append(hostport.endpoint(server.address, port))
     return tuple(sorted(addresses))
+
+
+def dial_addresses(core: Core, peering: Peering) -> tuple[str, ...]:
+    """Return where to dial a peer: at our mesh gateways if peering goes through them, and after them directly."""
+    own = gateway_addresses(core.store, wan=False) if peers_through_gateways(core.store) else ()
+    return (*own, *peering.dial_addresses)
 
 
 def address_problem(address: str) -> str:

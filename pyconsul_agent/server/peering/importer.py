@@ -12,15 +12,16 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX
 from pyconsul_agent.server.peering.identity import address_problem, own_bundle, roots_problem
-from pyconsul_agent.server.peering.instances import SIDECAR_SUFFIX, Command, Instance, commands_for, imported_form
+from pyconsul_agent.server.peering.instances import Command, Instance, commands_for, imported_form
 from pyconsul_agent.server.peering.rows import PeeringRows
 from pyconsul_agent.server.peering.stream import TEXT_CHARACTERS_MAX, Resource, StreamError
 from pyconsul_agent.state.store import ServiceRow, peer_key
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.later_fields import as_presented
-from pyconsul_agent.structs.peering import Peering
+from pyconsul_agent.structs.peering import SIDECAR_SUFFIX, Peering
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.version import VersionGate
@@ -32,7 +33,6 @@ SERVICES_MAX = 20_000
 INSTANCES_MAX = 50_000
 BYTES_MAX = 128 * 1024 * 1024
 """Of all instances of one peer."""
-ADDRESSES_MAX = 32
 WRITES_PER_BATCH = 64
 WRITES_PER_S, WRITES_BURST = 2_000.0, 20_000.0
 DECODED_BYTES_PER_TURN = 16 * 1024

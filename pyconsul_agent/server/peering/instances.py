@@ -21,29 +21,21 @@ from pyconsul_agent.structs.virtual_ip import VIRTUAL_TAG
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.subscribe import INSTANCE
 
-SIDECAR_SUFFIX = "-sidecar-proxy"
-"""Consul exports a service of the mesh a second time, under a name with this suffix."""
 INSTANCE_BYTES_MAX = 64 * 1024
 
 Command = RegisterRequest | DeregisterRequest
 Instance = tuple[Node, NodeService, HealthCheck | None]
 
 
-def is_exportable(service: NodeService) -> bool:
-    """Return whether an instance may be exported. Proxies, gateways and the servers themselves never are."""
-    return not service.kind and service.service != "consul" and not service.service.endswith(SIDECAR_SUFFIX)
-
-
 def exported_form(row: CheckServiceNode) -> CheckServiceNode:
-    """Return an instance as a peer gets it: with one check that has no output, and without its part in the mesh."""
+    """Return an instance as a peer gets it, with one check that has no output.
+
+    Only the made-up sidecars of `gateways.exported_proxies` keep their part in the mesh.
+    """
     assert row.node is not None and row.service is not None
-    service = replace(
-        _without_virtual_ip(row.service),
-        connect=ServiceConnect(),
-        proxy=ConnectProxyConfig(),
-        create_index=0,
-        modify_index=0,
-    )
+    service = replace(_without_virtual_ip(row.service), create_index=0, modify_index=0)
+    if service.connect.peer_meta is None:
+        service = replace(service, connect=ServiceConnect(), proxy=ConnectProxyConfig())
     check = _overall_check(row.node, service, row.checks)
     node = replace(row.node, create_index=0, modify_index=0)
     return CheckServiceNode(node=node, service=service, checks=None if check is None else (check,))

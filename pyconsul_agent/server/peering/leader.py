@@ -15,6 +15,7 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.peering.dialer import DialFailed, open_peer_stream
+from pyconsul_agent.server.peering.identity import dial_addresses
 from pyconsul_agent.server.peering.importer import Importer
 from pyconsul_agent.server.peering.rows import EXPIRIES, FAREWELLS, SIGNING_KEY, Farewell, PeeringRows
 from pyconsul_agent.server.peering.session import STOPPED, Receive, Send, Session
@@ -106,8 +107,8 @@ class Streams:
             if peering.has_ended:
                 wanted["end", peering.id] = partial(self._end, peering.id)
             elif peering.dial_addresses:
-                secret = self._rows.secrets(peering.id).active
-                wanted["dial", peering.id, secret] = partial(self._keep_connected, peering.id, secret)
+                if secret := self._rows.secrets(peering.id).active:  # it has none while its token is being exchanged
+                    wanted["dial", peering.id, secret] = partial(self._keep_connected, peering.id, secret)
             else:
                 self.link(peering)
         for farewell in self._rows.farewells():
@@ -140,7 +141,7 @@ class Streams:
     async def _connect_once(self, peering: Peering, secret: str) -> None:
         """Try each address until one gives a stream, and run that."""
         failures = []
-        for address in peering.dial_addresses:
+        for address in dial_addresses(self._core, peering):
             try:
                 async with open_peer_stream(self._core, peering, address, secret) as (call, first):
                     with suppress(ConsulError):  # `serve` has recorded it

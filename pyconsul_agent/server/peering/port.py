@@ -14,9 +14,11 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.rpc.grpc_port import GRPCPort
 from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.peering.identity import PORT_TAG, own_bundle, server_name
+from pyconsul_agent.server.peering.identity import own_bundle
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.structs.connect_ca import IssuedCert
+from pyconsul_agent.structs.peering import PORT_TAG
+from pyconsul_agent.wire.peering import server_name
 from pyconsul_agent.wire.spiffe import SERVER, Identity
 
 

@@ -28,7 +28,7 @@ from pyconsul_agent.state.system import SERVER_TOKEN
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.connect_ca import CASignRequest, IssuedCert
 from pyconsul_agent.structs.peering import Peering, PeeringRequest, PeeringSignRequest, PeeringState, StreamStatus
-from pyconsul_agent.wire.peering import EXCHANGE_PATH, MESSAGE_BYTES_MAX, STREAM_PATH
+from pyconsul_agent.wire.peering import EXCHANGE_PATH, MESSAGE_BYTES_MAX, STREAM_PATH, server_name
 from pyconsul_agent.wire.spiffe import SERVER
 
 CALLS_MAX = 512
@@ -138,7 +138,7 @@ class PeeringService:
             asked = read_request(request.csr, core.tls.server_name)
         except ValueError as error:
             raise RPCError(str(error)) from None
-        name = identity.server_name(core.config.datacenter, bundle.trust_domain)
+        name = server_name(core.config.datacenter, bundle.trust_domain)
         if asked.identity.role != SERVER or [host.value for host in asked.hosts] != [name]:
             raise RPCError(f"the certificate must be for {name} alone")
         return await ca.signing.leaf(request.csr, UNRESTRICTED)
@@ -169,6 +169,8 @@ class PeeringService:
             state, cause = PeeringState.FAILING, f"this cluster needs over {STORING_S_MAX:.0f} s to store an update"
         elif link.is_up:
             state, cause = PeeringState.ACTIVE, link.problem
+        elif peering.dial_addresses and not secrets.active:
+            state, cause = PeeringState.ESTABLISHING, "the token has not been exchanged. If this lasts, establish again"
         elif peering.dial_addresses and not link.cause:
             state, cause = PeeringState.ESTABLISHING, "connecting"
         elif secrets.active:

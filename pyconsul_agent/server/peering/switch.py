@@ -21,6 +21,7 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.connect_ca import IssuedCert
 from pyconsul_agent.structs.methods import Empty
 from pyconsul_agent.structs.peering import (
+    DISABLED,
     ExchangeOutcome,
     ExchangeRequest,
     IndexedExports,
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
     from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
     from pyconsul_agent.server.peering.service import PeeringService
 
-DISABLED = "peering must be enabled to use this endpoint"
 NO_CONNECT = "connect.enabled must be set to true in the server's configuration when generating peering tokens"
 
 
@@ -154,7 +154,7 @@ class PeeringSwitch(Family):
         """List the exported services with their peers."""
 
         def query(watch: WatchSet) -> IndexedExports:
-            from pyconsul_agent.server.peering.exporter import exports
+            from pyconsul_agent.state.mesh_exports import exports
 
             index, by_peer = exports(self._core.store, watch)
             peers: dict[str, tuple[str, ...]] = {}

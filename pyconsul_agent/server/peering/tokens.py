@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import itertools
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 
 from pyconsul_agent import patterns
+from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.opaque.peering import ESTABLISH, EXCHANGE, GENERATE
 from pyconsul_agent.record import replace
@@ -13,7 +16,7 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.shared import node_id_problem
 from pyconsul_agent.server.peering import identity
 from pyconsul_agent.server.peering.dialer import DialFailed, exchange_secret
-from pyconsul_agent.server.peering.importer import ADDRESSES_MAX
+from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX, gateway_addresses, peers_through_gateways
 from pyconsul_agent.server.peering.rows import SIGNING_KEY, Farewell, PeeringRows, is_same_secret, secret_step
 from pyconsul_agent.structs.base import instant
 from pyconsul_agent.structs.peering import (
@@ -29,13 +32,15 @@ from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.version import VersionGate
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.grpc import Status
-from pyconsul_agent.wire.peering import decode_token, encode_token
+from pyconsul_agent.wire.peering import decode_token, encode_token, server_name
 
 TOKEN_LIFE_S = 24 * 3600
 FAREWELL_LIFE_S = 30 * 24 * 3600
 PEERINGS_MAX = 256
 ESTABLISH_S = 25.0
 """No further address is tried after this time."""
+ROUTE_WAIT_S, ROUTE_RETRY_S = 5.0, 0.5
+"""How long our mesh gateways may need to learn the route to a new peer, before the peer is dialed directly."""
 CAUSES_SHOWN = 3
 _NAME = patterns.pattern(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
@@ -60,6 +65,8 @@ class Tokens:
         bundle, addresses = identity.own_bundle(core.store), identity.own_addresses(core)
         if bundle is None:
             raise RPCError("CA has not finished initializing")
+        if not (addresses or external) and peers_through_gateways(core.store):
+            raise RPCError("the mesh entry sets PeerThroughMeshGateways, but no mesh gateway is registered")
         peering = self._check(request, dials=False) or Peering(id=core.env.uuid(), name=request.peer_name)
         peering, secret = replace(peering, meta=request.meta or peering.meta), core.env.uuid()
         await self._rows.put_metadata(SIGNING_KEY, core.env.uuid())  # a stolen server's copy ends with the renewal
@@ -71,7 +78,7 @@ class Tokens:
             ca=bundle.root_pems,
             manual_server_addresses=external or None,
             server_addresses=addresses,
-            server_name=identity.server_name(core.config.datacenter, bundle.trust_domain),
+            server_name=server_name(core.config.datacenter, bundle.trust_domain),
             peer_id=peering.id,
             establishment_secret=secret,
             remote=identity.own_remote_info(core),
@@ -133,7 +140,7 @@ class Tokens:
         await self._core.raft.barrier()  # without a quorum, the token would be spent for nothing
         self._changing.add(peering.name)
         try:
-            secret = await self._exchange_at_any(peering, token.establishment_secret)
+            secret = await self._exchange(peering, token.establishment_secret, is_new=existing is None)
             await self._store_established(peering, secret)
         finally:
             self._changing.discard(peering.name)
@@ -151,20 +158,41 @@ class Tokens:
                 "If `peering list` does not show it, generate a new token"
             ) from None
 
-    async def _exchange_at_any(self, peering: Peering, secret: str) -> str:
-        causes, loop = [], asyncio.get_running_loop()
+    async def _exchange(self, peering: Peering, secret: str, *, is_new: bool) -> str:
+        """Return the secret for streams.
+
+        A mesh gateway routes only to stored peerings. So a new one is stored first, and deleted if the exchange fails.
+        """
+        store = self._core.store
+        gateways = gateway_addresses(store, wan=False) if peers_through_gateways(store) else ()
+        if not (gateways and is_new):
+            return await self._exchange_at_any(peering, secret, gateways, is_new=is_new)
+        await self._rows.put(peering)
+        try:
+            return await self._exchange_at_any(peering, secret, gateways, is_new=True)
+        except RPCError:
+            now = instant(self._core.env.clock.wall_ns())
+            await self._rows.put(replace(peering, state=PeeringState.DELETING, deleted_at=now))
+            await self._rows.delete(peering.name)
+            raise
+
+    async def _exchange_at_any(self, peering: Peering, secret: str, gateways: tuple[str, ...], *, is_new: bool) -> str:
+        causes: dict[str, str] = {}
+        loop = asyncio.get_running_loop()
         deadline = loop.time() + ESTABLISH_S
-        for address in peering.dial_addresses:
-            try:
-                return await exchange_secret(self._core, peering, address, secret)
-            except DialFailed as error:
-                if error.status == Status.PERMISSION_DENIED:
-                    kept = ". The existing peering is unchanged" if self._rows.with_id(peering.id) else ""
-                    raise RPCError(f"{TOKEN_REFUSED}: {error}{kept}") from None
-                causes.append(str(error))
-            if loop.time() > deadline:
-                break
-        raise RPCError(f"cannot reach the peer, and nothing was stored: {'; '.join(causes[:CAUSES_SHOWN])}")
+        async with aclosing(_attempts(gateways, peering.dial_addresses)) as addresses:
+            async for address in addresses:
+                try:
+                    return await exchange_secret(self._core, peering, address, secret)
+                except DialFailed as error:
+                    if error.status == Status.PERMISSION_DENIED:
+                        kept = "" if is_new else ". The existing peering is unchanged"
+                        raise RPCError(f"{TOKEN_REFUSED}: {error}{kept}") from None
+                    causes[address] = f"our mesh gateway {error}" if address in gateways else str(error)
+                if loop.time() > deadline:
+                    break
+        shown = list(causes.values())[:CAUSES_SHOWN]
+        raise RPCError(f"cannot reach the peer, and nothing was stored: {'; '.join(shown)}")
 
     def _read_token(self, text: str) -> PeeringToken:
         try:
@@ -178,7 +206,7 @@ class Tokens:
             raise RPCError(f"invalid peering token: {problem}")
         own = identity.own_bundle(self._core.store)
         datacenter = self._core.config.datacenter
-        if own is not None and token.server_name.lower() == identity.server_name(datacenter, own.trust_domain):
+        if own is not None and token.server_name.lower() == server_name(datacenter, own.trust_domain):
             raise RPCError("cannot create a peering within the same cluster: run `establish` in the other cluster")
         return token
 
@@ -226,6 +254,19 @@ class Tokens:
             )
             raise RPCError(f"cannot create peering with name: {quote(name)}; {why}")
         return existing
+
+
+async def _attempts(gateways: tuple[str, ...], direct: tuple[str, ...]) -> AsyncGenerator[str, None]:
+    """Yield our gateways in turn for a while, and then the peer's own addresses."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + ROUTE_WAIT_S
+    for address in itertools.cycle(gateways):
+        yield address
+        if loop.time() > deadline:
+            break
+        await sleep(ROUTE_RETRY_S / len(gateways))
+    for address in direct:
+        yield address
 
 
 def _check_partition(request: PeeringRequest) -> None:

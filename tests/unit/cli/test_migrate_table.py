@@ -47,9 +47,11 @@ def query(**fields):
 
 EXAMPLES = {
     "GATEWAY_KIND": sidecar(kind="api-gateway"),
-    "PEER_UPSTREAM": sidecar(Upstreams=[{"DestinationPeer": "other"}]),
     "PEER_QUERY": query(Service={"Failover": {"Targets": [{"Peer": "other"}]}}),
-    "MESH_GATEWAY": sidecar(MeshGateway={"Mode": "local"}, Upstreams=[{"Datacenter": "dc2"}]),
+    "WAN_FEDERATION": (
+        "services",
+        ServiceRow("n1", NodeService(kind="mesh-gateway", meta={"consul-wan-federation": "1"})),
+    ),
     "EXTENSION": sidecar(EnvoyExtensions=[{"Name": "builtin/lua"}]),
     "PROXY_KEY": sidecar(Config={"envoy_bootstrap_json_tpl": "{}"}),
     "HOST_NAME": sidecar(address="web.test"),

@@ -1,0 +1,201 @@
+"""Follows what a mesh gateway routes to: local services, other datacenters, cluster peers and their servers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from pyconsul_agent import hostport
+from pyconsul_agent.agent.cache import DATACENTERS, HEALTH_NODES, Kind
+from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, Answer, ProxyReads
+from pyconsul_agent.agent.site_reads import SiteReads
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.base import duration
+from pyconsul_agent.structs.catalog import Upstream
+from pyconsul_agent.structs.config_kinds import SERVICE_RESOLVER
+from pyconsul_agent.structs.config_requests import ConfigEntryQuery
+from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry
+from pyconsul_agent.structs.connect_ca import IssuedCert
+from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
+from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.peering import PORT_TAG, SIDECAR_SUFFIX
+from pyconsul_agent.structs.requests import DatacentersRequest, DCSpecificRequest, ServiceSpecificRequest
+from pyconsul_agent.structs.unsupported import WAN_FEDERATION_KEY, Unsupported
+from pyconsul_agent.wire.peering import server_name
+from pyconsul_agent.xds import peers
+from pyconsul_agent.xds.mesh_gateway import exported_chain
+from pyconsul_agent.xds.settings import HTTP
+from pyconsul_agent.xds.snapshot import (
+    ExportedService,
+    Instances,
+    MeshRoutes,
+    PeeringServers,
+    PeerTrust,
+    ProxySnapshot,
+    ResolvedUpstream,
+    RoutedService,
+)
+
+SERVICE_LIST = Kind("catalog-service-list", methods.CATALOG_SERVICE_LIST)
+ENTRY_LIST = Kind("config-entries", methods.CONFIG_ENTRY_LIST)
+EXPORTS = Kind("exported-peered-services", methods.INTERNAL_EXPORTED_PEERED_SERVICES)
+REMOTE_WAIT_S = 5.0
+"""How long the first configuration waits for the gateways of a datacenter that does not respond."""
+FOREVER_S = 365 * 86_400.0
+
+
+class MeshGatewayWatch:
+    """`chain_of` reads a service's discovery chain, and `leaf` the gateway's certificate."""
+
+    def __init__(
+        self,
+        reads: ProxyReads,
+        sites: SiteReads,
+        asked: DCSpecificRequest,
+        *,
+        chain_of: Callable[[Upstream], CompiledDiscoveryChain | None],
+        leaf: Callable[[], Answer[IssuedCert]],
+        report: Callable[[str], None],
+    ) -> None:
+        self._reads = reads
+        self._sites = sites
+        self._asked = asked
+        self._chain_of = chain_of
+        self._leaf = leaf
+        self._report = report
+
+    def snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
+        """Add the routes. Returns None until the local services and the peers are known."""
+        if (base.service.meta or {}).get(WAN_FEDERATION_KEY) == "1":
+            self._report(Unsupported.WAN_FEDERATION.refusal())
+        services, known = self._services(), self._sites.trusts()
+        usable, refused = known or ({}, {})
+        routes = MeshRoutes(
+            services=services or (),
+            datacenters=self._datacenters(),
+            peer_domains=sorted({each.trust_domain for each in usable.values()}),
+            imports=self._imports(usable),
+            peering_servers=self._peering_servers(base),
+        )
+        exports = [] if known is None else self._exports(usable, refused)
+        leaf = None
+        if needing_leaf := [each for each in exports if each.resolved.chain.protocol in HTTP]:
+            answer = self._leaf()
+            leaf = None if answer.is_denied else answer.value
+            if answer.is_denied:
+                names = ", ".join(each.resolved.chain.service_name for each in needing_leaf)
+                self._report(f'peers cannot call {names}: for HTTP, the gateway\'s token needs mesh = "write"')
+            if leaf is None:
+                exports = [each for each in exports if each.resolved.chain.protocol not in HTTP]
+        if services is None or known is None:
+            return None
+        return replace(base, leaf=leaf, mesh_routes=replace(routes, exports=exports))
+
+    def _names(self, peer: str = "") -> list[str] | None:
+        what = f"services of peer {peer}" if peer else "services"
+        answer = self._reads.cached(what, SERVICE_LIST, replace(self._asked, peer_name=peer))
+        return None if answer.value is None else [each.name for each in answer.value.services or ()]
+
+    def _instances(self, name: str, condition: str = "", *, connect: bool = True) -> tuple[CheckServiceNode, ...]:
+        asked = ServiceSpecificRequest(
+            datacenter=self._asked.datacenter,
+            token=self._asked.token,
+            service_name=name,
+            filter=condition,
+            connect=connect,
+        )
+        reply = self._reads.cached(f"instances of {name}", HEALTH_NODES, asked).value
+        return tuple(reply.nodes or ()) if reply is not None else ()
+
+    def _services(self) -> list[RoutedService] | None:
+        asked = ConfigEntryQuery(datacenter=self._asked.datacenter, token=self._asked.token, kind=SERVICE_RESOLVER)
+        names, entries = self._names(), self._reads.cached("service resolvers", ENTRY_LIST, asked).value
+        if names is None or entries is None:
+            return None
+        resolvers = {
+            each.name.lower(): each for each in entries.entries or () if isinstance(each, ServiceResolverConfigEntry)
+        }
+        services = []
+        for name in names:
+            if not (whole := self._instances(name)):
+                continue
+            resolver = resolvers.get(name.lower(), ServiceResolverConfigEntry())
+            subsets = {key: self._instances(name, rule.filter) for key, rule in (resolver.subsets or {}).items()}
+            services.append(RoutedService(name, resolver, {"": whole, **subsets}))
+        return services
+
+    def _datacenters(self) -> Instances:
+        asked = DatacentersRequest(token=self._asked.token, max_age=duration(QUERY_POLL_S / 2))
+        names = self._reads.polled("datacenters", DATACENTERS, asked).value or ()
+        is_waiting = not self._reads.follow("start", "start", _after_start, is_needed=False).value
+        others = (name for name in names if name != self._asked.datacenter)
+        return {name: self._sites.gateways(name, is_needed=is_waiting) or () for name in others}
+
+    def _imports(self, trusts: Mapping[str, PeerTrust]) -> Instances:
+        found = {}
+        for peer, trust in trusts.items():
+            for name in self._names(peer) or ():
+                if name.endswith(SIDECAR_SUFFIX):
+                    instances = self._sites.imported(peer, name.removesuffix(SIDECAR_SUFFIX)) or ()
+                    if (meta := peers.imported_meta(instances, trust)) is not None and meta.sni:
+                        found[meta.sni[0]] = instances
+        return found
+
+    def _exports(self, usable: Mapping[str, PeerTrust], refused: Mapping[str, str]) -> list[ExportedService]:
+        reply = self._reads.cached("exported services", EXPORTS, self._asked).value
+        by_service: dict[str, dict[str, PeerTrust]] = {}
+        for peer, names in sorted(((reply.services if reply else None) or {}).items()):
+            if peer.lower() not in usable:
+                self._report(f"exports to peer {peer}: {refused.get(peer.lower(), peers.NO_BUNDLE)}")
+                continue
+            for each in names or ():
+                by_service.setdefault(each.name, {})[peer] = usable[peer.lower()]
+        exports = []
+        for name, trusts in sorted(by_service.items()):
+            try:
+                if (resolved := self._exported(name)) is not None:
+                    exports.append(ExportedService(resolved, trusts))
+            except ValueError as error:
+                self._report(f"exported service {name}: {error}")
+        return exports
+
+    def _exported(self, name: str) -> ResolvedUpstream | None:
+        """Raises ValueError."""
+        upstream = Upstream(destination_name=name)
+        if (chain := self._chain_of(upstream)) is None:
+            return None
+        chain = exported_chain(chain)
+        targets = (chain.targets or {}).items()
+        return ResolvedUpstream(
+            upstream, chain, {key: self._instances(each.service, each.subset.filter) for key, each in targets}
+        )
+
+    def _peering_servers(self, base: ProxySnapshot) -> dict[str, PeeringServers]:
+        """Return the servers of the peers that this cluster dials, and its own, by their server name."""
+        if base.mesh.peering is None or not base.mesh.peering.peer_through_mesh_gateways:
+            return {}
+        found, answer = {}, self._sites.peerings()
+        if answer.is_denied:
+            self._report('this cluster cannot dial its peers through the gateway: its token needs peering = "read"')
+        for peering in sorted(answer.value.peerings or () if answer.value else (), key=lambda each: each.modify_index):
+            if addresses := _places(peering.dial_addresses):
+                found[peering.peer_server_name.lower()] = PeeringServers(addresses, is_remote=True)
+        own = [
+            hostport.endpoint(row.node.address, int(port))
+            for row in self._instances("consul", connect=False)
+            if row.node and row.service and (port := (row.service.meta or {}).get(PORT_TAG, "")).isdecimal()
+            if not any(check.status == "critical" for check in row.checks or ())
+        ]
+        name = server_name(base.datacenter, base.roots.trust_domain).lower()
+        return found | {name: PeeringServers(_places(tuple(own)), is_remote=False)}
+
+
+def _places(addresses: tuple[str, ...]) -> list[tuple[str, int]]:
+    split = (hostport.split(each, 0) for each in sorted(set(addresses)))
+    return [(host, int(port)) for host, port in split if host and port.isdecimal() and 0 < int(port) < 2**16]
+
+
+async def _after_start(last: bool | None) -> bool:
+    await sleep(FOREVER_S if last else REMOTE_WAIT_S)
+    return True

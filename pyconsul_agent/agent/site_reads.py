@@ -1,0 +1,173 @@
+"""Reads what a proxy needs for traffic with other datacenters and cluster peers: gateways, trust bundles, peerings."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, TypeVar
+
+from pyconsul_agent.agent.cache import HEALTH_NODES, Kind
+from pyconsul_agent.agent.proxy_reads import Answer, ProxyReads
+from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.errors import RPCError, UnknownMethod
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.catalog import Upstream
+from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, DiscoveryTarget
+from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.intention import Intention, understood
+from pyconsul_agent.structs.methods import Method
+from pyconsul_agent.structs.peering import DISABLED, MESH_GATEWAY_KIND, IndexedPeerings
+from pyconsul_agent.structs.requests import (
+    DCSpecificRequest,
+    QueryMeta,
+    QueryOptions,
+    ServiceDumpRequest,
+    ServiceSpecificRequest,
+)
+from pyconsul_agent.wire.peering import TRUST_BUNDLE
+from pyconsul_agent.wire.spiffe import MESH_GATEWAY, Identity
+from pyconsul_agent.xds import clusters, peers
+from pyconsul_agent.xds.snapshot import PeerCallers, PeerTrust, ResolvedUpstream
+
+SERVICE_DUMP = Kind("service-dump", methods.INTERNAL_SERVICE_DUMP)
+NO_PEERING_POLL_S = 60.0
+"""How often servers that cannot peer are asked again."""
+REREAD_S = 1.0
+"""The pause after a read that has brought nothing new, in case a server does not block."""
+
+CallPeering = Callable[[Method[Any, Any], Any], Awaitable[Any]]
+Instances = Sequence[CheckServiceNode]
+ReplyT = TypeVar("ReplyT", bound=QueryMeta)
+
+
+class SiteReads:
+    """Reads with the proxy's token. Call `begin` in each round first. A method returns None while a read is pending."""
+
+    def __init__(
+        self, reads: ProxyReads, call: CallPeering, datacenter: str, token: str, report: Callable[[str], None]
+    ) -> None:
+        self._reads = reads
+        self._call = call
+        self._here = datacenter
+        self._token = token
+        self._report = report
+        self._own_name = self._own_domain = ""
+
+    def begin(self, own_name: str, trust_domain: str) -> None:
+        """Set the name that the token may write, which Consul's servers ask for, and this cluster's trust domain."""
+        self._own_name, self._own_domain = own_name, trust_domain
+
+    def gateways(self, datacenter: str, *, is_needed: bool = True) -> Instances | None:
+        """Return the mesh gateways of a datacenter."""
+        asked = ServiceDumpRequest(
+            datacenter=datacenter, token=self._token, service_kind=MESH_GATEWAY_KIND, use_service_kind=True
+        )
+        answer = self._reads.cached(f"mesh gateways of {datacenter}", SERVICE_DUMP, asked, is_needed=is_needed)
+        return None if answer.is_pending else (answer.value.nodes if answer.value else None) or ()
+
+    def imported(self, peer: str, service: str) -> Instances | None:
+        """Return the instances by which a peer offers a service of its mesh: one for each of its gateways."""
+        asked = ServiceSpecificRequest(
+            datacenter=self._here, token=self._token, service_name=service, peer_name=peer, connect=True
+        )
+        answer = self._reads.cached(f"instances of {service} at peer {peer}", HEALTH_NODES, asked)
+        return None if answer.is_pending else (answer.value.nodes if answer.value else None) or ()
+
+    def peerings(self) -> Answer[IndexedPeerings]:
+        """Return the peerings, which needs `peering:read`."""
+        return self._follow("peerings", methods.PEERING_STATES, DCSpecificRequest(token=self._token))
+
+    def trusts(self, service: str = "") -> tuple[dict[str, PeerTrust], dict[str, str]] | None:
+        """Return `peers.trusts` of the peers that may call a service, or of all peers."""
+        kind = "" if service else MESH_GATEWAY_KIND
+        asked = ServiceSpecificRequest(
+            token=self._token, service_name=service or self._own_name, service_kind=kind, allow_stale=True
+        )
+        answer = self._follow(f"trust bundles of {service or 'all peers'}", methods.PEERING_TRUST_BUNDLES, asked)
+        if answer.is_pending:
+            return None
+        messages = answer.value.messages if answer.value and not answer.is_denied else ()
+        return peers.trusts(map(TRUST_BUNDLE.decode, messages or ()), self._own_domain)
+
+    def _follow(self, what: str, method: Method[Any, ReplyT], asked: QueryOptions) -> Answer[ReplyT]:
+        """Repeat a blocking query. The cache cannot, because Consul's servers offer these methods only by gRPC."""
+
+        async def after(last: ReplyT | None) -> ReplyT:
+            index = 0 if last is None else last.index
+            try:
+                reply: ReplyT = await self._call(method, replace(asked, min_query_index=index))
+            except RPCError as error:
+                if not isinstance(error, UnknownMethod) and DISABLED not in str(error):
+                    raise
+                if last is None or last.index:
+                    return method.reply()
+                await sleep(NO_PEERING_POLL_S)
+                return last
+            if last is not None and reply.index == last.index:
+                await sleep(REREAD_S)
+                return last
+            return reply
+
+        return self._reads.follow(what, what, after)
+
+    def callers(self, service: str, intentions: Sequence[Intention]) -> PeerCallers | None:
+        """Return the peers that may call a service, with their intentions."""
+        if (known := self.trusts(service)) is None:
+            return None
+        usable, refused = known
+        for peer, cause in refused.items():
+            self._report(f"service {service}: peer {peer}: {cause}")
+        return PeerCallers(
+            own=PeerTrust((), self._own_domain, roots=()),
+            gateway=Identity(self._own_domain, self._here, "", role=MESH_GATEWAY).uri,
+            trusts=tuple(dict.fromkeys(usable[peer] for peer in sorted(usable))),
+            intentions=[understood(row) for row in intentions if row.source_peer.lower() in usable],
+        )
+
+    def resolved(
+        self, upstream: Upstream, chain: CompiledDiscoveryChain, *, is_needed: bool
+    ) -> ResolvedUpstream | None:
+        """Return an upstream with what its targets at peers need, and with the gateways that are known so far."""
+        targets = dict(chain.targets or {})
+        at_peers = [each for each in targets.values() if each.peer]
+        imports = {each.id: self.imported(each.peer, each.service) for each in at_peers}
+        gateways = {
+            key: self.gateways(datacenter, is_needed=is_needed)
+            for key, each in targets.items()
+            if (datacenter := clusters.gateway_datacenter(each, self._here))
+        }
+        known = self.trusts() if at_peers else ({}, {})
+        if known is None or None in imports.values():
+            return None
+        for target in at_peers:
+            targets[target.id] = self._named(target, imports[target.id] or (), *known)
+        return ResolvedUpstream(
+            upstream,
+            replace(chain, targets=targets),
+            instances={key: rows for key, rows in imports.items() if rows is not None},
+            gateways={key: rows for key, rows in gateways.items() if rows is not None},
+            trusts=known[0],
+        )
+
+    def at_peer(self, upstream: Upstream) -> ResolvedUpstream | None:
+        """Return an upstream with `DestinationPeer`. Its discovery chain is applied by the peer. Raises ValueError."""
+        instances, known = self.imported(upstream.destination_peer, upstream.destination_name), self.trusts()
+        trust = known[0].get(upstream.destination_peer.lower()) if known else None
+        meta = peers.imported_meta(instances or (), trust)
+        chain = peers.peer_chain(upstream, self._here, meta.protocol if meta else "")
+        resolved = self.resolved(upstream, chain, is_needed=True)
+        return resolved if resolved is not None and clusters.is_ready(resolved, self._here) else None
+
+    def _named(
+        self, target: DiscoveryTarget, instances: Instances, usable: dict[str, PeerTrust], refused: dict[str, str]
+    ) -> DiscoveryTarget:
+        """Give a target at a peer the name of its cluster, and report why it cannot be called."""
+        about, trust = f"service {target.service} at peer {target.peer}", usable.get(target.peer.lower())
+        if trust is None:
+            self._report(f"{about}: {refused.get(target.peer.lower(), peers.NO_BUNDLE)}")
+            return target
+        if not instances:
+            self._report(f"{about}: the peer does not export it, it has no sidecar, or the peer has no mesh gateway")
+        elif peers.imported_meta(instances, trust) is None:
+            self._report(f"{about}: the peer has sent no server name and identity from its own trust domain")
+        return replace(target, name=f"{target.service}.default.{target.peer}.external.{trust.trust_domain}")

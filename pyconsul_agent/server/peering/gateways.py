@@ -1,0 +1,87 @@
+"""Reads this cluster's mesh gateways for peers: as the instances of exported mesh services, and as addresses. Pure."""
+
+from __future__ import annotations
+
+from pyconsul_agent import hostport
+from pyconsul_agent.record import replace
+from pyconsul_agent.state import catalog, config_entry, health, mesh_exports
+from pyconsul_agent.state.config_exports import CHAIN_KINDS
+from pyconsul_agent.state.discovery_chain import is_http_like
+from pyconsul_agent.state.store import INDEX_TABLE, Store, kind_index, raw
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, PeeringServiceMeta, ServiceConnect
+from pyconsul_agent.structs.config_entry import MeshConfigEntry
+from pyconsul_agent.structs.config_kinds import MESH
+from pyconsul_agent.structs.health import CheckServiceNode, best_address
+from pyconsul_agent.structs.peering import MESH_GATEWAY_KIND, SIDECAR_SUFFIX
+from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
+from pyconsul_agent.structs.slices import whole
+from pyconsul_agent.wire.peering import exported_server_name
+from pyconsul_agent.wire.spiffe import MESH_GATEWAY, Identity
+
+ADDRESSES_MAX = 32
+"""Of the servers or gateways that a dialer is told."""
+
+
+def mesh_gateways(store: Store, watch: WatchSet) -> list[CheckServiceNode]:
+    """Return the registered mesh gateways with their checks."""
+    watch.row(INDEX_TABLE, raw(kind_index(MESH_GATEWAY_KIND)))
+    return [health.with_checks(store, row) for row in store.tables.services.lookup("kind", raw(MESH_GATEWAY_KIND))]
+
+
+def peers_through_gateways(store: Store) -> bool:
+    """Return whether the `mesh` entry sets `PeerThroughMeshGateways`."""
+    _, entry = config_entry.get(store, WatchSet(), MESH, MESH)
+    return isinstance(entry, MeshConfigEntry) and entry.peering is not None and entry.peering.peer_through_mesh_gateways
+
+
+def gateway_addresses(store: Store, *, wan: bool) -> tuple[str, ...]:
+    """Return `host:port` of the mesh gateways, those with a critical check last."""
+    rows = mesh_gateways(store, WatchSet())
+    rows.sort(key=lambda row: any(check.status == "critical" for check in row.checks or ()))
+    places = (best_address(row, wan=wan) for row in rows)
+    return tuple(dict.fromkeys(hostport.endpoint(host, port) for host, port in places if host and port))[:ADDRESSES_MAX]
+
+
+def exported_proxies(store: Store, watch: WatchSet, peer: str, own: Identity) -> list[CheckServiceNode]:
+    """Return a service of the mesh as a peer gets it: a made-up sidecar at the address of each mesh gateway.
+
+    `own` is the identity of the service. The list is empty for a service that is not in the mesh.
+    """
+    gateways, meta = mesh_gateways(store, watch), _peer_meta(store, watch, peer, own)
+    proxies = []
+    for number, row in enumerate(gateways if meta is not None else ()):
+        assert row.service is not None
+        service = NodeService(
+            kind=CONNECT_PROXY,
+            id=f"{own.name}{SIDECAR_SUFFIX}-instance-{number}",
+            service=own.name + SIDECAR_SUFFIX,
+            address=row.service.address,
+            tagged_addresses=row.service.tagged_addresses,
+            port=row.service.port,
+            weights=row.service.weights,
+            proxy=ConnectProxyConfig(
+                destination_service_name=own.name, destination_service_id=f"{own.name}-instance-{number}"
+            ),
+            connect=ServiceConnect(peer_meta=meta),
+        )
+        proxies.append(replace(row, service=service))
+    return proxies
+
+
+def _peer_meta(store: Store, watch: WatchSet, peer: str, own: Identity) -> PeeringServiceMeta | None:
+    has_chain = any(config_entry.get(store, watch, kind, own.name)[1] is not None for kind in CHAIN_KINDS)
+    if not has_chain and not whole(catalog.instances(store, watch, own.name, connect=True))[1]:
+        return None
+    if (chain := mesh_exports.local_chain(store, watch, own.name, own.datacenter)) is None:
+        return None
+    identities = [own, own._replace(name="", role=MESH_GATEWAY)]
+    if not is_http_like(chain.protocol):  # TLS passes through the gateway, so the caller meets the chain's target
+        targets = chain.targets or {}
+        first = (targets[node.resolver.target] for node in (chain.nodes or {}).values() if node.resolver is not None)
+        identities += [own._replace(name=each.service) for each in first]
+    return PeeringServiceMeta(
+        sni=(exported_server_name(own.name, peer, own.trust_domain),),
+        spiffe_id=tuple(dict.fromkeys(each.uri for each in identities)),
+        protocol=chain.protocol,
+    )

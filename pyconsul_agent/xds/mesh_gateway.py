@@ -1,0 +1,154 @@
+"""Builds the resources of a mesh gateway, which routes each connection by the server name in its TLS hello.
+
+It passes TLS through, except for calls from a cluster peer to an exported service that speaks HTTP. Envoy compares
+server names in lower case. All functions raise ValueError.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs.catalog import Upstream
+from pyconsul_agent.structs.config_routing import LoadBalancer
+from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
+from pyconsul_agent.wire.peering import exported_server_name
+from pyconsul_agent.wire.xds import CLUSTERS, ROUTES, Document
+from pyconsul_agent.xds import clusters, elements, listeners, outbound, terminating, tls
+from pyconsul_agent.xds.clusters import Part
+from pyconsul_agent.xds.settings import HTTP, Settings
+from pyconsul_agent.xds.snapshot import ExportedService, ProxySnapshot
+
+EXPORTED_PREFIX = "exported~"
+BY_SERVER_NAME = elements.extension(
+    "envoy.filters.network.sni_cluster", "envoy.extensions.filters.network.sni_cluster.v3.SniCluster", {}
+)
+CALLER_ONLY = {
+    "forward_client_cert_details": "SANITIZE_SET",
+    "set_current_client_cert_details": dict.fromkeys(("subject", "cert", "chain", "uri"), True),
+}
+"""Replaces the caller's `x-forwarded-client-cert`. Without DNS names, which sidecars do not expect after the URI."""
+
+
+def exported_chain(chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
+    """Return a chain as a gateway applies it to calls from peers: without failover, and with clusters of its own."""
+    nodes = {
+        name: replace(node, resolver=replace(node.resolver, failover=None)) if node.resolver else node
+        for name, node in (chain.nodes or {}).items()
+    }
+    used = {node.resolver.target for node in nodes.values() if node.resolver}
+    targets = {
+        key: replace(each, name=EXPORTED_PREFIX + each.name)
+        for key, each in (chain.targets or {}).items()
+        if key in used
+    }
+    if any(each.peer or each.datacenter != chain.datacenter for each in targets.values()):
+        raise ValueError("its discovery chain leaves this datacenter")
+    return replace(chain, nodes=nodes, targets=targets)
+
+
+class MeshGateway:
+    """Call `parts` and `export` before `listener`. `report` is told what is left out."""
+
+    def __init__(self, snapshot: ProxySnapshot, report: Callable[[str], None]) -> None:
+        assert snapshot.mesh_routes is not None
+        self._snapshot = snapshot
+        self._routes = snapshot.mesh_routes
+        self._settings = Settings(snapshot.service.proxy.config)
+        self._report = report
+        self._chains: dict[str, Document] = {}
+        """By server name. Each name has a chain of its own, because Envoy drains the connections of a changed one."""
+
+    def parts(self) -> Iterator[Part]:
+        """Yield the clusters and endpoints to which connections are passed through."""
+        yield from self._local_services()
+        for datacenter, gateways in self._routes.datacenters.items():
+            name = f"{datacenter}.internal.{self._snapshot.roots.trust_domain}".lower()
+            rows = clusters.lb_endpoints(gateways, self._report, only_passing=False, is_remote=True, by_name=True)
+            yield from self._cluster(name, list(rows), is_remote=True)
+            self._forward(f"*.{name}", f"mesh_gateway_remote.{datacenter}", name)
+        for name, gateways in self._routes.imports.items():
+            rows = clusters.lb_endpoints(gateways, self._report, only_passing=False, is_remote=True, by_name=True)
+            yield from self._cluster(name, list(rows), is_remote=True)
+        for domain in self._routes.peer_domains:
+            self._by_server_name(f"*.external.{domain}", "mesh_gateway_remote_peered")
+        for name, servers in self._routes.peering_servers.items():
+            rows = ({"endpoint": {"address": elements.address(*each, by_name=True)}} for each in servers.addresses)
+            yield from self._cluster(name, list(rows), is_remote=servers.is_remote)
+            kind = "remote_peering_servers" if servers.is_remote else "local_peering_server"
+            self._forward(name, f"mesh_gateway_{kind}.{name}", name)
+
+    def _local_services(self) -> Iterator[Part]:
+        suffix = f"{self._snapshot.datacenter}.internal.{self._snapshot.roots.trust_domain}".lower()
+        self._by_server_name(f"*.{suffix}", "mesh_gateway_local")
+        for service in self._routes.services:
+            resolver = service.resolver
+            for subset in service.instances:
+                name = ".".join(filter(None, (subset, service.name, "default", suffix))).lower()
+                chosen = subset or (resolver.default_subset if resolver.default_subset in service.instances else "")
+                rule = (resolver.subsets or {}).get(chosen)
+                only_passing = rule is not None and rule.only_passing
+                rows = clusters.lb_endpoints(service.instances[chosen], self._report, only_passing=only_passing)
+                more: Document = {"connect_timeout": resolver.connect_timeout} if resolver.connect_timeout else {}
+                more |= clusters.balancing(_for_connections(resolver.load_balancer))
+                yield from self._cluster(name, list(rows), is_remote=False, more=more)
+
+    def _cluster(self, name: str, rows: list[Document], *, is_remote: bool, more: Document | None = None) -> list[Part]:
+        cluster = {
+            "name": name,
+            "connect_timeout": self._settings.ms_as_ns("connect_timeout_ms") or elements.CONNECT_TIMEOUT_NS,
+            "outlier_detection": {},
+            "common_lb_config": clusters.NO_PANIC,
+            "upstream_connection_options": terminating.keepalive(self._settings) if is_remote else None,
+            **clusters.by_eds(self._settings),
+            **(more or {}),
+        }
+        return clusters.with_endpoints(cluster, {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]})
+
+    def _forward(self, server_name: str, stat_prefix: str, cluster: str) -> None:
+        self._chains[server_name] = {"filters": [listeners.tcp_filter(self._snapshot.service, stat_prefix, cluster)]}
+
+    def _by_server_name(self, pattern: str, stat_prefix: str) -> None:
+        """Pass connections to the cluster that is named as the server.
+
+        compat: Consul does so for any name, which also opens the clusters of Envoy's bootstrap, such as the agent's.
+        """
+        self._forward(pattern, stat_prefix, pattern)
+        self._chains[pattern]["filters"].insert(0, BY_SERVER_NAME)
+
+    def export(self, exported: ExportedService) -> list[Part]:
+        """Return the clusters, endpoints and routes of an exported service, and open it to its peers."""
+        snapshot, chain = self._snapshot, exported.resolved.chain
+        is_http, parts = chain.protocol in HTTP, []
+        for node in (chain.nodes or {}).values():
+            if node.resolver is not None:
+                parts += clusters.of_resolver(snapshot, exported.resolved, node, self._report, has_tls=is_http)
+        stat_prefix = f"mesh_gateway_local_peered.{chain.service_name}.default.{chain.datacenter}"
+        if is_http:
+            parts.append((ROUTES, outbound.routes(Upstream(destination_name=chain.service_name), chain)))
+            config = {**listeners.routes_by_ads(snapshot.service, parts[-1][1]["name"]), **CALLER_ONLY}
+            forward = listeners.http_filter(snapshot.service, stat_prefix, chain.protocol, config)
+            # These clusters show the gateway's certificate. Nobody may reach one by asking for its name.
+            self._chains |= {each["name"].lower(): {} for kind, each in parts if kind == CLUSTERS}
+        else:
+            cluster = clusters.cluster_name(chain, (chain.nodes or {})[chain.start_node])
+            forward = listeners.tcp_filter(snapshot.service, stat_prefix, cluster)
+        for peer, trust in exported.peers.items():
+            name = exported_server_name(chain.service_name, peer, snapshot.roots.trust_domain).lower()
+            socket = tls.from_peer(snapshot, trust, chain.protocol) if is_http else None
+            self._chains[name] = {"filters": [forward], "transport_socket": socket}
+        return parts
+
+    def listener(self, place: tuple[str, str, int]) -> Document:
+        """Return the listener at one address. It closes a connection that asks for an unknown name."""
+        chains = [
+            {**chain, "filter_chain_match": {"server_names": [name]}}
+            for name, chain in sorted(self._chains.items())
+            if "*" not in name.removeprefix("*.")  # Envoy would reject the whole listener
+        ]
+        return {**terminating.listener(self._snapshot, place, chains), "traffic_direction": None}
+
+
+def _for_connections(balancer: LoadBalancer | None) -> LoadBalancer:
+    """Return the policy for connections that are passed through. Hashing needs requests, which are encrypted."""
+    return balancer if balancer is not None and balancer.policy in ("least_request", "random") else LoadBalancer()

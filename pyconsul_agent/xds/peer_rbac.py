@@ -1,0 +1,98 @@
+"""Builds the RBAC rules of a destination for its local callers and for those of each cluster peer.
+
+Each origin gets the rules of its own intentions, under a condition that only callers of that origin meet.
+
+Over TCP a peer's caller shows its own certificate. Envoy verifies that with the roots of the trust domain in its first
+URI, but RBAC matches any of its names. A peer's CA could add a second name from another domain, so a certificate that
+has names from two trusted domains belongs to no origin.
+
+Over HTTP our mesh gateway has ended the caller's TLS, and has replaced `x-forwarded-client-cert` with one entry for
+the caller. The sidecar appends an entry for the gateway. The header counts only on a connection from that gateway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from pyconsul_agent.structs.intention import Intention
+from pyconsul_agent.wire.xds import Document
+from pyconsul_agent.xds import jwt, rbac
+from pyconsul_agent.xds.snapshot import Destination, PeerCallers, PeerTrust
+
+CLIENT_HEADER = "x-forwarded-client-cert"
+_URI = r"[ -+\--:<-~]*"
+_OTHER_FIELDS = r"[ -.0-~]*"
+_ENTRY = f"By={_URI};{_OTHER_FIELDS};URI={_URI}"
+TWO_ENTRIES = f"{_ENTRY},{_ENTRY}(?:;{_OTHER_FIELDS})?"
+"""A header in which only the two `By` and the two `URI` have a slash, and none of them has a comma or semicolon.
+
+A caller can choose the subject and the further names of its certificate. In a header of this form, it cannot have put
+an identity there. The identities are not part of the expression, because Envoy rejects expressions of that size.
+"""
+IS_SERVICE: Document = {"authenticated": {"principal_name": {"contains": "/ns/default/dc/"}}}
+
+
+def rules(destination: Destination, *, is_http: bool, verifiers: jwt.Verifiers) -> Document:
+    """Return the rules for all callers. An intention without `Peer` applies only to local ones."""
+
+    def policies(intentions: Sequence[Intention], principal_of: rbac.PrincipalOf = rbac.certified) -> Document:
+        built = rbac.rules(
+            intentions,
+            default_allow=destination.default_allow,
+            is_http=is_http,
+            verifiers=verifiers,
+            principal_of=principal_of,
+        )
+        return dict(built["policies"])
+
+    found, callers = policies(destination.intentions), destination.peers
+    if is_http:
+        # Also without peers: a gateway's connection outlives the listener that admitted it, and gets the new routes.
+        found = _restricted(found, [IS_SERVICE])
+    elif callers is not None:
+        found = _restricted(found, _only_of(callers.own, callers))
+    for trust in callers.trusts if callers is not None else ():
+        assert callers is not None
+        # Peers with one trust domain cannot be told apart, so a denial for one of them comes first.
+        own = [each for each in callers.intentions if each.source_peer.lower() in trust.peers]
+        own.sort(key=lambda each: each.action != "deny")
+        if is_http:
+            of_peer = _restricted(policies(own, _forwarded), _through_gateway(trust, callers))
+        else:
+            of_peer = _restricted(policies(own), _only_of(trust, callers))
+        found |= {f"{name}-peer-{trust.peers[0]}": policy for name, policy in of_peer.items()}
+    return {"action": "ALLOW", "policies": found}
+
+
+def _restricted(policies: Document, conditions: list[Document]) -> Document:
+    return {
+        name: {**each, "principals": [{"and_ids": {"ids": [*conditions, {"or_ids": {"ids": each["principals"]}}]}}]}
+        for name, each in policies.items()
+    }
+
+
+def _only_of(origin: PeerTrust, callers: PeerCallers) -> list[Document]:
+    others = [_named("prefix", each.prefix) for each in (callers.own, *callers.trusts) if each is not origin]
+    return [_named("prefix", origin.service_prefix), {"not_id": {"or_ids": {"ids": others}}}]
+
+
+def _through_gateway(origin: PeerTrust, callers: PeerCallers) -> list[Document]:
+    return [
+        _named("exact", callers.gateway),
+        {"not_id": IS_SERVICE},  # a service may have asked for the gateway's URI as a DNS name
+        _in_header({"safe_regex": {"regex": TWO_ENTRIES}}),
+        _in_header({"contains": f";URI={origin.service_prefix}"}),
+    ]
+
+
+def _forwarded(service: str) -> Document:
+    """Match the service in the first entry."""
+    return _in_header({"contains": f"{rbac.uri_suffix(service)},By=spiffe://"})
+
+
+def _named(how: str, text: str) -> Document:
+    return {"authenticated": {"principal_name": {how: text}}}
+
+
+def _in_header(matcher: Document) -> Document:
+    return {"header": {"name": CLIENT_HEADER, "string_match": matcher}}

@@ -1,0 +1,84 @@
+"""Decides which roots of cluster peers are trusted, and reads how an imported service is called."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from pyconsul_agent import patterns
+from pyconsul_agent.structs.base import Duration
+from pyconsul_agent.structs.catalog import PeeringServiceMeta, Upstream
+from pyconsul_agent.structs.discovery_chain import (
+    CompiledDiscoveryChain,
+    DiscoveryGraphNode,
+    DiscoveryResolver,
+    DiscoveryTarget,
+)
+from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.peering import TrustBundle
+from pyconsul_agent.xds.settings import Settings
+from pyconsul_agent.xds.snapshot import PeerTrust
+
+_LABELS = patterns.pattern(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
+NO_BUNDLE = (
+    "this cluster has no trust bundle of it, so mesh traffic is denied. Either the peering does not exist or has "
+    "never connected, or both clusters have the same trust domain"
+)
+
+
+def trusts(bundles: Iterable[TrustBundle], own_domain: str) -> tuple[dict[str, PeerTrust], dict[str, str]]:
+    """Return the trust in each usable peer, and why each other peer is not trusted.
+
+    A peer states its own trust domain. Federated datacenters share theirs, together with their roots. So where several
+    peers state one domain, only the roots that all of them have are trusted: none can add a root to another's domain.
+    """
+    by_domain: dict[str, list[TrustBundle]] = {}
+    for bundle in bundles:
+        by_domain.setdefault(bundle.trust_domain.lower(), []).append(bundle)
+    usable: dict[str, PeerTrust] = {}
+    refused: dict[str, str] = {}
+    for domain, group in by_domain.items():
+        names = tuple(sorted(each.peer_name.lower() for each in group))
+        roots = set.intersection(*({pem.strip() for pem in each.root_pems or ()} for each in group))
+        partition = group[0].exported_partition or "default"
+        if domain == own_domain.lower():
+            cause = "it has the trust domain of this cluster"
+        elif not (_LABELS.fullmatch(domain) and _LABELS.fullmatch(partition)):
+            cause = "its trust domain or partition is not a valid name"
+        elif not roots:
+            cause = f"the peers {', '.join(names)} have one trust domain and no root in common"
+        else:
+            usable |= dict.fromkeys(names, PeerTrust(names, domain, tuple(sorted(roots)), partition))
+            continue
+        refused |= dict.fromkeys(names, f"{cause}, so mesh traffic is denied")
+    return usable, refused
+
+
+def imported_meta(instances: Sequence[CheckServiceNode], trust: PeerTrust | None) -> PeeringServiceMeta | None:
+    """Return the one server name, the identities and the protocol of an imported service. None if it cannot be called.
+
+    The peer wrote these, so names outside its trust domain are dropped.
+    """
+    given = (each.service.connect.peer_meta for each in instances if each.service is not None)
+    meta = next((each for each in given if each is not None), None)
+    if meta is None or trust is None or not meta.sni:
+        return None
+    name = meta.sni[0].lower()
+    identities = tuple(uri for uri in meta.spiffe_id or () if uri.startswith(trust.prefix))
+    if not (identities and _LABELS.fullmatch(name) and name.endswith(f".external.{trust.trust_domain}")):
+        return None
+    return PeeringServiceMeta(sni=(name,), spiffe_id=identities, protocol=meta.protocol)
+
+
+def peer_chain(upstream: Upstream, datacenter: str, exported_protocol: str) -> CompiledDiscoveryChain:
+    """Return an upstream at a peer as a chain with one target. Raises ValueError."""
+    settings, name, peer = Settings(upstream.config), upstream.destination_name, upstream.destination_peer
+    key = f"{name}.default.default.external.{peer}"
+    timeout = Duration(settings.ms_as_ns("connect_timeout_ms") or 0)
+    return CompiledDiscoveryChain(
+        service_name=name,
+        datacenter=datacenter,
+        protocol=settings.protocol() or exported_protocol.lower() or "tcp",
+        start_node=key,
+        nodes={key: DiscoveryGraphNode(resolver=DiscoveryResolver(default=True, target=key, connect_timeout=timeout))},
+        targets={key: DiscoveryTarget(id=key, service=name, peer=peer, mesh_gateway=upstream.mesh_gateway)},
+    )
