@@ -131,6 +131,8 @@ EXAMPLES = {
     "tls quickstart": "-out tls",
     "troubleshoot": "-wait 1m",
     "troubleshoot ports": "-host 10.0.0.1",
+    "troubleshoot proxy": "-upstream-envoy-id api",
+    "troubleshoot upstreams": "-envoy-admin-endpoint localhost:19001",
     "ui": "",
     "upgrade": "/srv/pyconsul",
     "validate": "/etc/pyconsul.d",

@@ -237,6 +237,8 @@ COMMANDS: dict[str, Entry] = {
     "tls quickstart": Entry("Makes all files for a cluster with TLS", "tls_quickstart:QUICKSTART"),
     "troubleshoot": Entry("Tells why the agent is not in its cluster", "troubleshoot:TROUBLESHOOT"),
     "troubleshoot ports": Entry("Tells which TCP ports of a host are open", "ports:PORTS"),
+    "troubleshoot proxy": Entry("Checks an Envoy's path to one of its upstreams", "troubleshoot_proxy:PROXY"),
+    "troubleshoot upstreams": Entry("Lists the upstreams of an Envoy", "troubleshoot_proxy:UPSTREAMS"),
     "ui": Entry("Prints an address that logs a browser in", "ui:UI"),
     "upgrade": Entry("Moves this machine's service to another release", "upgrade:UPGRADE"),
     "validate": Entry("Validate config files/directories", "validate:VALIDATE"),

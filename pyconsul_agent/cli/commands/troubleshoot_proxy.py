@@ -1,0 +1,212 @@
+"""`troubleshoot proxy` and `troubleshoot upstreams`: check an Envoy's path to an upstream, through its admin API."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.envoy_admin import EnvoyAdmin, EnvoyConfig, Json, Path
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.tables import columnize
+
+DEFAULT_ADMIN = "localhost:19000"
+ERROR_CHARACTERS_MAX = 400
+STATS = "/stats?format=json&filter=update_rejected|upstream_cx_connect_fail|control_plane.connected_state"
+ASK_AGENT = "Run `troubleshoot` on this machine: the agent reports what it cannot serve, and what Envoy rejects now"
+FAILED_FLAGS = ("failed_outlier_check", "failed_active_health_check")
+
+
+@dataclass(frozen=True)
+class Result:
+    """One check. It has failed if there is an `action` to take."""
+
+    message: str
+    action: str = ""
+
+
+def certificates(listed: Json, now: datetime) -> Iterator[Result]:
+    """Check the response of `/certs`."""
+    contexts = listed.get("certificates") or ()
+    if not contexts:
+        yield Result("No certificates found", ASK_AGENT)
+        return
+    problems = []
+    for key, what in (("ca_cert", "CA certificate"), ("cert_chain", "Certificate chain")):
+        for each in (one for context in contexts for one in context.get(key, ())):
+            if "expiration_time" in each and datetime.fromisoformat(each["expiration_time"]) < now:
+                problems.append(f"{what} is expired since {each['expiration_time']}")
+            elif "valid_from" in each and datetime.fromisoformat(each["valid_from"]) > now:
+                problems.append(f"{what} is not valid before {each['valid_from']}")
+    for problem in dict.fromkeys(problems):
+        yield Result(problem, "Check this machine's clock, and that the agent is running and reaches a leader")
+    if not problems:
+        yield Result("Certificates are valid")
+
+
+def statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
+    """Check the connection to the agent, and the counters of rejections and failed connections."""
+
+    def total(ending: str) -> int:
+        return sum(each.get("value", 0) for each in stats.get("stats", ()) if each.get("name", "").endswith(ending))
+
+    if total("control_plane.connected_state"):
+        yield Result("Envoy is connected to its agent")
+    else:
+        action = "Check that the agent is running, and look for `xDS stream refused` in its log"
+        yield Result("Envoy is not connected to its agent, so it gets no updates", action)
+    rejected = total("update_rejected")
+    action = f"This counts since Envoy started. {ASK_AGENT}" if rejected else ""
+    yield Result(f"Envoy has {rejected} rejected configurations", action)
+    for name, error in config.listener_errors.items():
+        reason = " ".join(error.partition("-----BEGIN")[0].split())[:ERROR_CHARACTERS_MAX]
+        yield Result(f'Listener "{name}" was rejected: {reason}', ASK_AGENT)
+    yield Result(f"Envoy has detected {total('upstream_cx_connect_fail')} connection failure(s)")
+
+
+def upstream(name: str, paths: Sequence[Path], config: EnvoyConfig, statuses: Json) -> Iterator[Result]:
+    """Check the listener, routes, clusters and endpoints of an upstream. `statuses` is the response of `/clusters`."""
+    of_upstream = f'for upstream "{name}"'
+    if not paths:
+        action = "`troubleshoot upstreams` lists the upstreams. A transparent proxy has those that intentions allow"
+        yield Result(f"No listener {of_upstream}", action)
+        return
+    results = [Result(f"Listener {of_upstream} found")]
+    if any(path.missing_routes for path in paths):
+        results.append(Result(f"No route {of_upstream}", ASK_AGENT))
+    elif any(path.is_http for path in paths):
+        results.append(Result(f"Route {of_upstream} found"))
+    clusters = sorted({cluster for path in paths for cluster in path.clusters})
+    if not clusters:
+        results.append(Result("No clusters found on route or listener", ASK_AGENT))
+    hosts = {each["name"]: each.get("host_statuses", ()) for each in statuses.get("cluster_statuses", ())}
+    for cluster in clusters:
+        results += _cluster(cluster, of_upstream, config, hosts)
+    yield from results
+    if not any(each.action for each in results):
+        yield Result("Upstream resources are valid")
+
+
+def _cluster(name: str, of_upstream: str, config: EnvoyConfig, hosts: Mapping[str, Sequence[Json]]) -> Iterator[Result]:
+    cluster = config.clusters.get(name)
+    if cluster is None:
+        yield Result(f'No cluster "{name}" {of_upstream}', ASK_AGENT)
+        return
+    yield Result(f'Cluster "{name}" {of_upstream} found')
+    if cluster.get("type") == "ORIGINAL_DST":
+        yield Result(f'Cluster "{name}" passes connections through, so it has no endpoints to check')
+        return
+    members = cluster.get("cluster_type", {}).get("typed_config", {}).get("clusters")
+    what = f'aggregate cluster "{name}"' if members else f'cluster "{name}"'
+    endpoints = [host for member in members or [name] for host in hosts.get(member, ())]
+    if any(map(_is_healthy, endpoints)):
+        yield Result(f"Healthy endpoints for {what} {of_upstream} found")
+    elif endpoints:
+        action = "Their checks fail, which `status` lists, or Envoy has ejected them after repeated errors"
+        yield Result(f"No healthy endpoints for {what} {of_upstream}", action)
+    else:
+        action = "Check that the service is registered with a sidecar, and that Envoy's token may read it and its nodes"
+        yield Result(f"No healthy endpoints for {what} {of_upstream}", action)
+
+
+def _is_healthy(host: Json) -> bool:
+    status = host.get("health_status", {})
+    is_listed_healthy = status.get("eds_health_status", "UNKNOWN") in ("HEALTHY", "UNKNOWN", "DEGRADED")
+    return is_listed_healthy and not any(status.get(flag) for flag in FAILED_FLAGS)
+
+
+def _admin(context: Context) -> EnvoyAdmin:
+    address = context.text("envoy-admin-endpoint") or context.environ.get("ENVOY_ADMIN_ENDPOINT") or DEFAULT_ADMIN
+    return EnvoyAdmin.at(address)
+
+
+def run_proxy(context: Context, arguments: Sequence[str]) -> int:
+    """Print the checks. As in Consul, one that fails leaves the exit code 0."""
+    if arguments:
+        return context.complain("Too many arguments (expected 0)")
+    identifier, address = context.text("upstream-envoy-id"), context.text("upstream-ip")
+    if not identifier and not address:
+        identifier, address = context.environ.get("UPSTREAM_ENVOY_ID", ""), context.environ.get("UPSTREAM_IP", "")
+    if not identifier and not address:
+        context.complain("-upstream-envoy-id OR -upstream-ip is required.")
+        return context.complain(f"`{context.program} troubleshoot upstreams` lists their values.")
+    as_json, admin = context.wants_json(), _admin(context)
+    config = EnvoyConfig(admin.get("/config_dump"))
+    if identifier:
+        paths = config.paths_of(identifier)
+    else:
+        paths = [path for path in config.transparent_paths() if address in path.addresses]
+    results = [
+        *certificates(admin.get("/certs"), datetime.now(UTC)),
+        *statistics(admin.get(STATS), config),
+        *upstream(identifier or address, paths, config, admin.get("/clusters?format=json")),
+    ]
+    if as_json:
+        context.say_json(
+            [{"Success": not each.action, "Message": each.message, "Action": each.action} for each in results]
+        )
+        return 0
+    context.say("==> Validation")
+    for each in results:
+        context.say(f" ! {each.message}\n  -> {each.action}" if each.action else f" ✓ {each.message}")
+    if not any(each.action for each in results):
+        context.say("The upstream's sidecar applies the intentions. If calls still fail, run `intention check`.")
+    return 0
+
+
+def run_upstreams(context: Context, arguments: Sequence[str]) -> int:
+    """Print the values that `troubleshoot proxy` takes."""
+    if arguments:
+        return context.complain("Too many arguments (expected 0)")
+    as_json = context.wants_json()
+    config = EnvoyConfig(_admin(context).get("/config_dump"))
+    identifiers, paths = config.upstream_ids(), config.transparent_paths()
+    if as_json:
+        dialed = [
+            {"IPs": each.addresses, "Virtual": _is_virtual(each), "ClusterNames": each.clusters} for each in paths
+        ]
+        context.say_json({"Upstreams": identifiers, "UpstreamIPs": dialed})
+        return 0
+    context.say(f"==> Upstreams (explicit upstreams only) ({len(identifiers)})")
+    for identifier in identifiers:
+        context.say(identifier)
+    context.say(f"\n==> Upstream IPs (transparent proxy only) ({len(paths)})")
+    if paths:
+        rows = [[", ".join(each.addresses), str(_is_virtual(each)).lower(), ", ".join(each.clusters)] for each in paths]
+        context.say(columnize([["IPs", "Virtual", "Cluster Names"], *rows]))
+    return 0
+
+
+def _is_virtual(path: Path) -> bool:
+    """compat: Consul shows whether the protocol is HTTP. Here it is whether the addresses stand for a service."""
+    return bool(path.clusters) and not any(
+        name.startswith(("passthrough~", "destination.", "original-destination")) for name in path.clusters
+    )
+
+
+ADMIN = Flag(
+    "envoy-admin-endpoint",
+    "string",
+    f"Host and port of Envoy's admin API. Also from ENVOY_ADMIN_ENDPOINT. The default is {DEFAULT_ADMIN}.",
+)
+PROXY = Command(
+    "consul troubleshoot proxy [options]",
+    "Checks an Envoy's certificates, its connection to the agent, and the listener, routes, clusters and endpoints "
+    "of one upstream. The exit code is 1 only if the checks cannot run. It needs no agent.",
+    run_proxy,
+    (
+        ADMIN,
+        FORMAT,
+        Flag("upstream-envoy-id", "string", "ID of an explicit upstream. Also from UPSTREAM_ENVOY_ID."),
+        Flag("upstream-ip", "string", "Address that is dialed through a transparent proxy. Also from UPSTREAM_IP."),
+    ),
+    "CS",
+)
+UPSTREAMS = Command(
+    "consul troubleshoot upstreams [options]",
+    "Lists the upstreams that an Envoy has, by the IDs and addresses that `troubleshoot proxy` takes.",
+    run_upstreams,
+    (ADMIN, FORMAT),
+    "CS",
+)

@@ -1,0 +1,137 @@
+"""Reads Envoy's admin API, and finds the upstreams in its configuration."""
+
+from __future__ import annotations
+
+import http.client
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any
+
+from pyconsul_agent.cli.failures import Failure
+
+Json = Mapping[str, Any]
+
+TIMEOUT_S = 10.0
+RESPONSE_BYTES_MAX = 256 * 1024 * 1024
+PORT_MAX = 65535
+TRANSPARENT_LISTENER = "outbound_listener"
+NOT_UPSTREAMS = ("public_listener", "inbound_listener", TRANSPARENT_LISTENER)
+
+
+@dataclass(frozen=True)
+class EnvoyAdmin:
+    """The admin listener of one Envoy."""
+
+    host: str
+    port: int
+
+    @classmethod
+    def at(cls, address: str) -> EnvoyAdmin:
+        """Parse `host:port`. Raises Failure."""
+        host, _, port = address.rpartition(":")
+        is_port = port.isascii() and port.isdecimal() and len(port) <= len(str(PORT_MAX)) and 0 < int(port) <= PORT_MAX
+        if not is_port or not host or "/" in host:
+            raise Failure(f"Invalid Envoy Admin endpoint: {address!r} is not host:port")
+        return cls(host.strip("[]"), int(port))
+
+    def get(self, path: str) -> Json:
+        """Return the JSON object at a path. Raises Failure."""
+        where = f"{self.host}:{self.port}"
+        try:
+            with closing(http.client.HTTPConnection(self.host, self.port, timeout=TIMEOUT_S)) as connection:
+                connection.request("GET", path)
+                response = connection.getresponse()
+                status, body = response.status, response.read(RESPONSE_BYTES_MAX)
+        except (OSError, UnicodeError, http.client.HTTPException) as error:
+            reason = getattr(error, "strerror", None) or repr(error)
+            raise Failure(
+                f"Cannot read Envoy's admin API at {where}: {reason}. Check that Envoy is running, and that "
+                "-envoy-admin-endpoint is the -admin-bind of `connect envoy`."
+            ) from None
+        try:
+            document = json.loads(body) if status == http.client.OK else None
+        except (ValueError, RecursionError):
+            document = None
+        if not isinstance(document, dict):
+            raise Failure(f"{where} is not Envoy's admin API: GET {path} returned status {status} and no JSON object.")
+        return document
+
+
+@dataclass(frozen=True)
+class Path:
+    """Where a filter chain sends its traffic. `missing_routes` names a route table that Envoy has not received."""
+
+    clusters: Sequence[str]
+    is_http: bool
+    addresses: Sequence[str] = ()
+    missing_routes: str = ""
+
+
+class EnvoyConfig:
+    """The dynamic resources in a response of `/config_dump`."""
+
+    def __init__(self, dump: Json) -> None:
+        """Raises Failure for another document."""
+        if not isinstance(dump.get("configs"), list):
+            raise Failure("The response to GET /config_dump is not Envoy's configuration.")
+        sections = {key: value for each in dump["configs"] for key, value in each.items()}
+        states = sections.get("dynamic_listeners", ())
+        self.listeners: list[Json] = [each["active_state"]["listener"] for each in states if "active_state" in each]
+        self.listener_errors: dict[str, str] = {
+            each.get("name", ""): each["error_state"].get("details", "") for each in states if "error_state" in each
+        }
+        self.routes = _by_name(sections.get("dynamic_route_configs", ()), "route_config")
+        clusters = (*sections.get("static_clusters", ()), *sections.get("dynamic_active_clusters", ()))
+        self.clusters = _by_name(clusters, "cluster")
+
+    def upstream_ids(self) -> list[str]:
+        """Return the IDs of the explicit upstreams."""
+        outbound = (each for each in self.listeners if each.get("traffic_direction") != "INBOUND")
+        return sorted({_identifier(each) for each in outbound}.difference(NOT_UPSTREAMS))
+
+    def paths_of(self, identifier: str) -> list[Path]:
+        """Return the paths of the listeners with this ID."""
+        listeners = [each for each in self.listeners if _identifier(each) == identifier]
+        chains = [chain for each in listeners for chain in each.get("filter_chains", ())]
+        return [self._path(chain) for chain in chains if chain.get("filters")]
+
+    def transparent_paths(self) -> list[Path]:
+        """Return the paths that a transparent proxy chooses by the dialed address."""
+        return [path for path in self.paths_of(TRANSPARENT_LISTENER) if path.addresses]
+
+    def _path(self, chain: Json) -> Path:
+        ranges = chain.get("filter_chain_match", {}).get("prefix_ranges", ())
+        addresses = [each["address_prefix"] for each in ranges]
+        config = chain["filters"][-1].get("typed_config", {})
+        if "rds" not in config and "route_config" not in config:
+            return Path(list(_clusters(config)), is_http=False, addresses=addresses)
+        name = config.get("rds", {}).get("route_config_name", "")
+        table = config.get("route_config") or self.routes.get(name)
+        if table is None:
+            return Path([], is_http=True, addresses=addresses, missing_routes=name)
+        routes = [route for host in table.get("virtual_hosts", ()) for route in host.get("routes", ())]
+        clusters = {cluster for route in routes for cluster in _clusters(route.get("route", {}))}
+        return Path(sorted(clusters), is_http=True, addresses=addresses)
+
+
+def _by_name(rows: Sequence[Json], key: str) -> dict[str, Json]:
+    return {row[key].get("name", ""): row[key] for row in rows if key in row}
+
+
+def _identifier(listener: Json) -> str:
+    """A listener's name is its ID, then its address. Both may contain colons."""
+    name, address = str(listener.get("name", "")), listener.get("address", {})
+    if "pipe" in address:
+        return name.removesuffix(f":{address['pipe'].get('path')}")
+    socket = address.get("socket_address", {})
+    return name.removesuffix(f":{socket.get('address')}:{socket.get('port_value')}")
+
+
+def _clusters(action: Json) -> Iterator[str]:
+    """Yield the clusters of a route's action or of a TCP filter."""
+    if "cluster" in action:
+        yield action["cluster"]
+    for each in action.get("weighted_clusters", {}).get("clusters", ()):
+        yield each["name"]

@@ -1,0 +1,113 @@
+"""`troubleshoot proxy` and `troubleshoot upstreams` against responses of Envoy's admin API."""
+
+import json
+
+import pytest
+
+from tests.unit.cli.golden_support import CLOSED, server
+from tests.unit.cli.later_support import consul
+
+
+def listener(identifier, *chains, host="127.0.0.1", direction="OUTBOUND"):
+    body = {
+        "name": f"{identifier}:{host}:1",
+        "address": {"socket_address": {"address": host, "port_value": 1}},
+        "traffic_direction": direction,
+        "filter_chains": chains,
+    }
+    return {"name": body["name"], "active_state": {"listener": body}}
+
+
+def chain(*addresses, **config):
+    ranges = [{"address_prefix": each} for each in addresses]
+    return {"filter_chain_match": {"prefix_ranges": ranges}, "filters": [{"typed_config": config}]}
+
+
+def status(name, **health):
+    return {"name": name, "host_statuses": [{"health_status": health}]}
+
+
+SPLIT = {"route": {"weighted_clusters": {"clusters": [{"name": "up"}, {"name": "ejected"}]}}}
+LISTENERS = [
+    listener("public_listener", chain(cluster="local_app"), direction="INBOUND"),
+    listener("prepared_query:db", chain(cluster="both"), host="::1"),
+    listener("split", chain(rds={"route_config_name": "split"})),
+    listener("unrouted", chain(rds={"route_config_name": "absent"})),
+    listener("outbound_listener", chain("240.0.0.1", cluster="up"), chain("10.0.0.9", cluster="passthrough~up")),
+    {"name": "busy:127.0.0.1:2", "error_state": {"details": "cannot bind"}},
+]
+CLUSTERS = [
+    {"name": "up"},
+    {"name": "ejected"},
+    {"name": "both", "cluster_type": {"typed_config": {"clusters": ["ejected", "up"]}}},
+    {"name": "passthrough~up", "type": "ORIGINAL_DST"},
+]
+ADMIN = {
+    "/config_dump": {
+        "configs": [
+            {"dynamic_active_clusters": [{"cluster": each} for each in CLUSTERS]},
+            {"dynamic_listeners": LISTENERS},
+            {"dynamic_route_configs": [{"route_config": {"name": "split", "virtual_hosts": [{"routes": [SPLIT]}]}}]},
+        ]
+    },
+    "/clusters": {
+        "cluster_statuses": [
+            status("up", eds_health_status="HEALTHY"),
+            status("ejected", eds_health_status="HEALTHY", failed_outlier_check=True),
+        ]
+    },
+    "/certs": {"certificates": [{"cert_chain": [{"expiration_time": "2020-01-01T00:00:00Z"}]}]},
+    "/stats": {"stats": [{"name": "listener_manager.lds.update_rejected", "value": 2}, {"histograms": {}}]},
+}
+
+
+def troubleshoot(*words, responses=ADMIN):
+    with server(lambda method, target, *_: (200, responses.get(target.partition("?")[0], []))) as admin:
+        return consul(CLOSED, "troubleshoot", *words, f"-envoy-admin-endpoint={admin}")
+
+
+def test_upstreams_are_listed_by_id_and_by_address():
+    assert troubleshoot("upstreams")[1].splitlines() == [
+        "==> Upstreams (explicit upstreams only) (3)",
+        "prepared_query:db",
+        "split",
+        "unrouted",
+        "",
+        "==> Upstream IPs (transparent proxy only) (2)",
+        "IPs        Virtual  Cluster Names",
+        "240.0.0.1  true     up",
+        "10.0.0.9   false    passthrough~up",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("flag", "failures"),
+    [
+        ("-upstream-envoy-id=prepared_query:db", []),
+        ("-upstream-ip=240.0.0.1", []),
+        ("-upstream-ip=10.0.0.9", []),
+        ("-upstream-ip=240.0.0.2", ['No listener for upstream "240.0.0.2"']),
+        ("-upstream-envoy-id=split", ['No healthy endpoints for cluster "ejected" for upstream "split"']),
+        ("-upstream-envoy-id=unrouted", ['No route for upstream "unrouted"', "No clusters found on route or listener"]),
+    ],
+)
+def test_each_broken_part_is_named(flag, failures):
+    code, out, _ = troubleshoot("proxy", flag, "-format=json")
+    assert code == 0 and ("Upstream resources are valid" in out) == (not failures)
+    assert [each["Message"] for each in json.loads(out) if not each["Success"]] == [
+        "Certificate chain is expired since 2020-01-01T00:00:00Z",
+        "Envoy is not connected to its agent, so it gets no updates",
+        "Envoy has 2 rejected configurations",
+        'Listener "busy:127.0.0.1:2" was rejected: cannot bind',
+        *failures,
+    ]
+
+
+def test_a_wrong_endpoint_is_named():
+    for (code, out, err), words in (
+        (troubleshoot("proxy"), "-upstream-envoy-id OR -upstream-ip is required"),
+        (troubleshoot("upstreams", responses={}), "is not Envoy's admin API"),
+        (troubleshoot("upstreams", responses={"/config_dump": {}}), "is not Envoy's configuration"),
+        (consul(CLOSED, "troubleshoot", "upstreams", "-envoy-admin-endpoint=19000"), "is not host:port"),
+    ):
+        assert (code, out) == (1, "") and words in err
