@@ -41,6 +41,8 @@ class Answer(MutableRecord, Generic[T]):
     value: T | None = None
     failures: int = 0
     is_denied: bool = False
+    what: str = ""
+    error: str = ""
 
     @property
     def is_pending(self) -> bool:
@@ -78,6 +80,11 @@ class ProxyReads:
         """Whether nothing that is needed in this round is pending."""
         return not any(is_needed and self._watches[key][0].is_pending for key, is_needed in self._asked.items())
 
+    def missing(self) -> list[str]:
+        """Name the needed reads of this round that have no value, each with its last error."""
+        answers = (self._watches[key][0] for key, is_needed in self._asked.items() if is_needed)
+        return [f"the {each.what} ({each.error or 'no response yet'})" for each in answers if each.value is None]
+
     def cached(
         self, what: str, kind: Kind[RequestT, ReplyT], asked: RequestT, *, is_needed: bool = True
     ) -> Answer[ReplyT]:
@@ -107,7 +114,7 @@ class ProxyReads:
         """The latest result of `after`, which is called again and again with its previous result."""
         self._asked[key] = is_needed or self._asked.get(key, False)
         if key not in self._watches:
-            answer: Answer[T] = Answer()
+            answer: Answer[T] = Answer(what=what)
             task = self._tasks.start_task(self._run(answer, what, after), f"proxy {self._proxy_id}: {what}")
             self._watches[key] = answer, task
         answer, task = self._watches[key]
@@ -127,6 +134,7 @@ class ProxyReads:
                 elif cause != logged and not isinstance(error, NoServers):
                     self._log.warn("Cannot read data for a proxy", proxy=self._proxy_id, data=what, error=cause)
                 answer.failures += 1
+                answer.error = cause
                 answer.is_denied |= isinstance(error, Forbidden)
                 if cause != logged or answer.failures == FAILURES_MAX:
                     self._changed()

@@ -90,6 +90,10 @@ class ProxyWatch:
         """End every watch."""
         await self._reads.close()
 
+    def missing(self) -> list[str]:
+        """Name the data that the last snapshot needed and has never received, each with its last error."""
+        return self._reads.missing()
+
     def snapshot(self, service: NodeService) -> ProxySnapshot | None:
         """None until the roots and the proxy's own certificates and rules are known."""
         self._problems = []

@@ -137,6 +137,7 @@ class Agent:
         self._joins = Joins(options, env, self.delegate, self._log)
         self._make_agent_side()
         self._config_check = ConfigCheck(options, env, reread, self._contexts) if reread else None
+        self._proxies = xds.Proxies()
         sources = FindingSources(
             certificates=self._certificates,
             tokens=self._own_tokens,
@@ -144,6 +145,7 @@ class Agent:
             strain=self._metrics.strain,
             http=lambda: self._http,
             failing_recursors=self._failing_recursors,
+            proxy_faults=self._proxies.faults,
             join_error=lambda: self._joins.lan.error,
             reload_error=lambda: self._reloader.error,
             config_error=lambda: self._config_check.error if self._config_check else "",
@@ -185,7 +187,9 @@ class Agent:
             http_defaults(options, tokens),
         )
         leaves = factories.make_leaves(env, node, self._cache, log)
-        self._grpc = xds.make_port(options, env, self._registry, self._cache, leaves, node, log.named("envoy"))
+        self._grpc = xds.make_port(
+            options, env, self._registry, self._cache, leaves, node, log.named("envoy"), self._proxies
+        )
         if not isinstance(node, ClientNode):
             self._grpc.claim = node.peering.claim
         table = routes(

@@ -30,7 +30,15 @@ from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.member import Member, MemberStatus, release_of
 from pyconsul_agent.structs.methods import STATUS_LEADER
-from pyconsul_agent.structs.observations import ACLS_OFF, BackupStatus, BrokenLink, Observations, Peer, TakeoverStatus
+from pyconsul_agent.structs.observations import (
+    ACLS_OFF,
+    BackupStatus,
+    BrokenLink,
+    Observations,
+    Peer,
+    ProxyFault,
+    TakeoverStatus,
+)
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.telemetry.registry import Registry
 from pyconsul_agent.wire.netrpc import without_wrapping
@@ -69,6 +77,7 @@ class FindingSources(Record, kw_only=True):
     strain: Strain
     http: Callable[[], HTTPServer]
     failing_recursors: Callable[[], dict[str, str]]
+    proxy_faults: Callable[[], tuple[ProxyFault, ...]]
     join_error: Callable[[], str]
     reload_error: Callable[[], str]
     config_error: Callable[[], str]
@@ -298,6 +307,7 @@ class Findings:
             lacks_descriptors=sources.strain.lacks_descriptors(now),
             limits_reached=limits,
             failing_recursors=sources.failing_recursors(),
+            proxy_faults=sources.proxy_faults(),
             loop_late_s=sources.strain.loop_late_s(now),
             reload_error=sources.reload_error(),
             config_error=sources.config_error(),

@@ -18,13 +18,33 @@ from pyconsul_agent.errors import NetError
 from pyconsul_agent.interfaces.http.connect_ca import LeafSource
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_port import CONNECTIONS_MAX, ContextNow, GRPCPort
+from pyconsul_agent.structs.observations import ProxyFault
 
 if TYPE_CHECKING:
+    from pyconsul_agent.interfaces.xds import Discovery
     from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
 
 
+class Proxies:
+    """Gives the findings access to the xDS service, which exists only after the first proxy has connected."""
+
+    def __init__(self) -> None:
+        self.discovery: Discovery | None = None
+
+    def faults(self) -> tuple[ProxyFault, ...]:
+        """Return what is wrong with the proxies of this agent."""
+        return () if self.discovery is None else self.discovery.faults()
+
+
 def make_port(
-    options: Options, env: Env, registry: Registry, cache: Cache, leaves: LeafSource, node: Delegate, log: Log
+    options: Options,
+    env: Env,
+    registry: Registry,
+    cache: Cache,
+    leaves: LeafSource,
+    node: Delegate,
+    log: Log,
+    proxies: Proxies,
 ) -> GRPCPort:
     """Not listening yet."""
 
@@ -48,7 +68,7 @@ def make_port(
             domains=tuple(filter(None, (options.domain, options.alt_domain))),
             default_allow=policy == "allow",
         )
-        discovery = Discovery(registry.state, registry.central, node.tokens, sources, log)
+        proxies.discovery = discovery = Discovery(registry.state, registry.central, node.tokens, sources, log)
         return GRPCServer(env.clock, log, {}, duplex={PATH: discovery.serve}, calls_max=CONNECTIONS_MAX)
 
     return GRPCPort(env.user_net, env.clock, log, make_server)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -17,6 +17,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, TokenNotFound
 from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.structs.observations import ProxyFault
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 from pyconsul_agent.structs.unsupported import SERVED_PROXIES, Unsupported
 from pyconsul_agent.telemetry.log_limits import OnceLog
@@ -33,6 +34,12 @@ ABSENT_S = 60.0
 """How long a service of a gateway may have no instance before the log says so."""
 UPSTREAMS_WAIT_S = 2.0
 """How long an update is held back for upstreams that are still being looked up."""
+UNSERVED_S = 20.0
+"""How long a proxy may wait for its certificates and intentions before that is a finding."""
+REFUSAL_SHOWN_S = 60.0
+"""How long a refused stream stays a finding. Envoy reconnects within 30 s, so after that it has been stopped."""
+EVIDENCE_MAX = 240
+"""Characters of Envoy's error in a finding, whose summary is limited too."""
 
 Receive = Callable[[], Awaitable[bytes | None]]
 Send = Callable[[bytes], Awaitable[None]]
@@ -52,6 +59,28 @@ class Discovery:
         self.rejections = OnceLog(now, log.error, "got error response from envoy proxy")
         self._refusals = OnceLog(now, log.warn, "xDS stream refused")
         self._tokens = tokens
+        self._now = now
+        self._streams: list[_Stream] = []
+        self._refused: dict[str, tuple[float, str]] = {}
+        """The time and reason of the last refusal by proxy ID. Only registered IDs are kept, which bounds it."""
+
+    def faults(self) -> tuple[ProxyFault, ...]:
+        """Return what is wrong with the registered proxies that are connected, or were refused recently."""
+        now = self._now()
+        served = {each.proxy_id for each in self._streams if each.is_authorized}
+        self._refused = {
+            proxy: (refused_at, reason)
+            for proxy, (refused_at, reason) in self._refused.items()
+            if now - refused_at < REFUSAL_SHOWN_S and proxy not in served and self.state.service(proxy) is not None
+        }
+        found = [
+            ProxyFault("proxy-not-served", proxy, f"its xDS stream is refused ({reason})")
+            for proxy, (_, reason) in self._refused.items()
+        ]
+        for stream in self._streams:
+            if self.state.service(stream.proxy_id) is not None:
+                found += stream.faults()
+        return tuple(dict.fromkeys(found))
 
     async def serve(self, headers: Mapping[str, str], receive: Receive, send: Send) -> None:
         """One stream. Raises GRPCError and DecodeError."""
@@ -63,13 +92,19 @@ class Discovery:
         if message is None:
             return
         first = REQUEST.decode(message)
+        stream = _Stream(self, first.node.id, headers.get("x-consul-token", ""))
+        self._streams.append(stream)
         try:
             _check_node(first)
-            await _Stream(self, first.node.id, headers.get("x-consul-token", "")).run(first, receive, send)
+            await stream.run(first, receive, send)
         except GRPCError as error:
             proxy, text = first.node.id[:STATUS_TEXT_MAX], error.text[:STATUS_TEXT_MAX]
             self._refusals.say((proxy, text), proxy=proxy, error=text)
+            if self.state.service(first.node.id) is not None:
+                self._refused[first.node.id] = self._now(), text
             raise
+        finally:
+            self._streams.remove(stream)
 
     async def authorized(self, proxy_id: str, token: str) -> NodeService | None:
         """The proxy, None if nothing is registered under its ID. Raises GRPCError."""
@@ -117,7 +152,7 @@ class _Stream:
 
     def __init__(self, discovery: Discovery, proxy_id: str, token: str) -> None:
         self._discovery = discovery
-        self._proxy_id = proxy_id
+        self.proxy_id = proxy_id
         self._token = token
         self._loop = asyncio.get_running_loop()
         self._changed: asyncio.Future[None] = self._loop.create_future()
@@ -130,6 +165,19 @@ class _Stream:
         self._absent_since: dict[str, float] = {}
         self._checked_id = ""
         """The service whose checks this proxy exposes."""
+        self.is_authorized = False
+        self._waits_since: float | None = None
+        """Since when no snapshot can be made."""
+
+    def faults(self) -> Iterator[ProxyFault]:
+        """Yield what keeps this Envoy from having its whole current configuration."""
+        if self._waits_since is not None and self._loop.time() - self._waits_since >= UNSERVED_S:
+            missing = "; ".join(self._watch.missing()) or "its central configuration, or the roots of Connect's CA"
+            yield ProxyFault("proxy-not-served", self.proxy_id, f"the agent is waiting for {missing}")
+        for name, error in self._delta.rejections().items():
+            yield ProxyFault("proxy-config-rejected", self.proxy_id, f"{name}: {rejection_reason(error, EVIDENCE_MAX)}")
+        for problem in self._problems:
+            yield ProxyFault("proxy-config-incomplete", self.proxy_id, problem)
 
     async def run(self, first: DeltaRequest, receive: Receive, send: Send) -> None:
         self._receive(first)
@@ -141,7 +189,7 @@ class _Stream:
             while True:
                 awaited: list[asyncio.Future[Any]] = [incoming, self._changed]
                 news = asyncio.wait(awaited, timeout=review_at - self._loop.time(), return_when=asyncio.FIRST_COMPLETED)
-                await self._discovery.wait(self._proxy_id, self._token, news)
+                await self._discovery.wait(self.proxy_id, self._token, news)
                 if incoming.done():
                     if (message := incoming.result()) is None:
                         return
@@ -158,13 +206,14 @@ class _Stream:
             await asyncio.gather(incoming, return_exceptions=True)
 
     async def _respond(self, send: Send, *, is_review: bool) -> None:
-        service = await self._discovery.authorized(self._proxy_id, self._token)
+        service = await self._discovery.authorized(self.proxy_id, self._token)
         if has_changed := self._changed.done():
             self._changed = self._loop.create_future()
         if service is None:
             if is_review:
-                raise GRPCError(Status.NOT_FOUND, f'no proxy "{self._proxy_id}" is registered at this agent')
+                raise GRPCError(Status.NOT_FOUND, f'no proxy "{self.proxy_id}" is registered at this agent')
             return
+        self.is_authorized = True
         if is_review:
             self._delta.retry()
         if has_changed or is_review:
@@ -177,13 +226,15 @@ class _Stream:
             raise GRPCError(Status.INVALID_ARGUMENT, "type URL is required for ADS")
         # Several rejected resources are sent again one by one, which tells the bad one.
         if request.error is not None and len(names := self._delta.answered_by(request)) <= 1:
-            proxy, reason = self._proxy_id[:STATUS_TEXT_MAX], rejection_reason(request.error)
+            proxy, reason = self.proxy_id[:STATUS_TEXT_MAX], rejection_reason(request.error)
             name = "".join(names)[:STATUS_TEXT_MAX]
             self._discovery.rejections.say((proxy, name, reason), proxy=proxy, resource=name, error=reason)
         self._delta.receive(request)
 
     def _rebuild(self, service: NodeService) -> None:
         central = self._discovery.central
+        if self._waits_since is None:
+            self._waits_since = self._loop.time()
         if central is not None and central.is_pending(service.id):
             return
         self._checked_id = service.proxy.destination_service_id if service.proxy.expose.checks else ""
@@ -197,6 +248,7 @@ class _Stream:
         elif not self._is_hold_over:
             self._hold = self._hold or self._loop.call_later(UPSTREAMS_WAIT_S, self._end_hold)
             return
+        self._waits_since = None
         built = ProxyResources(snapshot)
         self._report(built)
         self._delta.offer(built.resources, is_complete=snapshot.is_complete)
@@ -207,12 +259,12 @@ class _Stream:
         now, log = self._loop.time(), self._discovery.log
         for problem in built.problems:
             if problem not in self._problems:
-                log.warn("Part of a proxy's configuration is left out", proxy=self._proxy_id, error=problem)
+                log.warn("Part of a proxy's configuration is left out", proxy=self.proxy_id, error=problem)
         self._problems = built.problems
         self._absent_since = {name: self._absent_since.get(name, now) for name in sorted(built.absent)}
         for name, since in self._absent_since.items():
             if now - since >= ABSENT_S:
-                log.warn("A gateway's service has no instance that it can reach", proxy=self._proxy_id, service=name)
+                log.warn("A gateway's service has no instance that it can reach", proxy=self.proxy_id, service=name)
                 self._absent_since[name] = math.inf
 
     def _end_hold(self) -> None:
@@ -225,7 +277,7 @@ class _Stream:
         self._hold, self._is_hold_over = None, False
 
     def _service_changed(self, identity: str) -> None:
-        if identity and identity in (self._proxy_id, self._checked_id):
+        if identity and identity in (self.proxy_id, self._checked_id):
             self._wake()
 
     def _wake(self) -> None:
@@ -233,8 +285,8 @@ class _Stream:
             self._changed.set_result(None)
 
 
-def rejection_reason(text: str) -> str:
+def rejection_reason(text: str, characters_max: int = STATUS_TEXT_MAX) -> str:
     """Envoy's error for the log. It may quote a whole resource, private key included, before or after the reason."""
     text = re.sub(r"-----BEGIN [^\"]*", "<PEM>", " ".join(text.split()))
-    half = STATUS_TEXT_MAX // 2
-    return text if len(text) <= STATUS_TEXT_MAX else f"{text[:half]} ... {text[-half:]}"
+    half = characters_max // 2
+    return text if len(text) <= characters_max else f"{text[:half]} ... {text[-half:]}"

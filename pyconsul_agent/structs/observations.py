@@ -147,6 +147,14 @@ class ServerObservations(Record, kw_only=True):
     peering_port_problem: str = ""
 
 
+class ProxyFault(Record):
+    """Why an Envoy at this agent lacks some or all of its configuration. `kind` is that of the finding."""
+
+    kind: str
+    proxy: str
+    evidence: str
+
+
 class Observations(Record, kw_only=True):
     """One look. The defaults are those of a healthy agent."""
 
@@ -202,6 +210,7 @@ class Observations(Record, kw_only=True):
     """The configuration keys of the limits that have recently refused a request."""
     failing_recursors: Mapping[str, str] = field(default_factory=dict)
     """The last errors, by address."""
+    proxy_faults: tuple[ProxyFault, ...] = ()
     failing_receivers: Mapping[str, str] = field(default_factory=dict)
     """The receivers of notifications that have not accepted a message, and why."""
     loop_late_s: float = 0.0

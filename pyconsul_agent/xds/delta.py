@@ -25,7 +25,7 @@ Resources = Mapping[str, Mapping[str, Resource]]
 class _Subscription(MutableRecord):
     """`names` None means all. `versions` are those last sent; `suspects` were in a rejected response.
 
-    `rules` are those of the listeners that Envoy has accepted.
+    `rules` are those of the listeners that Envoy has accepted. `errors` are Envoy's reasons by rejected version.
     """
 
     names: set[str] | None
@@ -35,6 +35,7 @@ class _Subscription(MutableRecord):
     suspects: set[str] = field(default_factory=set)
     rejected: set[str] = field(default_factory=set)
     rules: dict[str, str] = field(default_factory=dict)
+    errors: dict[str, str] = field(default_factory=dict)
 
 
 class Delta:
@@ -49,6 +50,20 @@ class Delta:
     def offer(self, resources: Resources, *, is_complete: bool) -> None:
         """What Envoy should have. Nothing is removed while some resources are still being looked up."""
         self._wanted, self._is_complete = resources, is_complete
+        for kind, subscription in self._subscriptions.items():
+            if subscription.errors:
+                offered = {each.version for each in resources[kind].values()}
+                subscription.errors = {key: text for key, text in subscription.errors.items() if key in offered}
+
+    def rejections(self) -> dict[str, str]:
+        """Return Envoy's error for each resource that it rejects in its current form, even if it took the fallback."""
+        return {
+            name: subscription.errors[offered.version]
+            for kind, subscription in self._subscriptions.items()
+            if self._wanted is not None and subscription.errors
+            for name, offered in self._wanted[kind].items()
+            if offered.version in subscription.errors and (subscription.names is None or name in subscription.names)
+        }
 
     def retry(self) -> None:
         """Offer again what was rejected: a port that was in use may be free by now."""
@@ -75,13 +90,17 @@ class Delta:
             subscription.unacknowledged = None
             if request.error is None:
                 subscription.suspects -= sent.resources.keys()
+                for each in sent.resources.values():
+                    subscription.errors.pop(each.version, None)
                 if kind == LISTENERS:
                     subscription.rules |= {name: each.rules for name, each in sent.resources.items()}
             else:
                 subscription.suspects |= sent.resources.keys()
                 subscription.versions |= dict.fromkeys(sent.resources, UNKNOWN)
                 if len(sent.resources) == 1:
-                    subscription.rejected |= {each.version for each in sent.resources.values()}
+                    (only,) = sent.resources.values()
+                    subscription.rejected.add(only.version)
+                    subscription.errors[only.version] = request.error
         if subscription.names is not None:
             subscription.names = subscription.names.difference(request.unsubscribe).union(request.subscribe)
             for name in (*request.subscribe, *request.unsubscribe):

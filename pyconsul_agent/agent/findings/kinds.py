@@ -154,6 +154,19 @@ KINDS: Mapping[str, Kind] = {
         HOLD_S,
         "Nobody runs some external checks; `troubleshoot` on a server names their nodes.",
     ),
+    "proxy-not-served": Kind(
+        "Check Envoy's token and version, and that Connect's CA signs. The agent's log has the details. "
+        "A running Envoy keeps its last configuration, including its intentions.",
+        public="A proxy gets no configuration; `troubleshoot` on that machine names it and says why.",
+    ),
+    "proxy-config-rejected": Kind(
+        "Fix the config entry, registration, file or port that Envoy's error names. The agent retries every 30 s.",
+        public="An Envoy rejects part of its configuration; `troubleshoot` on that machine shows its error.",
+    ),
+    "proxy-config-incomplete": Kind(
+        "Fix or remove that setting. The manual's page on Envoy says what is not supported.",
+        public="Part of a proxy's configuration is not applied; `troubleshoot` on that machine says which.",
+    ),
     "ca-expiring": _NEW_CA,
     "ca-replacement-due": Kind(
         "Run `cluster rotate ca` at a time that suits you, then give the new CA to every program that has a copy of "

@@ -12,6 +12,13 @@ ELECTIONS_WARNED = 4
 """A rolling restart of three servers causes fewer."""
 CONNECTION_LIMITS = ("limits.http_max_conns_per_client", "limits.rpc_max_conns_per_client")
 """These shut out every program at an address. A rate limit only slows its callers down."""
+PROXY_SUMMARIES = {
+    "proxy-not-served": "The proxy {proxy} gets no configuration: {evidence}",
+    "proxy-config-rejected": "The Envoy of {proxy} rejects {evidence}",
+    "proxy-config-incomplete": "Part of the configuration of {proxy} is not applied: {evidence}",
+}
+PROXY_FAULTS_MAX = 8
+"""Of each kind. One bad entry in `proxy-defaults` can affect hundreds of proxies."""
 
 
 def commits(seen: Observations) -> Iterator[Fault]:
@@ -101,3 +108,14 @@ def applications(seen: Observations) -> Iterator[Fault]:
     if seen.renewal_error:
         summary = f"No server renews its certificate and keys ({seen.renewal_error})."
         yield Fault("renewal-failing", WARNING, seen.node, summary)
+
+
+def proxies(seen: Observations) -> Iterator[Fault]:
+    """Report the Envoys of this agent that lack some or all of their configuration."""
+    for kind, form in PROXY_SUMMARIES.items():
+        faults = [each for each in seen.proxy_faults if each.kind == kind]
+        for each in faults[:PROXY_FAULTS_MAX]:
+            summary = form.format(proxy=each.proxy, evidence=each.evidence)
+            yield Fault(kind, WARNING, seen.node, summary, f"{each.proxy}: {each.evidence}")
+        if (more := len(faults) - PROXY_FAULTS_MAX) > 0:
+            yield Fault(kind, WARNING, seen.node, f"There are {more} more of this kind; the agent's log has them.")

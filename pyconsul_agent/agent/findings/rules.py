@@ -280,6 +280,7 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
     progress_rules.links,
     progress_rules.disk_writes,
     progress_rules.applications,
+    progress_rules.proxies,
     _unseen,
 )
 

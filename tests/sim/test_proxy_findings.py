@@ -1,0 +1,74 @@
+"""A proxy that lacks some or all of its configuration is a finding, until that is fixed."""
+
+import asyncio
+import base64
+
+from tests.sim.xds_support import ON, PUBLIC, REGISTER, SIDECAR, subscribed, web
+from tests.support.acl_cluster import simulate
+
+CONFIG = "PUT /v1/config"
+KEYS = {"Local": {"JWKS": base64.b64encode(b'{"keys": [{"kid": "first-key"}]}').decode()}}
+PROVIDER = {"Kind": "jwt-provider", "Name": "login", "Issuer": "i", "JSONWebKeySet": KEYS}
+INTENTIONS = {
+    "Kind": "service-intentions",
+    "Name": "web",
+    "Sources": [{"Name": "*", "Action": "allow"}],
+    "JWT": {"Providers": [{"Name": "login"}]},
+}
+
+
+async def findings(api, after_s=10):
+    await asyncio.sleep(after_s)
+    found = (await api.ok("GET /v1/status/diagnosis"))["Findings"]
+    return {each["Kind"]: each["Summary"] for each in found if each["Kind"].startswith("proxy-")}
+
+
+def test_an_unenforceable_requirement_and_a_rejection_are_findings_until_they_are_fixed():
+    async def scenario(site):
+        server = await site.server(**ON)
+        api = await site.client(server, **ON)
+        for entry in (PROVIDER, INTENTIONS):
+            await api.ok(CONFIG, entry)
+        await api.ok(REGISTER, web())
+        async with subscribed(site, api) as stream:
+            assert "intentions that require a JWT deny" in (await findings(api))["proxy-config-incomplete"]
+            stream.rejects = "first-key"
+            await api.ok(CONFIG, {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
+            rejected = {"proxy-config-rejected": f"The Envoy of {SIDECAR} rejects {PUBLIC}: cannot use that"}
+            for _ in range(4):  # also across the agent's retry
+                assert await findings(api) == rejected
+            assert "jwt_authn" not in stream.held[PUBLIC], "the fallback verifies no token"
+            assert SIDECAR not in (await findings(server, 40))["proxy-config-rejected"], "gossip names no service"
+            stream.rejects = None
+            assert await findings(api, 35) == {} and "first-key" in stream.held[PUBLIC]
+
+    simulate(scenario)
+
+
+def test_a_refused_stream_is_a_finding_until_one_is_served_or_envoy_gives_up():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await api.ok(REGISTER, web())
+        async with subscribed(site, api, proxy="nobody", minor=20):
+            assert await findings(api) == {}, "anyone can ask for a proxy that is not registered"
+        async with subscribed(site, api, token=""):
+            assert (await findings(api))["proxy-not-served"].endswith("is refused (permission denied)")
+        async with subscribed(site, api):
+            assert await findings(api) == {}
+        async with subscribed(site, api, minor=20):
+            assert "too old" in (await findings(api))["proxy-not-served"]
+        assert await findings(api, 60) == {}
+
+    simulate(scenario)
+
+
+def test_a_proxy_that_waits_for_the_ca_is_a_finding():
+    async def scenario(site):
+        server = await site.server(connect={"enabled": False})
+        api = await site.client(server, **ON)
+        await api.ok(REGISTER, web())
+        async with subscribed(site, api):
+            assert await findings(api, 1) == {}
+            assert "waiting for the CA roots (" in (await findings(api, 30))["proxy-not-served"]
+
+    simulate(scenario)
