@@ -1,0 +1,167 @@
+"""JWT requirements as RBAC rules, and providers as Envoy's filter. Real Envoys take them in conformance/mesh."""
+
+import base64
+import itertools
+
+import pytest
+
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
+from pyconsul_agent.structs.intention import Intention
+from pyconsul_agent.wire import xds
+from pyconsul_agent.wire.go import mapstructure
+from pyconsul_agent.xds import jwt, rbac
+
+LOCAL = {"Local": {"JWKS": base64.b64encode(b'{"keys": [{"kty": "oct", "k": "aw"}]}').decode()}}
+LOGIN = {"Providers": [{"Name": "login"}]}
+ADMIN = {"Providers": [{"Name": "login", "VerifyClaims": [{"Path": ["perms", "role"], "Value": "admin"}]}]}
+MISSING = {"Providers": [{"Name": "missing"}]}
+TOKENS = {
+    "none": None,
+    "foreign": {"iss": "other", "perms": {"role": "admin"}},
+    "clerk": {"iss": "i", "perms": {"role": "clerk"}},
+    "admin": {"iss": "i", "perms": {"role": "admin"}},
+    "listed": {"iss": "i", "perms": {"role": ["clerk", "admin"]}},
+}
+EVERYONE, VALID = " ".join(TOKENS), "clerk admin listed"
+
+
+def decoded(form, value):
+    return mapstructure.decode(form, value, later=True)[0]
+
+
+def provider(keys=LOCAL, **fields):
+    return decoded(JWTProviderConfigEntry, {"Name": "login", "Issuer": "i", "JSONWebKeySet": keys, **fields})
+
+
+def intention(**fields):
+    return decoded(Intention, {"SourceName": "web", **fields})
+
+
+def permission(action, path, required=None):
+    return {"Action": action, "HTTP": {"PathPrefix": path}, "JWT": required}
+
+
+def translated(entry):
+    return jwt.verifiers([intention(Action="allow", JWT=LOGIN)], {"login": entry}, is_http=True)
+
+
+def has_claim(matcher, payload):
+    assert matcher["filter"] == jwt.FILTER
+    found = {"jwt_payload_login": payload}
+    for segment in matcher["path"]:
+        found = found.get(segment["key"]) if isinstance(found, dict) else None
+    if "list_match" in matcher["value"]:
+        return isinstance(found, list) and matcher["value"]["list_match"]["one_of"]["string_match"]["exact"] in found
+    return found == matcher["value"]["string_match"]["exact"]
+
+
+def holds(rule, path, payload):
+    ((kind, inner),) = rule.items()
+    if kind in ("and_rules", "or_rules", "or_ids"):
+        (parts,) = inner.values()
+        assert parts, "Envoy rejects an empty set"
+        return (all if kind == "and_rules" else any)(holds(each, path, payload) for each in parts)
+    if kind in ("not_rule", "not_id"):
+        return not holds(inner, path, payload)
+    if kind == "url_path":
+        matcher = inner["path"]
+        return path.startswith(matcher["prefix"]) if "prefix" in matcher else matcher["contains"] in path
+    if kind == "authenticated":
+        return inner["principal_name"]["suffix"].endswith("/web")
+    return kind == "any" or has_claim(inner, payload)
+
+
+def admitted(row, path="/", *, default_allow=False, is_http=True):
+    """Name the tokens with which `web` passes."""
+    usable, _ = jwt.verifiers([row], {"login": provider()}, is_http=is_http)
+    made = rbac.rules([row], default_allow=default_allow, is_http=is_http, verifiers=usable)
+    assert xds.encode("envoy.config.rbac.v3.RBAC", made)
+
+    def passes(policy, payload):
+        return all(any(holds(rule, path, payload) for rule in policy[side]) for side in ("principals", "permissions"))
+
+    return " ".join(name for name in TOKENS if any(passes(each, TOKENS[name]) for each in made["policies"].values()))
+
+
+@pytest.mark.parametrize("default_allow", [False, True])
+def test_a_requirement_of_the_entry_holds_under_either_default(default_allow):
+    for fields, expected in (
+        ({"Action": "allow", "JWT": LOGIN}, VALID),
+        ({"Action": "allow", "JWT": ADMIN}, "admin"),
+        ({"Action": "allow", "JWT": {"Providers": []}}, EVERYONE),
+        ({"Action": "allow", "JWT": {"Providers": MISSING["Providers"] + ADMIN["Providers"]}}, "admin"),
+        ({"Action": "deny", "JWT": LOGIN}, ""),
+        ({"Permissions": [permission("allow", "/")], "JWT": ADMIN}, "admin"),
+        ({"Permissions": [permission("allow", "/", LOGIN)], "JWT": ADMIN}, "admin"),
+    ):
+        assert admitted(intention(**fields), default_allow=default_allow) == expected, fields
+
+
+@pytest.mark.parametrize("default_allow", [False, True])
+def test_a_request_without_the_token_does_not_reach_a_later_permission(default_allow):
+    row = intention(Permissions=[permission("allow", "/admin", ADMIN), permission("allow", "/")])
+    found = [admitted(row, path, default_allow=default_allow) for path in ("/admin", "//admin", "/shop")]
+    assert found == ["admin", "", EVERYONE]
+
+
+def test_a_denial_by_a_claim_leaves_other_tokens_to_the_default():
+    row = intention(Permissions=[permission("deny", "/", ADMIN), permission("allow", "/")])
+    assert (admitted(row, default_allow=True), admitted(row, default_allow=False)) == ("none foreign clerk", "")
+
+
+def test_a_requirement_that_cannot_be_enforced_denies():
+    no_path = {"Providers": [{"Name": "login", "VerifyClaims": [{"Value": "admin"}]}]}
+    for required, action in itertools.product((MISSING, no_path), ("allow", "deny")):
+        assert admitted(intention(Action=action, JWT=required), default_allow=True) == ""
+        assert admitted(intention(Permissions=[permission(action, "/", required)]), default_allow=True) == ""
+    assert admitted(intention(Action="allow", JWT=LOGIN), default_allow=True, is_http=False) == ""
+
+
+def remote(uri="https://keys.example/jwks", **cluster):
+    return {"Remote": {"URI": uri, "JWKSCluster": cluster}}
+
+
+@pytest.mark.parametrize(
+    ("entry", "words"),
+    [
+        (provider(Issuer=""), "it has no Issuer"),
+        (provider(ClockSkewSeconds=-1), "ClockSkewSeconds is negative"),
+        (provider(CacheConfig={"Size": 2**32}), "CacheConfig.Size is too large"),
+        (provider({"Local": {"JWKS": "e30="}}), 'no list of "keys"'),
+        (provider({"Local": {"JWKS": "/w=="}}), "not JSON"),
+        (provider(remote("/keys")), "URI must begin with"),
+        (provider(remote("https://keys.example:99999/")), "out of range"),
+        (provider(remote(DiscoveryType="EDS")), "use STRICT_DNS"),
+        (provider(remote(DiscoveryType="STATIC")), "needs an IP address"),
+        (provider(remote(TLSCertificates={"CaCertificateProviderInstance": {"InstanceName": "a"}})), "use TrustedCA"),
+        (replace(provider(), unknown={"Subjects": "a"}), "does not know the field JWTProviderConfigEntry.Subjects"),
+    ],
+)
+def test_a_provider_that_envoy_cannot_enforce_is_left_out_and_named(entry, words):
+    usable, (problem,) = translated(entry)
+    assert not usable and problem.startswith("jwt-provider login accepts no token: ") and words in problem
+
+
+@pytest.mark.parametrize("source", ["Filename", "EnvironmentVariable", "InlineString"])
+def test_the_key_server_must_have_the_name_in_the_uri(source):
+    usable, problems = translated(provider(remote(TLSCertificates={"TrustedCA": {source: "ca"}})))
+    cluster = usable["login"].cluster
+    tls = cluster["transport_socket"]["typed_config"]
+    checks = tls["common_tls_context"]["validation_context"]
+    assert (problems, cluster["type"], tls["sni"]) == ([], "STRICT_DNS", "keys.example")
+    assert checks["match_typed_subject_alt_names"] == [{"san_type": "DNS", "matcher": {"exact": "keys.example"}}]
+    assert list(checks["trusted_ca"].values()) == ["ca"] and xds.packed(xds.CLUSTERS, cluster)
+
+
+def test_a_key_server_without_a_trusted_ca_is_used_and_reported():
+    usable, (problem,) = translated(provider(remote()))
+    assert "login" in usable and "not verified" in problem
+
+
+def test_the_durations_of_remote_keys_keep_their_units():
+    keys = {"URI": "http://10.0.0.1/k", "RequestTimeoutMs": 500, "CacheDuration": "5m", "FetchAsynchronously": True}
+    usable, _ = translated(provider({"Remote": keys}))
+    fetch = usable["login"].config["remote_jwks"]
+    assert (fetch["http_uri"]["timeout"], fetch["cache_duration"]) == (500_000_000, 300_000_000_000)
+    assert fetch["async_fetch"] == {"fast_listener": True} and usable["login"].cluster["transport_socket"] is None
