@@ -39,9 +39,12 @@ def _added(*release: int) -> bool:
     return field(default=False, metadata={"since": release, "added": True})
 
 
-def _stored(*release: int) -> bool:
-    """An addition that earlier servers would apply differently. Ask `VersionGate.refusal` before writing it."""
-    return field(default=False, metadata={"since": release, "added": True, "stored": True})
+def _stored(*release: int, ability: str = "") -> bool:
+    """An addition that earlier servers would apply differently. Ask `VersionGate.refusal` before writing it.
+
+    With `ability`, earlier releases of pyconsul lack it too, and a server that has it announces that name in gossip.
+    """
+    return field(default=False, metadata={"since": release, "added": True, "stored": True, "ability": ability})
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +132,8 @@ class Presented:
     """A service with a virtual IP can be given further addresses."""
     case_insensitive_routes: bool = _stored(1, 18)
     """The HTTP match of a service router has `CaseInsensitive`."""
+    later_mesh_fields: bool = _stored(1, 20, 1, ability="meshfields")
+    """`Contains`, `IgnoreCase`, `RequestNormalization`, `ValidateClusters` and `DisableAutoHostRewrite` exist."""
     gateway_limits: bool = _stored(1, 22)
     """API gateways and HTTP routes have limits, as in today's Go client; perhaps only from a later release on."""
     unset_gateway_keys: bool = _added(1, 17)
@@ -204,6 +209,7 @@ DEFAULT = Presented(CONSUL_VERSION, True, **{row.name: True for row in fields(Pr
 """Without `present_version`."""
 STORED = tuple(row.name for row in fields(Presented) if row.metadata.get("stored"))
 """The rows under which a leader writes what earlier servers apply differently."""
+_ABILITIES = {row.name: row.metadata["ability"] for row in fields(Presented) if row.metadata.get("ability")}
 
 
 def first_with(row: str) -> str:
@@ -220,13 +226,16 @@ class Server(Protocol):
     def build(self) -> tuple[int, int, int]: ...
     @property
     def is_ours(self) -> bool: ...
+    @property
+    def abilities(self) -> tuple[str, ...]: ...
 
 
 @dataclass(frozen=True, slots=True)
 class VersionGate:
     """Decides whether an addition can be used now. `servers` gives those of this datacenter that have not left.
 
-    Without `present_version` an addition waits until every server has it. A chosen version is taken at its word.
+    Without `present_version` an addition waits until every server has it. A chosen version is taken at its word,
+    except for rows with an ability.
     """
 
     presented: Presented = REFERENCE
@@ -236,10 +245,17 @@ class VersionGate:
         """Why `what`, which needs this row of `Presented`, is refused; empty if it is not."""
         if not getattr(self.presented, row):
             return f"{what} needs present_version {first_with(row)}, this agent has {self.presented.version}"
-        if self.presented.is_default:
-            for server in self.servers():
-                if not server.is_ours and not getattr(theirs := of_release(server.build), row):
-                    return f"{what} is not supported by server {server.name}, which is Consul {theirs.version}"
+        if self.presented.is_default or row in _ABILITIES:
+            return self.lacking_server(row, what)
+        return ""
+
+    def lacking_server(self, row: str, what: str) -> str:
+        """Name a server that cannot store `what`, whatever this agent presents. Empty if all can."""
+        for server in self.servers():
+            if not server.is_ours and not getattr(theirs := of_release(server.build), row):
+                return f"{what} is not supported by server {server.name}, which is Consul {theirs.version}"
+            if server.is_ours and row in _ABILITIES and _ABILITIES[row] not in server.abilities:
+                return f"{what} is not supported by server {server.name}, which is an older pyconsul; upgrade it first"
         return ""
 
     def own_refusal(self, what: str) -> str:

@@ -187,7 +187,7 @@ class ProxyWatch:
     # --- their parts ------------------------------------------------------------------------------------------
 
     def _destination(self, name: str, protocol: str) -> Destination | None:
-        target = IntentionMatchEntry(partition="default", namespace="default", name=name)
+        target = IntentionMatchEntry(partition="default", namespace="default", name=name, knows_header_fields=True)
         match = IntentionQueryMatch(type="destination", entries=(target,))
         asked = IntentionQueryRequest(datacenter=self._here, token=self._token, match=match)
         leaf, intentions = self._leaf(name).value, self._reads.cached(f"intentions of {name}", INTENTIONS, asked)

@@ -11,7 +11,8 @@ from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.store import Store, service_key
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
-from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD
+from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD, name_of
+from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, later_header_field
 from pyconsul_agent.version import STORED, Presented, of_release
 
 REMEDY = "Save and restore a snapshot while a pyconsul server leads"
@@ -29,6 +30,10 @@ def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> 
     lacking = [row for row in STORED if getattr(presented, row) and not getattr(theirs, row)]
     if lacking and not presented.is_default:
         found.append(f"{who} and lacks {', '.join(lacking)}, which this server accepts: lower present_version")
+    if not theirs.later_mesh_fields and (service := _with_later_headers(store)):
+        found.append(
+            f"{who} and drops Contains and IgnoreCase, which the intentions of {service} use: remove that server"
+        )
     if not theirs.virtual_ips and enabled_at(store.tables, VIRTUAL_IPS):
         found.append(f"{who} and lacks virtual IPs, which this cluster has: upgrade or remove it")
     if (wildcard := store.tables.gateway_services.first("service", WILDCARD.encode())) is not None:
@@ -38,6 +43,15 @@ def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> 
             "name the services in its entry"
         )
     return found
+
+
+def _with_later_headers(store: Store) -> str:
+    """Name a destination whose intentions have header fields that Consul 1.16 lacks. Empty if there is none."""
+    for entry in store.tables.config_entries.scan():
+        sources = entry.sources if isinstance(entry, ServiceIntentionsConfigEntry) else None
+        if any(later_header_field(source.permissions or ()) for source in sources or ()):
+            return name_of(entry)
+    return ""
 
 
 def divergence(servers: Iterable[ServerInfo], store: Store, presented: Presented) -> tuple[str, ...]:

@@ -201,6 +201,8 @@ def _tls(config: Any) -> Problems:
 def _mesh(entry: entries.MeshConfigEntry) -> Problems:
     for side in ("incoming", "outgoing") if entry.tls is not None else ():
         yield from (f"error in {side} TLS configuration: {text}" for text in _tls(getattr(entry.tls, side)))
+    if entry.http is not None and (problem := entry.http.normalization.problem()):
+        yield f"error in incoming HTTP configuration: {problem}"
 
 
 # --- ingress gateways -------------------------------------------------------------------------------------------

@@ -76,6 +76,7 @@ def terminating_links(entry: TerminatingGatewayConfigEntry) -> list[GatewayServi
             cert_file=service.cert_file,
             ca_file=service.ca_file,
             sni=service.sni,
+            disable_auto_host_rewrite=service.disable_auto_host_rewrite,
         )
         for service in entry.services or ()
     ]

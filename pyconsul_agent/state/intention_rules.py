@@ -193,8 +193,11 @@ def _header_problem(http: IntentionHTTPPermission) -> str | None:
     for place, header in enumerate(http.header or ()):
         if not header.name:
             return f"HTTP.Header[{place}] missing required Name field"
-        if sum(map(bool, (header.present, header.exact, header.regex, header.prefix, header.suffix))) != 1:
-            return f"HTTP.Header[{place}] should only contain one of Present, Exact, Prefix, Suffix, or Regex"
+        if header.comparisons != 1:
+            last = "Contains, or Regex" if header.contains else "or Regex"  # compat: Consul 1.16 has no `Contains`
+            return f"HTTP.Header[{place}] should only contain one of Present, Exact, Prefix, Suffix, {last}"
+        if header.ignore_case and (header.present or header.regex):
+            return f"HTTP.Header[{place}] can have IgnoreCase only with Exact, Prefix, Suffix, or Contains"
     return None
 
 

@@ -279,5 +279,6 @@ class GatewayService(GoStruct):
     sni: str = wire("SNI", default="", json_omit=True)
     from_wildcard: bool = wire("FromWildcard", default=False, json_omit=True)
     service_kind: str = later("ServiceKind", default="")
+    disable_auto_host_rewrite: bool = later("DisableAutoHostRewrite", default=False)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)

@@ -26,6 +26,11 @@ REQUIRED_EXTENSIONS = "required Envoy extensions: their sidecars serve nothing, 
 OPTIONAL_EXTENSIONS = "optional Envoy extensions: they are left out, except at Consul's agents"
 AFTER_1_16 = {
     ("ServiceRouteHTTPMatch", "CaseInsensitive"): "case_insensitive_routes",
+    ("IntentionHTTPHeaderPermission", "Contains"): "later_mesh_fields",
+    ("IntentionHTTPHeaderPermission", "IgnoreCase"): "later_mesh_fields",
+    ("MeshConfigEntry", "ValidateClusters"): "later_mesh_fields",
+    ("MeshHTTPConfig", "Incoming"): "later_mesh_fields",
+    ("LinkedService", "DisableAutoHostRewrite"): "later_mesh_fields",
     ("APIGatewayConfigEntry", "Defaults"): "gateway_limits",
     ("APIGatewayListener", "MaxRequestHeadersKB"): "gateway_limits",
     ("HTTPService", "Limits"): "gateway_limits",

@@ -130,6 +130,7 @@ class MeshConfigEntry(Open):
 
     transparent_proxy: TransparentProxyMeshConfig = wire("TransparentProxy", default=TransparentProxyMeshConfig())
     allow_enabling_permissive_mutual_tls: bool = later("AllowEnablingPermissiveMutualTLS", default=False)
+    validate_clusters: bool = later("ValidateClusters", default=False)
     tls: config_options.MeshTLSConfig | None = later("TLS", default=None)
     http: config_options.MeshHTTPConfig | None = later("HTTP", default=None)
     peering: config_options.PeeringMeshConfig | None = later("Peering", default=None)
@@ -200,6 +201,7 @@ class LinkedService(Open):
     """A service behind a terminating gateway, and the TLS with which the gateway calls it."""
 
     name: str = wire("Name", default="", json_omit=True)
+    disable_auto_host_rewrite: bool = later("DisableAutoHostRewrite", default=False)
     ca_file: str = wire("CAFile", default="", json_omit=True)
     cert_file: str = wire("CertFile", default="", json_omit=True)
     key_file: str = wire("KeyFile", default="", json_omit=True)

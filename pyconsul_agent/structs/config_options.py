@@ -7,8 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.structs.base import Open, wire
+from pyconsul_agent.structs.base import Open, later, wire
 
+ESCAPED_SLASHES_ACTIONS = (
+    "IMPLEMENTATION_SPECIFIC_DEFAULT",
+    "KEEP_UNCHANGED",
+    "REJECT_REQUEST",
+    "UNESCAPE_AND_REDIRECT",
+    "UNESCAPE_AND_FORWARD",
+)
+UNDERSCORES_ACTIONS = ("ALLOW", "REJECT_REQUEST", "DROP_HEADER")
 CIPHER_SUITES = {
     "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256": "ECDHE-ECDSA-CHACHA20-POLY1305",
     "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256": "ECDHE-ECDSA-AES128-GCM-SHA256",
@@ -50,10 +58,44 @@ class MeshTLSConfig(Open):
     outgoing: MeshDirectionalTLSConfig | None = wire("Outgoing", default=None, json_omit=True)
 
 
+class RequestNormalizationMeshConfig(Open):
+    """How a proxy normalizes a request before it applies intentions."""
+
+    insecure_disable_path_normalization: bool = wire("InsecureDisablePathNormalization", default=False, json_omit=True)
+    merge_slashes: bool = wire("MergeSlashes", default=False, json_omit=True)
+    path_with_escaped_slashes_action: str = wire("PathWithEscapedSlashesAction", default="", json_omit=True)
+    headers_with_underscores_action: str = wire("HeadersWithUnderscoresAction", default="", json_omit=True)
+
+    def problem(self) -> str:
+        """Name an action that Envoy does not have. Empty if both are valid."""
+        for name, action, known in (
+            ("PathWithEscapedSlashesAction", self.path_with_escaped_slashes_action, ESCAPED_SLASHES_ACTIONS),
+            ("HeadersWithUnderscoresAction", self.headers_with_underscores_action, UNDERSCORES_ACTIONS),
+        ):
+            if action and action not in known:
+                return f"RequestNormalization.{name} must be one of {', '.join(known)}"
+        return ""
+
+
+class MeshDirectionalHTTPConfig(Open):
+    """The mesh's HTTP settings for one direction of traffic."""
+
+    request_normalization: RequestNormalizationMeshConfig | None = wire(
+        "RequestNormalization", default=None, json_omit=True
+    )
+
+
 class MeshHTTPConfig(Open):
     """The mesh's HTTP settings."""
 
     sanitize_x_forwarded_client_cert: bool = wire("SanitizeXForwardedClientCert", default=False)
+    incoming: MeshDirectionalHTTPConfig | None = later("Incoming", default=None)
+
+    @property
+    def normalization(self) -> RequestNormalizationMeshConfig:
+        """The settings for incoming requests, or their defaults."""
+        given = self.incoming.request_normalization if self.incoming else None
+        return given or RequestNormalizationMeshConfig()
 
 
 class PeeringMeshConfig(Open):

@@ -56,6 +56,8 @@ class ConfigEntryListAllRequest(QueryOptions):
 
     kinds: tuple[str, ...] | None = wire("Kinds", default=None)
     datacenter: str = wire("Datacenter", default="")
+    knows_header_fields: bool = later("KnowsHeaderFields", default=False)
+    """Ours. A sender that does not set it gets `Contains` and `IgnoreCase` as regular expressions."""
 
 
 @own_form

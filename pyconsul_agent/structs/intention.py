@@ -26,8 +26,15 @@ class IntentionHTTPHeaderPermission(Open):
     exact: str = wire("Exact", default="", json_omit=True)
     prefix: str = wire("Prefix", default="", json_omit=True)
     suffix: str = wire("Suffix", default="", json_omit=True)
+    contains: str = later("Contains", default="")
     regex: str = wire("Regex", default="", json_omit=True)
     invert: bool = wire("Invert", default=False, json_omit=True)
+    ignore_case: bool = later("IgnoreCase", default=False)
+
+    @property
+    def comparisons(self) -> int:
+        """How many ways to compare the value are set. A valid condition has one."""
+        return sum(map(bool, (self.present, self.exact, self.prefix, self.suffix, self.contains, self.regex)))
 
 
 class IntentionHTTPPermission(Open):
@@ -171,7 +178,18 @@ def local_sources(rows: Iterable[Intention]) -> list[Intention]:
 
 def _has_unknown(permission: IntentionPermission) -> bool:
     http = permission.http or IntentionHTTPPermission()
-    return any(each.unknown for each in (permission, http, *(http.header or ())))
+    # A server that does not know a comparison, such as `Contains` at Consul 1.16, returns the header without any.
+    is_incomplete = any(not header.comparisons for header in http.header or ())
+    return is_incomplete or any(each.unknown for each in (permission, http, *(http.header or ())))
+
+
+def later_header_field(permissions: Iterable[IntentionPermission]) -> str:
+    """Name the first field of a header condition that is set and that Consul 1.16 lacks. Empty if there is none."""
+    for permission in permissions:
+        for header in (permission.http.header if permission.http else None) or ():
+            if header.contains or header.ignore_case:
+                return "IntentionHTTPHeaderPermission." + ("Contains" if header.contains else "IgnoreCase")
+    return ""
 
 
 def jwt_providers(entry: ServiceIntentionsConfigEntry) -> set[str]:

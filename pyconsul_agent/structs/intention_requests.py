@@ -21,6 +21,8 @@ class IntentionMatchEntry(GoStruct):
     """None if the sender does not know peers and JWTs. It then gets the intentions as `enforced` makes them."""
     namespace: str = wire("Namespace", default="")
     name: str = wire("Name", default="")
+    knows_header_fields: bool = later("KnowsHeaderFields", default=False)
+    """Ours. A sender that does not set it gets `Contains` and `IgnoreCase` as regular expressions."""
 
 
 class IntentionQueryMatch(GoStruct):

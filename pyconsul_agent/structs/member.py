@@ -16,7 +16,9 @@ HISTORY_PREFIXES = "prefixes"
 """Its journal follows the cluster's setting of kept prefixes, and can forget a prefix."""
 ON_DEMAND_VIRTUAL_IPS = "vips"
 """It supports virtual IPs whatever version it presents, and enables them at the first use of transparent mode."""
-SERVER_ABILITIES = (KEY_EXPIRY, HISTORY_PREFIXES, ON_DEMAND_VIRTUAL_IPS)
+MESH_FIELDS = "meshfields"
+"""It stores and enforces the fields of `Presented.later_mesh_fields`."""
+SERVER_ABILITIES = (KEY_EXPIRY, HISTORY_PREFIXES, ON_DEMAND_VIRTUAL_IPS, MESH_FIELDS)
 
 
 class MemberStatus(enum.IntEnum):

@@ -8,7 +8,7 @@ import re
 from pyconsul_agent import patterns
 from pyconsul_agent.structs.config_entry import IngressService
 from pyconsul_agent.structs.config_routing import ServiceRouteDestination, ServiceRouteHTTPMatch, ServiceSplit
-from pyconsul_agent.structs.intention import IntentionHTTPPermission
+from pyconsul_agent.structs.intention import IntentionHTTPHeaderPermission, IntentionHTTPPermission
 from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.xds import Document, typed
 from pyconsul_agent.xds.settings import HTTP2, Settings
@@ -69,6 +69,11 @@ def header_matchers(match: ServiceRouteHTTPMatch | IntentionHTTPPermission) -> l
     found: list[Document] = []
     for header in match.header or ():
         text = string_matcher(exact=header.exact, prefix=header.prefix, suffix=header.suffix, regex=header.regex)
+        if isinstance(header, IntentionHTTPHeaderPermission):
+            if header.contains:
+                text = {"contains": header.contains}
+            if text and header.ignore_case:
+                text["ignore_case"] = True
         how: Document = {"string_match": text} if text else {"present_match": True}
         found.append({"name": header.name, **how, "invert_match": header.invert})
     if match.methods:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, ExposePath, NodeService
+from pyconsul_agent.structs.config_options import MeshHTTPConfig
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
 from pyconsul_agent.wire.xds import CLUSTERS, LISTENERS, TYPE_PREFIX, Document, typed
 from pyconsul_agent.xds import elements, jwt, listeners, peer_rbac, rbac, tls
@@ -30,7 +31,7 @@ def filter_chain(
     """Mutual TLS, then intentions. For HTTP it denies every request, unless `guarded_routes` replace its rules."""
     service = snapshot.service
     if destination.protocol in HTTP:
-        config = {**listeners.routes_by_ads(service, routes), "normalize_path": True}
+        config = {**listeners.routes_by_ads(service, routes), **normalization(snapshot)}
         if destination.peers is not None or _shows_client(snapshot, destination):
             config |= CLIENT_CERTIFICATE
         nobody = _http_guard(rbac.rules((), default_allow=False, is_http=True))
@@ -42,6 +43,21 @@ def filter_chain(
     else:
         filters = [_tcp_guard(destination), listeners.tcp_filter(service, stat_prefix, cluster)]
     return {"filters": filters, "transport_socket": tls.inbound(snapshot, destination)}
+
+
+def normalization(snapshot: ProxySnapshot) -> Document:
+    """Return the fields of an HTTP filter that normalize requests, as the `mesh` entry sets them."""
+    given = (snapshot.mesh.http or MeshHTTPConfig()).normalization
+    if problem := given.problem():
+        raise ValueError(problem)
+    config: Document = {"normalize_path": not given.insecure_disable_path_normalization}
+    if given.merge_slashes:
+        config["merge_slashes"] = True
+    if action := given.path_with_escaped_slashes_action:
+        config["path_with_escaped_slashes_action"] = action
+    if action := given.headers_with_underscores_action:
+        config["common_http_protocol_options"] = {"headers_with_underscores_action": action}
+    return config
 
 
 def _shows_client(snapshot: ProxySnapshot, destination: Destination) -> bool:
@@ -143,7 +159,10 @@ def _secure(snapshot: ProxySnapshot, destination: Destination, chain: Document) 
         filters.insert(0, _tcp_guard(destination))
         return
     checks = [*_jwt_filters(destination), _http_guard(_rules(destination, is_http=True))]
-    last |= {"normalize_path": True, "http_filters": [*checks, *last.get("http_filters", ())]}
+    settings = normalization(snapshot)
+    if options := settings.pop("common_http_protocol_options", None):
+        last["common_http_protocol_options"] = last.get("common_http_protocol_options", {}) | options
+    last |= {**settings, "http_filters": [*checks, *last.get("http_filters", ())]}
     if destination.peers is not None:
         last |= CLIENT_CERTIFICATE
     for upgrade in last.get("upgrade_configs", ()):

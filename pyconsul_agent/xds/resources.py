@@ -195,6 +195,9 @@ class ProxyResources:
         self._add(kind, build(destination), _resource(kind, build(_closed(destination))))
 
     def _add(self, kind: str, document: Document, fallback: Resource | None = None) -> None:
+        if kind == ROUTES and self._snapshot.mesh.validate_clusters:
+            # Not in the fallback: if Envoy rejected that too, the old routes would stay, with the old intentions.
+            document = {**document, "validate_clusters": True}
         name = document["cluster_name" if kind == ENDPOINTS else "name"]
         self.resources[kind][name] = _resource(kind, document, fallback)
 

@@ -63,7 +63,7 @@ def routes(snapshot: ProxySnapshot, destination: Destination, way: Exit) -> Docu
     name, resolver = way.name, destination.external.resolver
     action = {
         "cluster": name,
-        "auto_host_rewrite": not way.address,
+        "auto_host_rewrite": not (way.address or destination.external.link.disable_auto_host_rewrite),
         "timeout": resolver.request_timeout or None,
         "hash_policy": outbound.hash_policies(resolver.load_balancer),
     }

@@ -210,7 +210,7 @@ class ConfigEntries(ServerHandlers):
             return await read(self._caller, CONFIG_ENTRY_LIST, asked, error_headers=False)
         gate = self._defaults.gate
         kinds = tuple(kind for kind, row in KINDS.items() if not (row.needs and gate.refusal(row.needs, "")))
-        of_all = converted(asked, ConfigEntryListAllRequest, kinds=kinds)
+        of_all = converted(asked, ConfigEntryListAllRequest, kinds=kinds, knows_header_fields=True)
         return await read(self._caller, CONFIG_ENTRY_LIST_ALL, of_all, error_headers=False)
 
     async def delete(self, request: Request) -> Response:

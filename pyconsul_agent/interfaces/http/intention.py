@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import ConsulError, PermissionDenied
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
-from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, refuse_namespaces
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, refuse_namespaces, require_of_servers
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, by_servers
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.intention import Intention
+from pyconsul_agent.structs.intention import Intention, later_header_field
 from pyconsul_agent.structs.intention_requests import (
     IndexedIntentions,
     IntentionListRequest,
@@ -72,7 +72,10 @@ class Intentions(ServerHandlers):
         given = request.query.all("name")
         names = [_name_of("name", text, self._defaults, "match entry") for text in given]
         partition = NAMESPACE if self._defaults.presented.later_entry_answers else None
-        entries = tuple(IntentionMatchEntry(partition=partition, namespace=NAMESPACE, name=name) for name in names)
+        entries = tuple(
+            IntentionMatchEntry(partition=partition, namespace=NAMESPACE, name=name, knows_header_fields=True)
+            for name in names
+        )
         asked = IntentionQueryRequest(match=IntentionQueryMatch(type=by, entries=entries), **fields)
         reply = await read(self._caller, INTENTION_MATCH, asked)
         none = None if self._defaults.presented.later_members else ()  # compat: `null` in 1.10 too
@@ -182,6 +185,8 @@ class Intentions(ServerHandlers):
 
     async def _apply(self, request: Request, op: str, row: Intention) -> str:
         refuse_namespaces(request)
+        if field := later_header_field(row.permissions or ()):
+            require_of_servers("later_mesh_fields", field, self._defaults)
         asked = IntentionRequest(op=op, intention=row, **self._write_fields(request))
         return await self._caller.call(INTENTION_APPLY, asked)
 

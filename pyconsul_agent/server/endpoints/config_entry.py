@@ -221,6 +221,10 @@ class ConfigEntries(StoreFamily):
         wanted = frozenset(request.kinds or REFERENCE_KINDS)
         index, rows = config_entry.by_kind(store, watch, "")
         kept = tuple(self._hashed(row) for row in rows if kind_of(row) in wanted)
+        if not request.knows_header_fields:  # Consul's servers in a secondary datacenter replicate with this method
+            from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
+
+            kept = tuple(map(entry_for_earlier_agents, kept))
         return IndexedGenericConfigEntries(index=index, entries=kept)
 
     @serves(methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG)

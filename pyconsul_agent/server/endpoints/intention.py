@@ -38,6 +38,7 @@ from pyconsul_agent.structs.intention import (
     ServiceIntentionsConfigEntry,
     SourceIntention,
     enforced,
+    later_header_field,
 )
 from pyconsul_agent.structs.intention_requests import (
     IndexedIntentionMatches,
@@ -149,6 +150,10 @@ class Intentions(StoreFamily):
         index, found = 0, []
         for entry in asked.entries or ():
             index, rows = intention.match(store, watch, entry.name, by_source=asked.type == "source")
+            if not entry.knows_header_fields and any(later_header_field(row.permissions or ()) for row in rows):
+                from pyconsul_agent.structs.header_patterns import for_earlier_agents
+
+                rows = [for_earlier_agents(row) for row in rows]
             found.append(tuple(enforced(rows) if entry.partition is None else rows) or None)
         return IndexedIntentionMatches(index=index, matches=tuple(found))
 
@@ -186,6 +191,9 @@ class Intentions(StoreFamily):
                 raise RPCError(f"{name} field is not supported on this endpoint. Use config entries instead")
         needs_jwt = any(permission.jwt for permission in row.permissions or ())
         if needs_jwt and (problem := self._gate.refusal("later_entries", "IntentionPermission.JWT")):
+            raise RPCError(problem)
+        field = later_header_field(row.permissions or ())
+        if field and (problem := self._gate.refusal("later_mesh_fields", field)):
             raise RPCError(problem)
         if request.op == "create":
             if self._gate.presented.later_entry_answers and not row.destination_name:

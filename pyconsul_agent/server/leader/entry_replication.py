@@ -101,9 +101,13 @@ class EntryReplication:
 
     async def _fetch(self, kinds: tuple[str, ...], after: int) -> IndexedGenericConfigEntries:
         asked = ConfigEntryListAllRequest(
-            datacenter=self._config.primary_datacenter, kinds=kinds, token=self._token(),
-            min_query_index=after, max_query_time=duration(WAIT_S),
-        )  # fmt: skip
+            datacenter=self._config.primary_datacenter,
+            kinds=kinds,
+            token=self._token(),
+            min_query_index=after,
+            max_query_time=duration(WAIT_S),
+            knows_header_fields=True,
+        )
         try:
             return await self._remote(CONFIG_ENTRY_LIST_ALL, asked)
         except UnknownEntryKind:
@@ -113,11 +117,16 @@ class EntryReplication:
 
     def _storable(self, entries: Iterable[ConfigEntry]) -> list[ConfigEntry]:
         """The entries that every server here can hold. Intentions that one would widen deny instead."""
-        from pyconsul_agent.structs.config_effect import later_part
+        from pyconsul_agent.structs.config_effect import later_part, needed_row
+        from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
 
         kept, told, self._refused = [], self._refused, set()
-        for entry in entries:
+        lacks_mesh_fields = self._gate.lacking_server("later_mesh_fields", "")
+        for given in entries:
+            entry = entry_for_earlier_agents(given) if lacks_mesh_fields else given
             problem = (part := later_part(entry)) and self._gate.refusal("later_entries", part)
+            if not problem and (needed := needed_row(entry)) and needed[0] == "later_mesh_fields":
+                problem = self._gate.lacking_server(*needed)
             if not problem:
                 kept.append(entry)
                 continue

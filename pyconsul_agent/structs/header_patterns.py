@@ -1,0 +1,75 @@
+"""Rewrites `Contains` and `IgnoreCase` of intentions as regular expressions, for agents that do not know them.
+
+Consul 1.16 drops both fields when it decodes an intention. Its sidecars would then skip a `Contains` condition, which
+widens a permission that allows, and compare by case, which narrows one that denies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TypeVar
+
+from pyconsul_agent.record import replace
+from pyconsul_agent.structs.config_kinds import ConfigEntry
+from pyconsul_agent.structs.intention import (
+    Intention,
+    IntentionHTTPHeaderPermission,
+    IntentionPermission,
+    ServiceIntentionsConfigEntry,
+    SourceIntention,
+    later_header_field,
+)
+
+ANY_BYTES = r"\C*"
+"""RE2's `.` does not match a byte that is not UTF-8, so one such byte in a header would evade a denial."""
+TEXT_CHARACTERS_MAX = 64
+"""Envoy's default limit for the size of an expression allows no more. A rejected listener would keep its old rules."""
+
+Source = TypeVar("Source", Intention, SourceIntention)
+
+
+def for_earlier_agents(source: Source) -> Source:
+    """Return an intention that decides alike without the two fields, or a denial if there is no such intention."""
+    if not later_header_field(source.permissions or ()):
+        return source
+    try:
+        return replace(source, permissions=tuple(_rewritten(source.permissions or ())))
+    except ValueError:
+        return replace(source, action="deny", permissions=None)
+
+
+def entry_for_earlier_agents(entry: ConfigEntry) -> ConfigEntry:
+    """Rewrite the sources of a `service-intentions` entry. Any other entry is returned as it is."""
+    if not isinstance(entry, ServiceIntentionsConfigEntry) or not entry.sources:
+        return entry
+    return replace(entry, sources=tuple(map(for_earlier_agents, entry.sources)))
+
+
+def _rewritten(permissions: Iterable[IntentionPermission]) -> Iterable[IntentionPermission]:
+    for each in permissions:
+        if each.http is not None and each.http.header:
+            yield replace(each, http=replace(each.http, header=tuple(map(_as_regex, each.http.header))))
+        else:
+            yield each
+
+
+def _as_regex(header: IntentionHTTPHeaderPermission) -> IntentionHTTPHeaderPermission:
+    """Raises ValueError for a text that an expression cannot stand for in every Envoy."""
+    text = header.exact or header.prefix or header.suffix or header.contains
+    if not text or not (header.contains or header.ignore_case):
+        return replace(header, ignore_case=False)
+    if not text.isascii() or len(text) > TEXT_CHARACTERS_MAX:
+        raise ValueError(text)
+    before = ANY_BYTES if header.suffix or header.contains else ""
+    after = ANY_BYTES if header.prefix or header.contains else ""
+    literal = "".join(_character(each, ignore_case=header.ignore_case) for each in text)
+    return replace(
+        header, exact="", prefix="", suffix="", contains="", ignore_case=False, regex=before + literal + after
+    )
+
+
+def _character(character: str, *, ignore_case: bool) -> str:
+    """Envoy ignores the case of ASCII letters only, where `(?i)` would also equate `k` with the Kelvin sign."""
+    if ignore_case and character.isalpha():
+        return f"[{character.lower()}{character.upper()}]"
+    return character if character.isalnum() else rf"\x{ord(character):02x}"

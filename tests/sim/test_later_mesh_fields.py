@@ -1,0 +1,152 @@
+"""`Contains`, `IgnoreCase` and the other mesh fields after Consul 1.16, with servers and agents that lack them."""
+
+import asyncio
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from pyconsul_agent.record import replace
+from pyconsul_agent.serf import consul as tags
+from pyconsul_agent.structs import methods
+from pyconsul_agent.structs.config_requests import ConfigEntryListAllRequest
+from pyconsul_agent.structs.header_patterns import for_earlier_agents
+from pyconsul_agent.structs.intention import (
+    Intention,
+    IntentionHTTPHeaderPermission,
+    IntentionHTTPPermission,
+    IntentionPermission,
+    understood,
+)
+from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
+from pyconsul_agent.version import DEFAULT, PRESENTABLE, VersionGate
+from pyconsul_agent.wire import xds
+from pyconsul_agent.wire.protobuf import bytes_field
+from tests.sim.xds_support import ON, REGISTER, subscribed, web
+from tests.support.acl_cluster import ROOT, simulate
+
+CONFIG = "PUT /v1/config"
+HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
+
+
+def permissions(**header):
+    return [
+        {"Action": "deny", "HTTP": {"Header": [{"Name": "x-role", **header}]}},
+        {"Action": "allow", "HTTP": {"PathPrefix": "/"}},
+    ]
+
+
+def intentions(**header):
+    return {
+        "Kind": "service-intentions",
+        "Name": "web",
+        "Sources": [{"Name": "a", "Permissions": permissions(**header)}],
+    }
+
+
+def normalization(**fields):
+    return {"Kind": "mesh", "HTTP": {"Incoming": {"RequestNormalization": fields}}}
+
+
+ENTRIES = {
+    "Contains": intentions(Contains="admin"),
+    "IgnoreCase": intentions(Exact="admin", IgnoreCase=True),
+    "Incoming": normalization(MergeSlashes=True),
+    "ValidateClusters": {"Kind": "mesh", "ValidateClusters": True},
+    "DisableAutoHostRewrite": {
+        "Kind": "terminating-gateway",
+        "Name": "out",
+        "Services": [{"Name": "*", "DisableAutoHostRewrite": True}],
+    },
+}
+
+
+def test_the_fields_are_stored_until_an_older_server_joins(monkeypatch):
+    async def scenario(site):
+        api = await site.server(**ON)
+        client = await site.client(api)
+        await api.ok(CONFIG, HTTP)
+        for field, entry in ENTRIES.items():
+            await client.ok(CONFIG, entry)
+            assert f'"{field}"' in json.dumps(await client.ok(f"GET /v1/config/{entry['Kind']}"))
+        for entry, words in (
+            (intentions(Regex="a", IgnoreCase=True), "IgnoreCase only with Exact, Prefix, Suffix, or Contains"),
+            (intentions(Exact="a", Contains="a"), "only contain one of"),
+            (normalization(HeadersWithUnderscoresAction="DROP"), "must be one of ALLOW, REJECT_REQUEST, DROP_HEADER"),
+        ):
+            assert words in (await client.said(CONFIG, entry))[1]
+        monkeypatch.setattr(tags, "SERVER_ABILITIES", ())
+        await site.agent("old", server=True, retry_join=[api.node.ip], **ON)
+        exact = "PUT /v1/connect/intentions/exact?source=b&destination=web", {"Permissions": permissions(Contains="a")}
+        for field, (line, body) in (*((name, (CONFIG, entry)) for name, entry in ENTRIES.items()), ("Contains", exact)):
+            status, said = await client.said(line, body)
+            assert status == 400 and f"{field} is not supported by server old, which is an older pyconsul" in said
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("presented", [DEFAULT, PRESENTABLE["1.22"]])
+def test_a_consul_server_without_the_fields_blocks_them_whatever_is_presented(presented):
+    def refusal(build):
+        server = SimpleNamespace(name="c", build=build, is_ours=False, abilities=())
+        return VersionGate(presented, lambda: [server]).refusal("later_mesh_fields", "Contains")
+
+    assert refusal((1, 16, 4)) == "Contains is not supported by server c, which is Consul 1.16.4"
+    assert refusal((1, 20, 1)) == ""
+
+
+def test_earlier_agents_get_an_expression_and_ours_the_fields():
+    async def scenario(site):
+        api = await site.server(**ON)
+        client = await site.client(api, **ON)
+        await api.ok(CONFIG, HTTP)
+        await api.ok(CONFIG, intentions(Contains="a.", IgnoreCase=True))
+        expected = IntentionHTTPHeaderPermission(name="x-role", regex=r"\C*[aA]\x2e\C*")
+        call = client.node.agent.delegate.call
+        for partition in (None, "default"):  # as pyconsul 0.3.0 asks, and as Consul 1.16 does
+            match = IntentionQueryMatch(
+                type="destination", entries=(IntentionMatchEntry(partition=partition, name="web"),)
+            )
+            reply = await call(
+                methods.INTENTION_MATCH, IntentionQueryRequest(datacenter="dc1", token=ROOT, match=match)
+            )
+            assert reply.matches[0][0].permissions[0].http.header == (expected,)
+        asked = ConfigEntryListAllRequest(datacenter="dc1", token=ROOT, kinds=("service-intentions",))
+        (replicated,) = (await call(methods.CONFIG_ENTRY_LIST_ALL, asked)).entries
+        assert replicated.sources[0].permissions[0].http.header == (expected,)
+        for path in ("config/", "connect/intentions/match?by=destination&name=web"):
+            assert '"Contains": "a."' in json.dumps(await client.ok(f"GET /v1/{path}"))
+        await client.ok(REGISTER, web())
+        await asyncio.sleep(5)
+        async with subscribed(site, client, kind=xds.ROUTES, more=bytes_field(3, b"inbound/public_listener")) as stream:
+            (routes,) = stream.held.values()
+            assert "x-role" in routes and r"\C*" not in routes
+
+    simulate(scenario)
+
+
+def with_header(**fields):
+    http = IntentionHTTPPermission(header=(IntentionHTTPHeaderPermission(name="h", **fields),))
+    return Intention(permissions=(IntentionPermission(action="allow", http=http),))
+
+
+@pytest.mark.parametrize(
+    ("fields", "regex"),
+    [
+        ({"exact": "k1", "ignore_case": True}, "[kK]1"),
+        ({"prefix": "k", "ignore_case": True}, r"[kK]\C*"),
+        ({"suffix": "k", "ignore_case": True}, r"\C*[kK]"),
+        ({"contains": "K|"}, r"\C*K\x7c\C*"),
+    ],
+)
+def test_each_comparison_has_its_expression(fields, regex):
+    assert for_earlier_agents(with_header(**fields, invert=True)) == with_header(regex=regex, invert=True)
+
+
+@pytest.mark.parametrize("text", ["é", "a" * 65])
+def test_a_text_without_a_safe_expression_denies_at_earlier_agents(text):
+    assert for_earlier_agents(with_header(contains=text)) == Intention(action="deny")
+
+
+def test_a_header_whose_comparison_a_server_has_dropped_denies():
+    assert understood(with_header()) == replace(with_header(), action="deny", permissions=None)
