@@ -68,6 +68,7 @@ SUITES = {
     "credentials": ("../sim/test_enrollment_credentials",),
     "candidates": ("api/test_elections",),
     "question": ("wire/test_server_search",),
+    "jwt": ("xds/test_jwt", "../sim/test_later_mesh_fields", "../sim/test_proxy_findings"),
 }
 """Suite -> files of tests/unit."""
 
@@ -326,6 +327,15 @@ MUTANTS = (
     Mutant("rotation_ends_credentials_in_silence", "server/enrollment/machine_list.py", "if each.ends > now and each.holds", "if False and each.holds", "credentials"),
     Mutant("users_certificate_opens_the_server_port", "runtime/enrollment/peers.py", "if self._user_name in names:", "if False:", "credentials"),
     Mutant("removed_user_reaches_https", "interfaces/http/server/handshakes.py", "if not self._tls.accepts_user(layer):", "if False:", "credentials"),
+    # --- JWTs, header conditions, and the findings of proxies ---------------------------------------------------
+    Mutant("entry_jwt_is_ignored", "xds/rbac.py", "if intention.jwt is None or not needs_jwt(intention):", "if True:", "jwt"),
+    Mutant("missing_token_reaches_a_later_permission", "xds/rbac.py", "*conditions, token, *not_decided]}})\n", "*conditions, token, *not_decided]}})\n            continue\n", "jwt"),
+    Mutant("claims_are_not_verified", "xds/jwt.py", "        rules.append(rule)\n", "", "jwt"),
+    Mutant("denial_with_a_missing_provider_allows", "xds/jwt.py", "if required.unknown or not all(_can_check(each, usable) for each in providers):\n        return None", "if required.unknown or not all(_can_check(each, usable) for each in providers):\n        return {\"any\": True}", "jwt"),
+    Mutant("key_server_may_have_any_name", "xds/jwt.py", '"match_typed_subject_alt_names": [name]', '"match_typed_subject_alt_names": []', "jwt"),
+    Mutant("earlier_agent_gets_contains", "server/endpoints/intention.py", "if not entry.knows_header_fields and", "if False and", "jwt"),
+    Mutant("older_server_does_not_block_mesh_fields", "version.py", "if server.is_ours and row in _ABILITIES and", "if False and", "jwt"),
+    Mutant("accepted_resource_stays_a_finding", "xds/delta.py", "subscription.errors.pop(each.version, None)", "pass", "jwt"),
     # --- the Python client's locks and elections ----------------------------------------------------------------
     Mutant("holder_has_no_time_to_stop", "api/holds.py", "self._certain_s - terms.margin_s", "self._certain_s", "candidates"),
     Mutant("candidate_ignores_the_lock_delay", "api/election_holds.py", "(entry.session or self._delay_left_s(entry) > 0)", "entry.session", "candidates"),
