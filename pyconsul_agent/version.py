@@ -134,6 +134,10 @@ class Presented:
     """The HTTP match of a service router has `CaseInsensitive`."""
     later_mesh_fields: bool = _stored(1, 20, 1, ability="meshfields")
     """`Contains`, `IgnoreCase`, `RequestNormalization`, `ValidateClusters` and `DisableAutoHostRewrite` exist."""
+    gateway_filters: bool = _stored(1, 17)
+    """HTTP routes have `RetryFilter`, `TimeoutFilter` and `ResponseFilters`."""
+    file_system_certificates: bool = _stored(1, 19)
+    """The kind `file-system-certificate` exists, and listeners of API gateways may name it."""
     gateway_limits: bool = _stored(1, 22)
     """API gateways and HTTP routes have limits, as in today's Go client; perhaps only from a later release on."""
     unset_gateway_keys: bool = _added(1, 17)
@@ -210,6 +214,11 @@ DEFAULT = Presented(CONSUL_VERSION, True, **{row.name: True for row in fields(Pr
 STORED = tuple(row.name for row in fields(Presented) if row.metadata.get("stored"))
 """The rows under which a leader writes what earlier servers apply differently."""
 _ABILITIES = {row.name: row.metadata["ability"] for row in fields(Presented) if row.metadata.get("ability")}
+
+
+def introduced_in(row: str) -> tuple[int, ...]:
+    """Return the release of Consul that introduced a row of `Presented`."""
+    return next(tuple(each.metadata["since"]) for each in fields(Presented) if each.name == row)
 
 
 def first_with(row: str) -> str:

@@ -12,8 +12,9 @@ from pyconsul_agent.state.config_rules_later import PORT_MAX, Problems, tls_prob
 from pyconsul_agent.state.entry_rules import EntryRules
 from pyconsul_agent.structs import config_api_gateway as api
 from pyconsul_agent.structs import config_jwt as jwt
-from pyconsul_agent.structs.config_kinds import API_GATEWAY, INLINE_CERTIFICATE, WILDCARD
+from pyconsul_agent.structs.config_kinds import API_GATEWAY, FILE_SYSTEM_CERTIFICATE, INLINE_CERTIFICATE, WILDCARD
 from pyconsul_agent.structs.config_peering import ExportedServicesConfigEntry, SamenessGroupConfigEntry
+from pyconsul_agent.wire.envoy_routes import route_problems
 from pyconsul_agent.wire.go.gotypes import base64_problem, quote
 
 CLOCK_SKEW_S = 30
@@ -60,7 +61,13 @@ def _normalized_rule(rule: api.HTTPRouteRule) -> api.HTTPRouteRule:
         path = each.path if each.path.match else api.HTTPPathMatch(match="prefix", value="/")
         return replace(each, method=each.method.upper(), path=path)
 
-    services = _each(rule.services, lambda each: replace(each, weight=max(1, each.weight)))
+    # compat: Consul turns every 0 into 1. Go clients send 0 for an omitted weight, so weights that are all 0 are equal.
+    is_unweighted = not any(each.weight for each in rule.services or ())
+
+    def service(each: api.HTTPService) -> api.HTTPService:
+        return replace(each, weight=1) if is_unweighted or each.weight < 0 else each
+
+    services = _each(rule.services, service)
     return replace(rule, matches=_each(rule.matches, match), services=services)
 
 
@@ -132,9 +139,12 @@ def _listener(listener: api.APIGatewayListener) -> Problems:
     if WILDCARD in listener.hostname.removeprefix("*."):
         rule = "a wildcard specifier is only allowed as the left-most label"
         yield f"host {quote(listener.hostname)} is not valid, {rule}"
+    if not 0 <= (listener.max_request_headers_kb or 0) <= api.HEADERS_KB_MAX:
+        yield f"MaxRequestHeadersKB must be at most {api.HEADERS_KB_MAX}"
     for certificate in listener.tls.certificates or ():
-        if certificate.kind != INLINE_CERTIFICATE:
-            yield f"unsupported certificate kind: {quote(certificate.kind)}, must be 'inline-certificate'"
+        if certificate.kind not in (INLINE_CERTIFICATE, FILE_SYSTEM_CERTIFICATE):
+            kinds = f"'{INLINE_CERTIFICATE}' or '{FILE_SYSTEM_CERTIFICATE}'"
+            yield f"unsupported certificate kind: {quote(certificate.kind)}, must be {kinds}"
         if not certificate.name:
             yield "certificate reference must have a name"
     yield from tls_problems(listener.tls.min_version, listener.tls.max_version, listener.tls.cipher_suites)
@@ -164,6 +174,7 @@ def _http_route(entry: api.HTTPRouteConfigEntry) -> Problems:
     for place, rule in enumerate(entry.rules or ()):
         for inner, match in enumerate(rule.matches or ()):
             yield from (f"Rule[{place}], Match[{inner}], {text}" for text in _match(match))
+    yield from route_problems(entry)  # compat: Consul stores these, and Envoy then rejects all routes of the port
 
 
 def _match(match: api.HTTPMatch) -> Problems:
@@ -187,9 +198,20 @@ def _conditions(field: str, conditions: tuple[Any, ...], types: tuple[str, ...])
 
 def _certificate(entry: api.InlineCertificateConfigEntry) -> Problems:
     """The endpoint parses the pair; that takes a library which the state does not load."""
+    if entry.private_key == api.HIDDEN_KEY:
+        yield "PrivateKey is hidden: the entry was read with a token that may not read its key"
     for name, text in (("private key", entry.private_key), ("certificate", entry.certificate)):
         if "-----BEGIN " not in text:
             yield f"failed to parse {name} PEM"
+
+
+def _certificate_files(entry: api.FileSystemCertificateConfigEntry) -> Problems:
+    """Only the gateway's machine has the files, so their content cannot be checked here."""
+    for name, path in (("Certificate", entry.certificate), ("PrivateKey", entry.private_key)):
+        if not path:
+            yield f"{name} is required: the path of a PEM file on the gateway's machine"
+        if "-----BEGIN " in path or not path.isprintable():
+            yield f"{name} must be the path of a file; for the PEM text itself, use an {INLINE_CERTIFICATE}"
 
 
 # --- JWT providers ----------------------------------------------------------------------------------------------
@@ -254,4 +276,5 @@ GATEWAY = EntryRules(normalize=_normalized_gateway, problems=with_meta_and_name(
 HTTP_ROUTE = EntryRules(normalize=_normalized_http_route, problems=with_meta_and_name(_http_route))
 TCP_ROUTE = EntryRules(normalize=_normalized_tcp_route, problems=with_meta_and_name(_tcp_route))
 CERTIFICATE = EntryRules(problems=with_meta_and_name(_certificate))
+CERTIFICATE_FILES = EntryRules(problems=with_meta_and_name(_certificate_files))
 PROVIDER = EntryRules(normalize=_normalized_provider, problems=with_meta_and_name(_provider))

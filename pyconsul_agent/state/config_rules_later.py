@@ -16,6 +16,7 @@ from pyconsul_agent.structs.catalog import AccessLogsConfig, EnvoyExtension
 from pyconsul_agent.structs.config_kinds import PROXY_GLOBAL, WILDCARD, ConfigEntry
 from pyconsul_agent.structs.config_options import (
     CIPHER_SUITES,
+    RETRY_CONDITIONS,
     DestinationConfig,
     GatewayTLSSDSConfig,
     HTTPHeaderModifiers,
@@ -27,10 +28,6 @@ Problems = Iterator[str]
 
 TLS_VERSIONS = ("TLSv1_0", "TLSv1_1", "TLSv1_2", "TLSv1_3")
 BALANCES = ("", "exact_balance")
-RETRY_CONDITIONS = frozenset(
-    {"5xx", "gateway-error", "reset", "connect-failure", "envoy-ratelimited", "retriable-4xx", "refused-stream"}
-    | {"cancelled", "deadline-exceeded", "internal", "resource-exhausted", "unavailable"}
-)
 EXTENSIONS = ("builtin/lua", "builtin/aws/lambda", "builtin/property-override", "builtin/wasm", "builtin/ext-authz")
 UINT32_MAX = 0xFFFF_FFFF
 PORT_MAX = 65535

@@ -1,12 +1,17 @@
-"""Config entries of API gateways. They are stored for agents of Consul; no gateway is served from them here."""
+"""Config entries of API gateways: their listeners, routes and certificates, and what the leader has bound."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import ClassVar
 
-from pyconsul_agent.structs.base import GoTime, Open, later, own_form, wire
+from pyconsul_agent.structs.base import Duration, GoTime, Open, later, own_form, wire
 from pyconsul_agent.structs.config_entry import UpstreamLimits
+
+HEADERS_KB_MAX = 8192
+"""The most that Envoy accepts as `MaxRequestHeadersKB`."""
+HIDDEN_KEY = "<hidden>"
+"""Stands for the private key of an inline certificate in a response to a token that may not read it."""
 
 
 class ResourceReference(Open):
@@ -29,7 +34,7 @@ class Condition(Open):
 
 
 class Status(Open):
-    """The conditions that Consul's controllers have noted on an entry."""
+    """The conditions that the leader has noted on an entry."""
 
     conditions: tuple[Condition, ...] | None = wire("Conditions", default=None)
 
@@ -80,7 +85,7 @@ class BoundAPIGatewayListener(Open):
 
 @own_form
 class BoundAPIGatewayConfigEntry(Open):
-    """The entry `bound-api-gateway`, in which Consul notes what is attached to a gateway."""
+    """The entry `bound-api-gateway`, in which the leader notes what is attached to a gateway."""
 
     KIND: ClassVar[str] = "bound-api-gateway"
 
@@ -103,6 +108,21 @@ class InlineCertificateConfigEntry(Open):
     name: str = wire("Name", default="")
     certificate: str = wire("Certificate", default="")
     private_key: str = wire("PrivateKey", default="", secret=True)
+    meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
+    hash: int = later("Hash", default=0)
+    create_index: int = wire("CreateIndex", default=0)
+    modify_index: int = wire("ModifyIndex", default=0)
+
+
+class FileSystemCertificateConfigEntry(Open):
+    """The entry `file-system-certificate`: the paths of a certificate and its key on the gateway's machine."""
+
+    KIND: ClassVar[str] = "file-system-certificate"
+
+    kind: str = wire("Kind", default="")
+    name: str = wire("Name", default="")
+    certificate: str = wire("Certificate", default="")
+    private_key: str = wire("PrivateKey", default="")
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
     hash: int = later("Hash", default=0)
     create_index: int = wire("CreateIndex", default=0)
@@ -155,19 +175,49 @@ class URLRewrite(Open):
     path: str = wire("Path", default="")
 
 
+class RetryFilter(Open):
+    """When and how often a gateway repeats a failed request."""
+
+    num_retries: int = wire("NumRetries", default=0, bits=32)
+    retry_on: tuple[str, ...] | None = wire("RetryOn", default=None)
+    retry_on_status_codes: tuple[int, ...] | None = wire("RetryOnStatusCodes", default=None, bits=32)
+    retry_on_connect_failure: bool = wire("RetryOnConnectFailure", default=False, alias="RetryOnConnectionFailure")
+
+
+class TimeoutFilter(Open):
+    """How long a request may take in all, and how long it may be idle."""
+
+    request_timeout: Duration = wire("RequestTimeout", default=Duration(0))
+    idle_timeout: Duration = wire("IdleTimeout", default=Duration(0))
+
+
+class HTTPResponseFilters(Open):
+    """The changes that a route makes to a response."""
+
+    headers: tuple[HTTPHeaderFilter, ...] | None = wire("Headers", default=None)
+
+    def __bool__(self) -> bool:
+        """Return whether anything is set. Codecs leave the block out otherwise."""
+        return bool(self.headers or self.unknown)
+
+
 class HTTPFilters(Open):
     """The changes that a route makes to a request."""
 
     headers: tuple[HTTPHeaderFilter, ...] | None = wire("Headers", default=None)
     url_rewrite: URLRewrite | None = wire("URLRewrite", default=None)
+    retry_filter: RetryFilter | None = later("RetryFilter", default=None)
+    timeout_filter: TimeoutFilter | None = later("TimeoutFilter", default=None)
 
 
 class HTTPService(Open):
     """A weighted destination of an HTTP route."""
 
     name: str = wire("Name", default="")
-    weight: int = wire("Weight", default=0)
+    weight: int = wire("Weight", default=1)
+    """An omitted weight is 1, so that it differs from an explicit 0."""
     filters: HTTPFilters = wire("Filters", default=HTTPFilters())
+    response_filters: HTTPResponseFilters = later("ResponseFilters", default=HTTPResponseFilters())
     limits: UpstreamLimits | None = later("Limits", default=None)
 
 
@@ -175,6 +225,7 @@ class HTTPRouteRule(Open):
     """Sends the requests that match to services, after its filters."""
 
     filters: HTTPFilters = wire("Filters", default=HTTPFilters())
+    response_filters: HTTPResponseFilters = later("ResponseFilters", default=HTTPResponseFilters())
     matches: tuple[HTTPMatch, ...] | None = wire("Matches", default=None)
     services: tuple[HTTPService, ...] | None = wire("Services", default=None)
 
@@ -183,6 +234,7 @@ class HTTPRouteConfigEntry(Open):
     """The entry `http-route`: rules for the HTTP listeners of API gateways."""
 
     KIND: ClassVar[str] = "http-route"
+    PROTOCOL: ClassVar[str] = "http"
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -206,6 +258,7 @@ class TCPRouteConfigEntry(Open):
     """The entry `tcp-route`: the service behind TCP listeners of API gateways."""
 
     KIND: ClassVar[str] = "tcp-route"
+    PROTOCOL: ClassVar[str] = "tcp"
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -218,5 +271,7 @@ class TCPRouteConfigEntry(Open):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-ControlledEntry = APIGatewayConfigEntry | HTTPRouteConfigEntry | TCPRouteConfigEntry
-"""Entries with a `Status`, which only the controllers of a Consul leader write."""
+Route = HTTPRouteConfigEntry | TCPRouteConfigEntry
+Certificate = InlineCertificateConfigEntry | FileSystemCertificateConfigEntry
+ControlledEntry = APIGatewayConfigEntry | Route
+"""Entries with a `Status`, which only the leader writes."""

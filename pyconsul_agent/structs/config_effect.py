@@ -10,18 +10,11 @@ from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_kinds import ConfigEntry, kind_of
+from pyconsul_agent.version import introduced_in
 
 NAME_MAX = 64
-API_GATEWAYS = "API gateways, their routes and certificates: no gateway is served and no route is bound"
 SAMENESS = "sameness groups: they belong to Consul Enterprise"
-OF_KINDS = {
-    kinds.API_GATEWAY: API_GATEWAYS,
-    kinds.BOUND_API_GATEWAY: API_GATEWAYS,
-    kinds.HTTP_ROUTE: API_GATEWAYS,
-    kinds.TCP_ROUTE: API_GATEWAYS,
-    kinds.INLINE_CERTIFICATE: API_GATEWAYS,
-    kinds.SAMENESS_GROUP: SAMENESS,
-}
+OF_KINDS = {kinds.SAMENESS_GROUP: SAMENESS}
 REQUIRED_EXTENSIONS = "required Envoy extensions: their sidecars serve nothing, except at Consul's agents"
 OPTIONAL_EXTENSIONS = "optional Envoy extensions: they are left out, except at Consul's agents"
 AFTER_1_16 = {
@@ -34,6 +27,10 @@ AFTER_1_16 = {
     ("APIGatewayConfigEntry", "Defaults"): "gateway_limits",
     ("APIGatewayListener", "MaxRequestHeadersKB"): "gateway_limits",
     ("HTTPService", "Limits"): "gateway_limits",
+    ("HTTPFilters", "RetryFilter"): "gateway_filters",
+    ("HTTPFilters", "TimeoutFilter"): "gateway_filters",
+    ("HTTPRouteRule", "ResponseFilters"): "gateway_filters",
+    ("HTTPService", "ResponseFilters"): "gateway_filters",
 }
 """Fields that Consul 1.16 lacks, with the row of `Presented` that each needs."""
 
@@ -63,13 +60,25 @@ def later_part(entry: ConfigEntry) -> str:
 
 
 def needed_row(entry: ConfigEntry) -> tuple[str, str] | None:
-    """The row of `Presented` that every server needs to hold an entry, and the part that needs it."""
+    """Return the latest row of `Presented` that every server needs to hold an entry, and the part that needs it."""
+    return max(_needed_rows(entry), key=lambda needed: introduced_in(needed[0]), default=None)
+
+
+def _needed_rows(entry: ConfigEntry) -> Iterator[tuple[str, str]]:
     for owner, name, _ in _later_values(entry):
         if (owner, name) in AFTER_1_16:
-            return AFTER_1_16[owner, name], f"{owner}.{name}"
-    if (row := kinds.KINDS.get(kind_of(entry))) and row.needs:
-        return row.needs, f"config entry kind {row.name}"
-    return ("later_entries", part) if (part := later_part(entry)) else None
+            yield AFTER_1_16[owner, name], f"{owner}.{name}"
+    if (row := kinds.KINDS.get(kind := kind_of(entry))) and row.needs:
+        yield row.needs, f"config entry kind {kind}"
+    if kind == kinds.API_GATEWAY and _names_certificate_files(entry):
+        yield kinds.KINDS[kinds.FILE_SYSTEM_CERTIFICATE].needs, f"a {kinds.FILE_SYSTEM_CERTIFICATE} on a listener"
+    if part := later_part(entry):
+        yield "later_entries", part
+
+
+def _names_certificate_files(gateway: Any) -> bool:
+    references = (each for listener in gateway.listeners or () for each in listener.tls.certificates or ())
+    return any(each.kind == kinds.FILE_SYSTEM_CERTIFICATE for each in references)
 
 
 def _says_something(value: Any) -> bool:
@@ -86,7 +95,7 @@ def _later_values(item: Any, inside: bool = False) -> Iterator[tuple[str, str, A
         form: Any = type(item)
         for attribute, name, is_later, default in _fields(form):
             value = getattr(item, attribute)
-            if value == default or value in ((), {}):
+            if value == default or value in ((), {}) or (is_record(value) and not value):
                 continue
             if is_later or inside:
                 yield form.__name__, name, value

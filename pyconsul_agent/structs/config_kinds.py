@@ -26,8 +26,8 @@ from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry
 if TYPE_CHECKING:
     from pyconsul_agent.structs.config_api_gateway import (
         BoundAPIGatewayConfigEntry,
+        Certificate,
         ControlledEntry,
-        InlineCertificateConfigEntry,
     )
     from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
     from pyconsul_agent.structs.config_peering import ExportedServicesConfigEntry, SamenessGroupConfigEntry
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     LaterEntry: TypeAlias = (
         ControlledEntry
         | BoundAPIGatewayConfigEntry
-        | InlineCertificateConfigEntry
+        | Certificate
         | JWTProviderConfigEntry
         | ExportedServicesConfigEntry
         | SamenessGroupConfigEntry
@@ -61,6 +61,7 @@ BOUND_API_GATEWAY = "bound-api-gateway"
 HTTP_ROUTE = "http-route"
 TCP_ROUTE = "tcp-route"
 INLINE_CERTIFICATE = "inline-certificate"
+FILE_SYSTEM_CERTIFICATE = "file-system-certificate"
 JWT_PROVIDER = "jwt-provider"
 
 PROXY_GLOBAL = "global"
@@ -251,6 +252,13 @@ _ROWS = (
         rights=Rights.OF_MESH,
         rules=("config_rules_kinds.CERTIFICATE",),
         needs="later_entries",
+    ),
+    EntryKind(
+        name=FILE_SYSTEM_CERTIFICATE,
+        form="config_api_gateway.FileSystemCertificateConfigEntry",
+        rights=Rights.OF_MESH,
+        rules=("config_rules_kinds.CERTIFICATE_FILES",),
+        needs="file_system_certificates",
     ),
     EntryKind(
         name=JWT_PROVIDER,

@@ -17,6 +17,10 @@ ESCAPED_SLASHES_ACTIONS = (
     "UNESCAPE_AND_FORWARD",
 )
 UNDERSCORES_ACTIONS = ("ALLOW", "REJECT_REQUEST", "DROP_HEADER")
+RETRY_CONDITIONS = frozenset(
+    {"5xx", "gateway-error", "reset", "connect-failure", "envoy-ratelimited", "retriable-4xx", "refused-stream"}
+    | {"cancelled", "deadline-exceeded", "internal", "resource-exhausted", "unavailable"}
+)
 CIPHER_SUITES = {
     "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256": "ECDHE-ECDSA-CHACHA20-POLY1305",
     "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256": "ECDHE-ECDSA-AES128-GCM-SHA256",

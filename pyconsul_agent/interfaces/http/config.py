@@ -18,6 +18,7 @@ from pyconsul_agent.structs.config_kinds import (
     HTTP_ROUTE,
     KINDS,
     MESH,
+    REFERENCE_KINDS,
     ConfigEntry,
     form_of,
     kind_of,
@@ -56,7 +57,8 @@ UNSET_GATEWAY_KEYS: dict[str, Any] = {
 
 
 def _form(kind: str, presented: Presented) -> type[ConfigEntry] | None:
-    return None if _is_hidden(kind, presented) else form_of(kind)
+    """A kind after 1.16 is decoded under 1.16 too, so that its refusal can name the version that it needs."""
+    return form_of(kind) if presented.later_entries or kind in REFERENCE_KINDS else None
 
 
 def _is_hidden(kind: str, presented: Presented) -> bool:

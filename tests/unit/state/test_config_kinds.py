@@ -10,7 +10,14 @@ RIGHTS = {
     Rights.OF_SERVICE: {"service-defaults", "service-router", "service-splitter", "service-resolver"},
     Rights.OF_INTENTIONS: {"service-intentions"},
     Rights.OF_GATEWAY: {"ingress-gateway", "terminating-gateway", "api-gateway", "bound-api-gateway"},
-    Rights.OF_MESH: {"exported-services", "sameness-group", "http-route", "tcp-route", "inline-certificate"},
+    Rights.OF_MESH: {
+        "exported-services",
+        "sameness-group",
+        "http-route",
+        "tcp-route",
+        "inline-certificate",
+        "file-system-certificate",
+    },
     Rights.MESH_OR_ANY_WRITER: {"jwt-provider"},
     Rights.PUBLIC: {"mesh", "proxy-defaults"},
 }

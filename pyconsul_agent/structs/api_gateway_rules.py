@@ -1,0 +1,43 @@
+"""Rules of API gateways that both the leader and the agents apply: which listener takes which route."""
+
+from __future__ import annotations
+
+from pyconsul_agent.structs.config_api_gateway import (
+    APIGatewayListener,
+    HTTPRouteConfigEntry,
+    HTTPService,
+    ResourceReference,
+    Route,
+    TCPService,
+)
+from pyconsul_agent.structs.config_kinds import API_GATEWAY, WILDCARD
+
+
+def services_of(route: Route) -> list[HTTPService | TCPService]:
+    """Return the destinations of a route, in order. A service appears once for each rule that names it."""
+    if isinstance(route, HTTPRouteConfigEntry):
+        return [service for rule in route.rules or () for service in rule.services or ()]
+    return list(route.services or ())
+
+
+def names_listener(parent: ResourceReference, gateway: str, listener: APIGatewayListener) -> bool:
+    """Return whether a parent of a route refers to this listener. Without a section, it refers to all of them."""
+    return parent.kind in ("", API_GATEWAY) and parent.name == gateway and parent.section_name in ("", listener.name)
+
+
+def hosts_of(route: HTTPRouteConfigEntry, listener: APIGatewayListener) -> list[str]:
+    """Return the hosts, in lower case, under which a listener serves a route."""
+    allowed = listener.hostname.lower() or WILDCARD
+    if not route.hostnames:
+        return [allowed]
+    hosts = dict.fromkeys(host.lower() for host in route.hostnames)
+    return [host for host in hosts if _covers(allowed, host)]
+
+
+def _covers(allowed: str, host: str) -> bool:
+    if allowed == WILDCARD:
+        return True
+    if allowed.startswith("*."):
+        # compat: Consul compares only the end of the text, so its `*.example.com` also takes `badexample.com`.
+        return f".{host}".endswith(allowed.removeprefix(WILDCARD))
+    return host == allowed

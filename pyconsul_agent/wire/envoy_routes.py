@@ -1,0 +1,109 @@
+"""Finds the parts of an `http-route` that Envoy would reject.
+
+All routes of a port share one route table, and Envoy accepts or rejects the table as a whole. One bad route would
+therefore block the changes of all others. Servers refuse such a route, and agents leave out one that Consul has stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from pyconsul_agent import patterns
+from pyconsul_agent.structs.config_api_gateway import (
+    HTTPFilters,
+    HTTPHeaderFilter,
+    HTTPHeaderMatch,
+    HTTPMatch,
+    HTTPPathMatch,
+    HTTPQueryMatch,
+    HTTPRouteConfigEntry,
+    HTTPRouteRule,
+    HTTPService,
+)
+from pyconsul_agent.structs.config_options import RETRY_CONDITIONS
+from pyconsul_agent.wire.go.gotypes import quote
+from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
+
+UINT32_MAX = 0xFFFF_FFFF
+HEADER_BYTES_MAX = 16384
+QUERY_NAME_BYTES_MAX = 1024
+STATUS_CODES = range(100, 600)
+_HEADER_NAME = patterns.pattern(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
+_CONTROL = patterns.pattern(r"[\x00\r\n]")
+
+
+def route_problems(route: HTTPRouteConfigEntry) -> Iterator[str]:
+    """Yield each reason why Envoy cannot serve a route."""
+    for host in route.hostnames or ():
+        if _CONTROL.search(host):
+            yield f"host {quote(host)} must be a valid DNS hostname"
+    for place, rule in enumerate(route.rules or ()):
+        yield from (f"Rule[{place}], {text}" for text in _rule(rule))
+
+
+def _rule(rule: HTTPRouteRule) -> Iterator[str]:
+    yield from _filters(rule)
+    for place, match in enumerate(rule.matches or ()):
+        yield from (f"Match[{place}], {text}" for text in _match(match))
+    for place, service in enumerate(rule.services or ()):
+        if not service.name:
+            yield f"Service[{place}], missing required Name field"
+        yield from (f"Service[{place}], {text}" for text in _filters(service))
+
+
+def _match(match: HTTPMatch) -> Iterator[str]:
+    for header in match.headers or ():
+        if _CONTROL.search(header.name):
+            yield f"{quote(header.name)} is not a header name"
+    for parameter in match.query or ():
+        if _size(parameter.name) > QUERY_NAME_BYTES_MAX:
+            yield f"the name of a query parameter is longer than {QUERY_NAME_BYTES_MAX} bytes"
+    conditions: list[HTTPPathMatch | HTTPHeaderMatch | HTTPQueryMatch] = [match.path]
+    conditions += [*(match.headers or ()), *(match.query or ())]
+    for expression in (each.value for each in conditions if each.match == "regex"):
+        if not expression:
+            yield "a regex match needs a Value"
+        try:
+            compile_regexp(expression)
+        except BadRegexp as error:
+            yield f"invalid regular expression {quote(expression)}: {error}"
+
+
+def _filters(owner: HTTPRouteRule | HTTPService) -> Iterator[str]:
+    for changes in (*(owner.filters.headers or ()), *(owner.response_filters.headers or ())):
+        yield from _headers(changes)
+    rewrite = owner.filters.url_rewrite
+    if rewrite is not None and _CONTROL.search(rewrite.path):
+        yield f"URLRewrite, {quote(rewrite.path)} is not a path"
+    yield from _retries_and_timeouts(owner.filters)
+
+
+def _headers(changes: HTTPHeaderFilter) -> Iterator[str]:
+    values = [*(changes.add or {}).items(), *(changes.set or {}).items()]
+    for name in (*(name for name, _ in values), *(changes.remove or ())):
+        if name.lower() == "host" or name.startswith(":"):
+            yield f"Headers, a filter cannot change the header {quote(name)}"
+        elif not _HEADER_NAME.fullmatch(name) or len(name) > HEADER_BYTES_MAX:
+            yield f"Headers, {quote(name)} is not a header name"
+    for name, value in values:
+        if _CONTROL.search(value) or _size(value) > HEADER_BYTES_MAX:
+            yield f"Headers, the value of {quote(name)} must be one line of at most {HEADER_BYTES_MAX} bytes"
+
+
+def _retries_and_timeouts(filters: HTTPFilters) -> Iterator[str]:
+    if (retry := filters.retry_filter) is not None:
+        if not 0 <= retry.num_retries <= UINT32_MAX:
+            yield f"RetryFilter, NumRetries must be between 0 and {UINT32_MAX}"
+        for condition in retry.retry_on or ():
+            if condition not in RETRY_CONDITIONS:
+                yield f"RetryFilter, invalid retry condition: {quote(condition)}"
+        for code in retry.retry_on_status_codes or ():
+            if code not in STATUS_CODES:
+                yield f"RetryFilter, {code} is not an HTTP status code"
+    timeouts = filters.timeout_filter
+    if timeouts is not None and min(timeouts.request_timeout, timeouts.idle_timeout) < 0:
+        yield "TimeoutFilter, a timeout cannot be negative"
+
+
+def _size(text: str) -> int:
+    return len(text.encode("utf-8", "replace"))
