@@ -45,7 +45,7 @@ class Export:
     notes: list[str] = field(default_factory=list)
     skipped: int = 0
     spared: set[str] = field(default_factory=set)
-    """The paths of keys that exist, but are skipped for now. Their files are neither written nor removed."""
+    """The paths of settings that exist, but are skipped for now. Their files are neither written nor removed."""
 
     def add(self, section: str, kind: str, files: dict[str, bytes]) -> None:
         """Add the files of a section, except those whose names cannot be written."""
@@ -127,6 +127,10 @@ def _add_entries(api: API, existing: entries.Written, export: Export) -> None:
         file, document = existing.get(entries.identity(stored), (None, {}))
         if file is not None and entries.is_same(document, stored):
             files[file.name] = file.data
+        elif entries.has_hidden_key(stored):
+            export.skip(f"config entry {stored['Kind']}/{stored['Name']}", "the token may not read its private key")
+            if file is not None:
+                export.spared.add(f"{CONFIG}/{file.name}")
         else:
             name = f"{stored['Kind']}/{quote(stored['Name'], safe='', errors='replace')}.json"
             files[name] = json_file(entries.exported(stored))

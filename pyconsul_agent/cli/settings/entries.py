@@ -24,6 +24,7 @@ from pyconsul_agent.interfaces.http.config import entry_json, entry_of
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.config_rules import checked
 from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.config_api_gateway import HIDDEN_KEY
 from pyconsul_agent.structs.config_kinds import ConfigEntry
 from pyconsul_agent.wire.go import gojson
 
@@ -82,8 +83,22 @@ def read_files(directory: Directory, errors: list[str]) -> Written:
     return found
 
 
+def has_hidden_key(stored: Document) -> bool:
+    """Return whether this is a certificate whose private key the token may not read."""
+    return stored.get("PrivateKey") == HIDDEN_KEY
+
+
+def _parsed(document: Document) -> ConfigEntry | None:
+    try:
+        return entry_of(exported(document))
+    except ValueError:
+        return None
+
+
 def is_same(document: Document, stored: Document) -> bool:
     """Return whether writing a document would leave a stored entry as it is."""
+    if has_hidden_key(stored):  # only one key fits a certificate, so the certificates decide
+        stored = {**stored, "PrivateKey": getattr(_parsed(document), "private_key", HIDDEN_KEY)}
     return document == exported(stored) or _comparable(document) == _comparable(stored)
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, cast
 
 from pyconsul_agent.acl.envoy_json import require_mesh_write_for_entry, require_mesh_write_for_extensions
+from pyconsul_agent.acl.filters import HIDDEN
 from pyconsul_agent.acl.refusals import allow
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.visible import writes_config_name
@@ -27,6 +28,8 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.config_kinds import (
+    API_GATEWAY,
+    BOUND_API_GATEWAY,
     INLINE_CERTIFICATE,
     KINDS,
     REFERENCE_KINDS,
@@ -174,6 +177,18 @@ class ConfigEntries(StoreFamily):
 
         return replace(entry, hash=of_value(config_entry.content(entry)))
 
+    def _shown(self, entry: ConfigEntry, watch: WatchSet, who: ResolvedToken) -> ConfigEntry:
+        """Return a stored entry as the caller may see it."""
+        shown: Any = self._hashed(entry)
+        if kind_of(entry) == INLINE_CERTIFICATE:
+            from pyconsul_agent.acl.certificate_keys import reads_private_key
+
+            kinds = (API_GATEWAY, BOUND_API_GATEWAY)
+            gateways = (each for kind in kinds for each in config_entry.by_kind(self._store, watch, kind)[1])
+            if not reads_private_key(who.authorizer, name_of(entry), gateways):
+                shown = replace(shown, private_key=HIDDEN)
+        return cast(ConfigEntry, shown)
+
     def _stored(self, entry: ConfigEntry) -> bool:
         _, known = config_entry.get(self._store, WatchSet(), kind_of(entry), name_of(entry))
         return known is not None and config_entry.content(known) == config_entry.content(entry)
@@ -195,14 +210,18 @@ class ConfigEntries(StoreFamily):
         return ConfigEntryDeleteResponse(deleted=result is True or (op == DELETE_CAS and left is None))
 
     @queries(methods.CONFIG_ENTRY_GET, EntryView, row="entry")
-    def get(self, request: ConfigEntryQuery, store: Store, watch: WatchSet) -> ConfigEntryResponse:
+    def get(
+        self, request: ConfigEntryQuery, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> ConfigEntryResponse:
         """One entry, or none."""
         _refuse_unknown(request.kind)
         index, entry = config_entry.get(store, watch, request.kind, request.name)
-        return ConfigEntryResponse(index=index, entry=entry and self._hashed(entry))
+        return ConfigEntryResponse(index=index, entry=entry and self._shown(entry, watch, who))
 
     @queries(methods.CONFIG_ENTRY_LIST, EntryView)
-    def list(self, request: ConfigEntryQuery, store: Store, watch: WatchSet) -> IndexedConfigEntries:
+    def list(
+        self, request: ConfigEntryQuery, store: Store, watch: WatchSet, *, who: ResolvedToken
+    ) -> IndexedConfigEntries:
         """Entries of a kind, of all kinds if none is named."""
         if request.kind:
             _refuse_unknown(request.kind)
@@ -211,16 +230,18 @@ class ConfigEntries(StoreFamily):
             raise RPCError(f"filtering not supported for config entry kind={request.kind}")
         index, rows = config_entry.by_kind(store, watch, request.kind)
         kept = whole(filtered(expression, ServiceConfigEntry, rows)) or ()
-        return IndexedConfigEntries(index=index, kind=request.kind, entries=tuple(self._hashed(row) for row in kept))
+        return IndexedConfigEntries(
+            index=index, kind=request.kind, entries=tuple(self._shown(row, watch, who) for row in kept)
+        )
 
     @queries(methods.CONFIG_ENTRY_LIST_ALL, EntryView)
     def list_all(
-        self, request: ConfigEntryListAllRequest, store: Store, watch: WatchSet
+        self, request: ConfigEntryListAllRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> IndexedGenericConfigEntries:
         """Entries of several kinds, of those of 1.10 if none is named. An unknown kind has none."""
         wanted = frozenset(request.kinds or REFERENCE_KINDS)
         index, rows = config_entry.by_kind(store, watch, "")
-        kept = tuple(self._hashed(row) for row in rows if kind_of(row) in wanted)
+        kept = tuple(self._shown(row, watch, who) for row in rows if kind_of(row) in wanted)
         if not request.knows_header_fields:  # Consul's servers in a secondary datacenter replicate with this method
             from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
+from pyconsul_agent.acl.filters import HIDDEN
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import paced
@@ -23,6 +24,7 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_kinds import (
+    BOUND_API_GATEWAY,
     EXPORTED_SERVICES,
     KINDS,
     MESH,
@@ -42,6 +44,8 @@ from pyconsul_agent.structs.methods import CONFIG_ENTRY_LIST_ALL
 from pyconsul_agent.version import VersionGate
 
 PAUSE_S, PAUSE_MAX_S, WAIT_S = 1.0, 60.0, 60.0
+LOCAL_KINDS = (EXPORTED_SERVICES, BOUND_API_GATEWAY)
+"""Kinds that each datacenter has for itself."""
 SINCE_1_9 = (SERVICE_INTENTIONS, MESH)
 """Kinds that older servers cannot decode: copied once intentions are in entries, which shows that there is none."""
 
@@ -86,7 +90,7 @@ class EntryReplication:
         from pyconsul_agent.state import config_order
 
         moved = in_config_entries(self._store.tables)
-        kinds = tuple(kind for kind in KINDS if kind != EXPORTED_SERVICES and (moved or kind not in SINCE_1_9))
+        kinds = tuple(kind for kind in KINDS if kind not in LOCAL_KINDS and (moved or kind not in SINCE_1_9))
         reply = await self._fetch(kinds, after)
         there = config_order.by_key(self._storable(each for each in reply.entries or () if each is not None))
 
@@ -125,8 +129,10 @@ class EntryReplication:
         for given in entries:
             entry = entry_for_earlier_agents(given) if lacks_mesh_fields else given
             problem = (part := later_part(entry)) and self._gate.refusal("later_entries", part)
-            if not problem and (needed := needed_row(entry)) and needed[0] == "later_mesh_fields":
+            if not problem and (needed := needed_row(entry)) and needed[0] != "later_entries":
                 problem = self._gate.lacking_server(*needed)
+            if getattr(entry, "private_key", None) == HIDDEN:
+                problem = "the replication token needs mesh:write or acl:write to read the private key"
             if not problem:
                 kept.append(entry)
                 continue

@@ -1,0 +1,32 @@
+"""Decides who may read the private key of an `inline-certificate` entry.
+
+compat: Consul shows the key to every token with `mesh:read`. Here it also takes the right to replace the entry, to save
+a snapshot (which contains the key), or to act as a gateway that serves the certificate. Agents, Consul's included, read
+the entry with their gateway's token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from pyconsul_agent.acl.authorizer import Authorizer
+from pyconsul_agent.structs.config_api_gateway import APIGatewayConfigEntry, BoundAPIGatewayConfigEntry
+from pyconsul_agent.structs.config_kinds import INLINE_CERTIFICATE, ConfigEntry, name_of
+
+
+def reads_private_key(authorizer: Authorizer, certificate: str, gateways: Iterable[ConfigEntry]) -> bool:
+    """Return whether a token that may read a certificate may also read its key."""
+    if authorizer.mesh_write() or authorizer.acl_write():
+        return True
+    return any(_uses(each, certificate) and authorizer.service_write(name_of(each)) for each in gateways)
+
+
+def _uses(gateway: ConfigEntry, certificate: str) -> bool:
+    """The binding counts too: an agent serves a certificate until the leader has removed it from there."""
+    if isinstance(gateway, APIGatewayConfigEntry):
+        used = [each for listener in gateway.listeners or () for each in listener.tls.certificates or ()]
+    elif isinstance(gateway, BoundAPIGatewayConfigEntry):
+        used = [each for listener in gateway.listeners or () for each in listener.certificates or ()]
+    else:
+        return False
+    return any(each.kind == INLINE_CERTIFICATE and each.name.lower() == certificate.lower() for each in used)
