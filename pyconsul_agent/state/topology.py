@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state import config_entry, health, intention, virtual_ip
@@ -13,6 +14,8 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.config_kinds import (
+    API_GATEWAY,
+    BOUND_API_GATEWAY,
     INGRESS_GATEWAY,
     SERVICE_DEFAULTS,
     SERVICE_RESOLVER,
@@ -52,7 +55,7 @@ class Mesh:
         self._proxies = [row.service.proxy for row in store.tables.services.lookup("kind", CONNECT_PROXY.encode())]
 
     def around(self, name: str, kind: str, shows: Callable[[str], bool] = lambda name: True) -> ServiceTopology:
-        """The neighbors of a service or an ingress gateway.
+        """The neighbors of a service, an ingress gateway or an API gateway.
 
         A neighbor that `shows` refuses is only named, so that the reply's filter can say that it left one out: its
         instances are not read, and the chains of its other upstreams are not compiled.
@@ -66,6 +69,11 @@ class Mesh:
                 upstreams |= dict.fromkeys(targets[link.upstream], REGISTRATION)
             elif name in targets[link.upstream]:
                 downstreams[link.downstream] = REGISTRATION
+        for gateway, services in self._behind_api_gateways():
+            if gateway == name and kind == API_GATEWAY:
+                upstreams |= dict.fromkeys(services, REGISTRATION)
+            elif name in services:
+                downstreams[gateway] = REGISTRATION
         upstreams.pop(name, None)
         _, endpoints = health.service_nodes(self._store, self._watch, name, connect=True)
         modes = {row.service.proxy.mode for row in endpoints if row.service is not None}
@@ -79,6 +87,14 @@ class Mesh:
             upstream_sources=upstreams,
             downstream_sources=downstreams,
         )
+
+    def _behind_api_gateways(self) -> list[tuple[str, list[str]]]:
+        """Return each API gateway with the services at which its bound routes end."""
+        bindings: list[Any] = config_entry.by_kind(self._store, self._watch, BOUND_API_GATEWAY)[1]
+        return [
+            (each.name, [target for service in each.services or () for target in self._targets(service)])
+            for each in bindings
+        ]
 
     def allowed_upstreams(self, name: str) -> dict[str, str]:
         """The services with an instance or a virtual IP that intentions let a service call, each with the reason."""
@@ -148,6 +164,10 @@ class Mesh:
         return tuple(found) or None
 
     def _protocol(self, name: str, kind: str) -> str:
+        if kind == API_GATEWAY:
+            gateway: Any = config_entry.get(self._store, self._watch, API_GATEWAY, name)[1]
+            spoken = {each.protocol for each in gateway.listeners or ()} if gateway else set()
+            return str(spoken.pop()) if len(spoken) == 1 else "tcp"
         if kind != INGRESS_GATEWAY:
             return config_entry.protocol_of(self._store.tables, name)
         protocols = {row.protocol for row in self._store.tables.gateway_services.scan(gateway_prefix(name))}

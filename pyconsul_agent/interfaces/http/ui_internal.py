@@ -174,7 +174,7 @@ class InternalUI(ServerHandlers):
         if "kind" not in request.query:
             raise HTTPError(400, "Missing service kind")
         kind = request.query.get("kind")
-        if kind not in ("", "ingress-gateway"):
+        if kind not in ("", "ingress-gateway", "api-gateway"):
             raise HTTPError(400, f"Unsupported service kind {quote(kind)}")
         asked = ServiceSpecificRequest(**fields, service_name=name, service_kind=kind)
         reply = await self._ask(methods.INTERNAL_SERVICE_TOPOLOGY, asked)

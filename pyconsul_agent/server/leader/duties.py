@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -25,10 +26,11 @@ from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimer
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper
 from pyconsul_agent.server.methods import ServerMethods
 from pyconsul_agent.server.protocols import Proposer, ServerEnrollment
-from pyconsul_agent.state import system
+from pyconsul_agent.state import config_entry, system
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.config_kinds import API_GATEWAY, BOUND_API_GATEWAY, HTTP_ROUTE, TCP_ROUTE
 from pyconsul_agent.structs.health import EXTERNAL_CHECKS
 from pyconsul_agent.structs.requests import AutopilotSetConfigRequest
 from pyconsul_agent.version import VersionGate
@@ -36,6 +38,8 @@ from pyconsul_agent.wire import msgpack
 
 EXTERNAL_CHECKS_LOOK_S = 10.0
 CONNECT_POLL_S = 10.0
+GATEWAY_KINDS = (API_GATEWAY, BOUND_API_GATEWAY, HTTP_ROUTE, TCP_ROUTE)
+GATEWAYS_PAUSE_S, GATEWAYS_RETRY_S = 0.05, 5.0
 
 
 def make_autopilot(core: Core, *, is_enrolled: bool) -> Autopilot:
@@ -127,6 +131,7 @@ def make_leader_loop(
             ("connect CA", connect.run),
             ("peering", peering),
             ("virtual IPs", follow_transparent_mode),
+            ("API gateways", partial(_control_api_gateways, core, VersionGate(config.presented, servers))),
             ("external checks", partial(_watch_external_checks, core, VersionGate(config.presented, servers))),
         ),
         later=(*methods.federation.duties(), ("intentions", migration.run), ("features", features.run)),
@@ -147,6 +152,31 @@ async def _watch_external_checks(core: Core, gate: VersionGate) -> None:
 
         duty = duty or UnattendedChecks(core.store, core.raft, gate, core.env.clock.monotonic, core.log)
         await duty.look()
+
+
+async def _control_api_gateways(core: Core, gate: VersionGate) -> None:
+    """Update the statuses and bindings of API gateways after each change of a config entry. Raises RPCError."""
+    store = core.store
+    while True:
+        watch, changed = WatchSet(), asyncio.Event()
+        entries = [config_entry.by_kind(store, watch, kind)[1] for kind in GATEWAY_KINDS]
+        if is_used := any(entries):
+            watch.table(config_entry.CONFIG_ENTRIES)  # certificates and the protocols of services count too
+        token = store.watchers.register(watch, changed.set)
+        try:
+            is_blocked = is_used and bool(gate.refusal("later_entries", "an API gateway"))
+            if is_used and not is_blocked:
+                from pyconsul_agent.server.leader.api_gateways import reconcile_gateways
+
+                await reconcile_gateways(store, core.raft, core.env.clock, core.config.datacenter)
+            if token is None or is_blocked:
+                await sleep(GATEWAYS_RETRY_S)
+            else:
+                await changed.wait()
+                await sleep(GATEWAYS_PAUSE_S)
+        finally:
+            if token is not None:
+                store.watchers.unregister(token)
 
 
 class InitialWrites:

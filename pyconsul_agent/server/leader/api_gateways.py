@@ -1,0 +1,40 @@
+"""The leader's controller for API gateways: it stores the statuses and bindings that `state.api_gateway` computes."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import groupby
+
+from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.pacing import paced
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.state.api_gateway import Write, pending_writes
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.base import instant
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.config_kinds import kind_of
+from pyconsul_agent.structs.config_requests import ConfigEntryRequest
+
+BATCH_MAX = 64
+
+
+async def reconcile_gateways(store: Store, proposer: Proposer, clock: Clock, datacenter: str) -> None:
+    """Bring all statuses and bindings up to date once. Raises RPCError.
+
+    A user may change or delete an entry between our read and our write. Each write is a compare-and-set, so it then
+    does nothing, and cannot bring back the old entry. The user's change also starts the next pass.
+    """
+
+    async def apply(write: Write) -> None:
+        request = ConfigEntryRequest(op=write.op, datacenter=datacenter, entry=write.entry)
+        await propose(proposer, CommandType.CONFIG_ENTRY, request)
+
+    writes = await paced(pending_writes(store.tables, instant(clock.wall_ns())))
+    for _, group in groupby(writes, key=lambda write: kind_of(write.entry)):
+        of_kind = list(group)
+        for start in range(0, len(of_kind), BATCH_MAX):
+            results = await asyncio.gather(*map(apply, of_kind[start : start + BATCH_MAX]), return_exceptions=True)
+            for result in results:
+                if result is not None:
+                    raise result

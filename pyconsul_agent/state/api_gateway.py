@@ -1,0 +1,264 @@
+"""Computes what the leader stores for API gateways: the `Status` of gateways and routes, and `bound-api-gateway`.
+
+The result depends only on the config entries. The leader writes what differs from the stored entries, so any leader
+reaches the same state from any starting point, and then writes nothing. Types, reasons and most messages are Consul's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.record import Record, replace
+from pyconsul_agent.state import config_entry
+from pyconsul_agent.state.discovery_chain import Evaluation, compile_chain
+from pyconsul_agent.state.store import Tables
+from pyconsul_agent.structs.api_gateway_rules import hosts_of, names_listener, services_of
+from pyconsul_agent.structs.base import GoTime
+from pyconsul_agent.structs.config_api_gateway import (
+    APIGatewayConfigEntry,
+    APIGatewayListener,
+    BoundAPIGatewayConfigEntry,
+    BoundAPIGatewayListener,
+    Condition,
+    ControlledEntry,
+    HTTPRouteConfigEntry,
+    ResourceReference,
+    Route,
+    Status,
+)
+from pyconsul_agent.structs.config_kinds import API_GATEWAY, BOUND_API_GATEWAY, HTTP_ROUTE, TCP_ROUTE, ConfigEntry
+from pyconsul_agent.structs.slices import Steps
+from pyconsul_agent.wire.envoy_routes import route_problems
+from pyconsul_agent.wire.go.gotypes import quote
+
+SET_STATUS, UPSERT, DELETE = "upsert-with-status-cas", "upsert-cas", "delete-cas"
+ROUTES_PER_SLICE = 32
+WHOLE_ENTRY = ResourceReference()
+
+
+class Write(Record):
+    """One command for the log. It applies only if the stored entry still has this entry's `ModifyIndex`."""
+
+    op: str
+    entry: ConfigEntry
+
+
+def pending_writes(tables: Tables, now: GoTime) -> Steps[list[Write]]:
+    """Return the writes that bring statuses and bindings up to date, in the order in which to apply them.
+
+    A gateway's status comes first, because Consul's agents must see a conflict before they see its second route.
+    The routes come last, so that a route reports `Bound` only when it is.
+    """
+    gateways = {entry.name: _Gateway(entry, tables) for entry in _entries(tables, API_GATEWAY)}
+    stored_bindings = {entry.name.lower(): entry for entry in _entries(tables, BOUND_API_GATEWAY)}
+    routes: list[Route] = [*_entries(tables, HTTP_ROUTE), *_entries(tables, TCP_ROUTE)]
+    routes.sort(key=lambda route: route.create_index)  # of two equal matches, the older route's wins
+
+    protocols: dict[str, str] = {}
+    acceptances = []
+    for count, route in enumerate(routes, 1):
+        acceptance = _acceptance(route, tables, protocols)
+        acceptances.append(acceptance)
+        for parent in route.parents or ():
+            if parent.name in gateways:
+                gateways[parent.name].bind(route, parent, is_accepted=acceptance.status == "True")
+        if count % ROUTES_PER_SLICE == 0:
+            yield
+
+    writes: list[Write] = []
+    for gateway in gateways.values():
+        writes += _status_write(gateway.entry, gateway.conditions(), now)
+    for gateway in gateways.values():
+        writes += _binding_write(gateway.binding(), stored_bindings.pop(gateway.entry.name.lower(), None))
+    writes += [Write(DELETE, orphan) for orphan in stored_bindings.values()]
+    for route, acceptance in zip(routes, acceptances, strict=True):
+        bindings = [_parent_condition(route, parent, gateways) for parent in route.parents or ()]
+        writes += _status_write(route, [acceptance, *bindings], now)
+    return writes
+
+
+def _entries(tables: Tables, kind: str) -> list[Any]:
+    return tables.config_entries.scan(config_entry.entry_key(kind, ""))
+
+
+def _condition(kind: str, holds: bool, reason: str, message: str, about: ResourceReference = WHOLE_ENTRY) -> Condition:
+    return Condition(type=kind, status=str(holds), reason=reason, message=message, resource=about)
+
+
+def _reference(route: Route) -> ResourceReference:
+    return ResourceReference(kind=route.KIND, name=route.name)
+
+
+# --- routes -----------------------------------------------------------------------------------------------------
+
+
+def _acceptance(route: Route, tables: Tables, protocols: dict[str, str]) -> Condition:
+    """Return whether a route is valid, whatever its gateways are. `protocols` caches those of the services."""
+    names = [service.name for service in services_of(route)]
+    if not names:
+        message = "route must target at least one upstream service"
+        return _condition("Accepted", False, "NoUpstreamServicesTargeted", message)
+    if problem := next(_route_problems(route, names, tables, protocols), None):
+        return _condition("Accepted", False, "InvalidDiscoveryChain", problem)
+    return _condition("Accepted", True, "Accepted", "route is valid")
+
+
+def _route_problems(route: Route, names: Sequence[str], tables: Tables, protocols: dict[str, str]) -> Iterator[str]:
+    """compat: every service counts. In Consul the last one decides."""
+    if isinstance(route, HTTPRouteConfigEntry):
+        yield from route_problems(route)
+    for name in names:
+        if name not in protocols:
+            asked = Evaluation(name, config_entry.TRIAL_DATACENTER, config_entry.TRIAL_TRUST_DOMAIN)
+            try:
+                protocols[name] = compile_chain(asked, config_entry.chain_entries(tables, name)[0]).protocol
+            except RPCError as error:
+                yield str(error)
+                continue
+        if protocols[name] != route.PROTOCOL:
+            detail = f"service {quote(name)} has protocol {quote(protocols[name])}"
+            yield f"route protocol does not match targeted service protocol: {detail}"
+
+
+def _parent_condition(route: Route, parent: ResourceReference, gateways: Mapping[str, _Gateway]) -> Condition:
+    if parent.name not in gateways:
+        return _condition("Bound", False, "GatewayNotFound", "gateway was not found", parent)
+    gateway = gateways[parent.name]
+    if refusal := gateway.refusals.get((_reference(route), parent)):
+        return _condition("Bound", False, "FailedToBind", refusal, parent)
+    message = "successfully bound route"
+    for listener in gateway.listeners_named_by(parent):
+        if listener.protocol == route.PROTOCOL and gateway.has_conflict(listener):
+            message += f", but listener {listener.name} is closed because it has more than one route"
+    return _condition("Bound", True, "Bound", message, parent)
+
+
+# --- gateways ---------------------------------------------------------------------------------------------------
+
+
+class _Gateway:
+    """One gateway while routes are bound to it. `refusals` has the reason for each route and parent that failed."""
+
+    def __init__(self, entry: APIGatewayConfigEntry, tables: Tables) -> None:
+        self.entry = entry
+        self.refusals: dict[tuple[ResourceReference, ResourceReference], str] = {}
+        self._listeners = entry.listeners or ()
+        self._routes: dict[str, dict[ResourceReference, None]] = {each.name: {} for each in self._listeners}
+        self._services: dict[str, dict[ResourceReference, None]] = {}
+        self._missing = {
+            certificate
+            for listener in self._listeners
+            for certificate in listener.tls.certificates or ()
+            if tables.config_entries.get(config_entry.entry_key(certificate.kind, certificate.name)) is None
+        }
+
+    def listeners_named_by(self, parent: ResourceReference) -> list[APIGatewayListener]:
+        return [each for each in self._listeners if names_listener(parent, self.entry.name, each)]
+
+    def bind(self, route: Route, parent: ResourceReference, *, is_accepted: bool) -> None:
+        """Attach a route to each listener that the parent names and that can take it."""
+        named = self.listeners_named_by(parent)
+        refusals = [self._refusal(route, listener, is_accepted) for listener in named]
+        fitting = [listener for listener, refusal in zip(named, refusals, strict=True) if refusal is None]
+        if not fitting:
+            unknown = f"failed to bind route {route.name} to gateway {self.entry.name}"
+            unknown += f" with listener '{parent.section_name}'"
+            self.refusals[_reference(route), parent] = "; ".join(dict.fromkeys(filter(None, refusals))) or unknown
+            return
+        for listener in fitting:
+            self._routes[listener.name][_reference(route)] = None
+        for service in services_of(route):
+            self._services.setdefault(service.name, {})[_reference(route)] = None
+
+    def _refusal(self, route: Route, listener: APIGatewayListener, is_accepted: bool) -> str | None:
+        failed = f"failed to bind route to gateway {self.entry.name}"
+        if self._missing:
+            return f"{failed}: gateway has not been accepted"
+        if not is_accepted:
+            return f"{failed}: route has not been accepted"
+        if listener.protocol != route.PROTOCOL:
+            failed = f"failed to bind route {route.name} to gateway {self.entry.name}"
+            return f"{failed}: listener {listener.name} is not a {route.PROTOCOL} listener"
+        if isinstance(route, HTTPRouteConfigEntry) and not hosts_of(route, listener):
+            return f"{failed}: listener {listener.name} does not have any hostnames that match the route"
+        return None
+
+    def has_conflict(self, listener: APIGatewayListener) -> bool:
+        """Return whether the port of a TCP listener has several routes. Listeners may share a port."""
+        if listener.protocol != "tcp":
+            return False
+        sharing = [each for each in self._listeners if each.port == listener.port]
+        return len({route for each in sharing for route in self._routes[each.name]}) > 1
+
+    def conditions(self) -> list[Condition]:
+        if self._missing:
+            found = [_condition("Accepted", False, "InvalidCertificates", "gateway references invalid certificates")]
+        else:
+            found = [_condition("Accepted", True, "Accepted", "gateway is valid")]
+        for listener in self._listeners:
+            about = ResourceReference(kind=API_GATEWAY, name=self.entry.name, section_name=listener.name)
+            if missing := [each for each in listener.tls.certificates or () if each in self._missing]:
+                message = "; ".join(f"certificate {quote(each.name)} not found" for each in missing)
+                found.append(_condition("ResolvedRefs", False, "InvalidCertificateRef", message, about))
+            else:
+                found.append(_condition("ResolvedRefs", True, "ResolvedRefs", "resolved refs", about))
+            if self.has_conflict(listener):
+                message = "TCP-based listeners currently only support binding a single route"
+                found.append(_condition("Conflicted", True, "RouteConflict", message, about))
+            else:
+                found.append(_condition("Conflicted", False, "NoConflict", "listener has no route conflicts", about))
+        return found
+
+    def binding(self) -> BoundAPIGatewayConfigEntry:
+        listeners = []
+        for listener in self._listeners:
+            present = tuple(each for each in listener.tls.certificates or () if each not in self._missing)
+            routes = tuple(self._routes[listener.name])
+            listeners.append(
+                BoundAPIGatewayListener(name=listener.name, routes=routes or None, certificates=present or None)
+            )
+        services = {name: tuple(routes) for name, routes in sorted(self._services.items())}
+        return BoundAPIGatewayConfigEntry(
+            kind=BOUND_API_GATEWAY, name=self.entry.name, listeners=tuple(listeners), services=services or None
+        )
+
+
+# --- comparing with what is stored ------------------------------------------------------------------------------
+
+
+def _subject(condition: Condition) -> tuple[str, str, str, str]:
+    about = condition.resource or WHOLE_ENTRY
+    return condition.type, about.kind, about.name, about.section_name
+
+
+def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: GoTime) -> list[Write]:
+    """A condition keeps its `LastTransitionTime` for as long as its status and its reason stay."""
+    stored = sorted(entry.status.conditions or (), key=_subject)
+    previous = {_subject(each): each for each in stored}
+    wanted = []
+    for condition in sorted(conditions, key=_subject):
+        before = previous.get(_subject(condition))
+        if before is not None and (before.status, before.reason) == (condition.status, condition.reason):
+            wanted.append(replace(before, message=condition.message))
+        else:
+            wanted.append(replace(condition, last_transition_time=now))
+    if wanted == stored:
+        return []
+    return [Write(SET_STATUS, replace(entry, status=Status(conditions=tuple(wanted))))]
+
+
+def _binding_write(wanted: BoundAPIGatewayConfigEntry, stored: BoundAPIGatewayConfigEntry | None) -> list[Write]:
+    if stored is None:
+        return [Write(UPSERT, wanted)]
+    if _meaning(stored) == _meaning(wanted):
+        return []
+    return [Write(UPSERT, replace(wanted, modify_index=stored.modify_index))]
+
+
+def _meaning(entry: BoundAPIGatewayConfigEntry) -> object:
+    """Return a binding without the order of its references, in which a Consul leader differs."""
+    listeners = [(each.name, set(each.routes or ()), set(each.certificates or ())) for each in entry.listeners or ()]
+    services = {name: set(routes) for name, routes in (entry.services or {}).items() if routes}
+    return entry.name, listeners, services
