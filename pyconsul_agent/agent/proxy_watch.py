@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
+from pyconsul_agent.agent.api_gateway_watch import read_gateway
 from pyconsul_agent.agent.cache import CA_ROOTS, HEALTH_NODES, QUERY_EXECUTE, Cache, Cached, Kind
 from pyconsul_agent.agent.mesh_gateway_watch import MeshGatewayWatch
 from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, Answer, ProxyReads
@@ -34,7 +35,7 @@ from pyconsul_agent.structs.requests import (
     ServiceSpecificRequest,
 )
 from pyconsul_agent.structs.unsupported import Unsupported
-from pyconsul_agent.xds import ingress
+from pyconsul_agent.xds import api_gateway, ingress
 from pyconsul_agent.xds.clusters import PREPARED_QUERY, is_ready
 from pyconsul_agent.xds.outbound import query_chain, upstream_id
 from pyconsul_agent.xds.settings import Settings
@@ -99,6 +100,7 @@ class ProxyWatch:
         self._problems = []
         join = {
             MESH_GATEWAY_KIND: self._mesh_gateway,
+            kinds.API_GATEWAY: self._api_gateway,
             kinds.INGRESS_GATEWAY: self._ingress,
             kinds.TERMINATING_GATEWAY: self._terminating,
         }
@@ -168,6 +170,14 @@ class ProxyWatch:
             self._reads, self._sites, asked, chain_of=self._chain, leaf=lambda: self._leaf(""), report=self._report
         )
         return watch.snapshot(base)
+
+    def _api_gateway(self, base: ProxySnapshot) -> ProxySnapshot | None:
+        name = base.service.service
+        leaf, gateway = self._leaf(name).value, read_gateway(name, self._entry, self._report)
+        if gateway is None:
+            return None
+        upstreams = self._upstreams(base, api_gateway.upstreams_of(gateway))
+        return None if leaf is None else replace(base, leaf=leaf, upstreams=upstreams, api_gateway=gateway)
 
     def _terminating(self, base: ProxySnapshot) -> ProxySnapshot | None:
         if (links := self._links(base.service)) is None:

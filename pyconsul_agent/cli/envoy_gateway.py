@@ -15,7 +15,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
 from pyconsul_agent.structs.unsupported import Unsupported
 
-SERVED = ("ingress-gateway", "mesh-gateway", "terminating-gateway")
+SERVED = ("api-gateway", "ingress-gateway", "mesh-gateway", "terminating-gateway")
 DEFAULT_PORT = 8443
 
 
@@ -24,10 +24,8 @@ def kind_of(context: Context) -> str:
     name = context.text("gateway") or ("mesh" if context.on("mesh-gateway") else "")
     if context.on("expose-servers"):
         raise ValueError(f"-expose-servers: {Unsupported.WAN_FEDERATION.refusal()}")
-    if name == "api":
-        raise ValueError("API gateways are not supported by this agent")
     if name and f"{name}-gateway" not in SERVED:
-        raise ValueError("Gateway must be one of: mesh, terminating or ingress")
+        raise ValueError("Gateway must be one of: api, mesh, terminating or ingress")
     if context.on("register") and not name:
         raise ValueError("Auto-Registration can only be used for gateways")
     return name and f"{name}-gateway"
@@ -54,7 +52,7 @@ def local_address(context: Context) -> str:
 
 
 def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
-    """Register the gateway, with a TCP check."""
+    """Register the gateway, with a TCP check. An API gateway gets none, because its ports depend on its routes."""
     name = context.text("service") or kind
     lan, wan = (_address(flag, context.text(flag)) for flag in ("address", "wan-address"))
     check = {
@@ -64,7 +62,9 @@ def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
         "DeregisterCriticalServiceAfter": context.text("deregister-after-critical"),
     }
     tagged = {tag: each for tag, each in (("lan", lan), ("wan", wan)) if each["Address"]}
-    service = {"Kind": kind, "Name": name, "ID": proxy_id, **lan, "TaggedAddresses": tagged, "Check": check}
+    service = {"Kind": kind, "Name": name, "ID": proxy_id, **lan, "TaggedAddresses": tagged}
+    if kind != "api-gateway":
+        service["Check"] = check
     if binding := _binding(context, lan["Address"], wan["Address"]):
         service["Proxy"] = {"Config": {"envoy_gateway_no_default_bind": True, **binding}}
     try:

@@ -8,7 +8,7 @@ from pyconsul_agent.errors import multi_error
 from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition, Upstream
 
 CONNECT_PROXY = "connect-proxy"
-GATEWAYS = ("mesh-gateway", "terminating-gateway", "ingress-gateway")
+GATEWAYS = ("mesh-gateway", "terminating-gateway", "ingress-gateway", "api-gateway")
 DESTINATION_TYPES = ("", "service", "prepared_query")
 LOOPBACK = "127.0.0.1"
 NATIVE_WITHOUT_PORT = "Port or SocketPath must be set for a Connect native service."

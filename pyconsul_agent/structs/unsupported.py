@@ -13,7 +13,7 @@ from typing import Any
 from pyconsul_agent.structs.catalog import ConnectProxyConfig
 from pyconsul_agent.version import ENVOY_VERSION_MIN
 
-SERVED_PROXIES = ("connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway")
+SERVED_PROXIES = ("connect-proxy", "api-gateway", "ingress-gateway", "mesh-gateway", "terminating-gateway")
 CA_PROVIDERS = ("consul", "vault")
 NOT_FOR_VAULT = ("rootpkinamespace", "intermediatepkinamespace", "privatekey")
 VAULT_LOGINS = ("approle", "cert", "github", "jwt", "kubernetes", "ldap", "okta", "radius", "userpass")
@@ -26,7 +26,7 @@ _ENVOY_MIN = "{}.{}".format(*ENVOY_VERSION_MIN)
 class Unsupported(enum.Enum):
     """Each row has the words of the refusal, with `{}` for what varies, and its effect on a cluster that moves."""
 
-    GATEWAY_KIND = "{} is not supported by this agent", "API gateways: only agents of Consul configure them"
+    GATEWAY_KIND = "{} is not supported by this agent", "proxies of an unknown kind: they get no configuration"
     WAN_FEDERATION = (
         "WAN federation through mesh gateways is not supported by this agent",
         "mesh gateways that federate servers: they carry only the mesh's traffic, so servers must reach each other",

@@ -37,6 +37,7 @@ CLUSTERS = TYPE_PREFIX + "envoy.config.cluster.v3.Cluster"
 ENDPOINTS = TYPE_PREFIX + "envoy.config.endpoint.v3.ClusterLoadAssignment"
 LISTENERS = TYPE_PREFIX + "envoy.config.listener.v3.Listener"
 ROUTES = TYPE_PREFIX + "envoy.config.route.v3.RouteConfiguration"
+SECRETS = TYPE_PREFIX + "envoy.extensions.transport_sockets.tls.v3.Secret"
 
 
 def typed(message: str, document: Document) -> Document:

@@ -11,7 +11,16 @@ from collections.abc import Mapping
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import MutableRecord, field
-from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, DeltaRequest, DeltaResponse, Resource
+from pyconsul_agent.wire.xds import (
+    CLUSTERS,
+    ENDPOINTS,
+    LISTENERS,
+    ROUTES,
+    SECRETS,
+    DeltaRequest,
+    DeltaResponse,
+    Resource,
+)
 
 NAME_CHARACTERS_MAX = 1024 * 1024
 """Of all names that are subscribed to, for each type."""
@@ -79,7 +88,7 @@ class Delta:
     def receive(self, request: DeltaRequest) -> None:
         """Other types are never answered. Raises DecodeError."""
         kind = request.type_url
-        if kind not in (CLUSTERS, ENDPOINTS, LISTENERS, ROUTES):
+        if kind not in (CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, SECRETS):
             return
         if kind not in self._subscriptions:
             held = dict.fromkeys(request.initial_versions or (), UNKNOWN)
@@ -110,7 +119,7 @@ class Delta:
 
     def take(self) -> list[DeltaResponse]:
         """The responses that are due, in order."""
-        due = self._respond(CLUSTERS) + self._respond(ENDPOINTS)
+        due = self._respond(CLUSTERS) + self._respond(ENDPOINTS) + self._respond(SECRETS)
         if self._is_idle(CLUSTERS, ENDPOINTS):
             due += self._respond(LISTENERS, removing=True) + self._respond(ROUTES)
         if LISTENERS in self._subscriptions and self._is_idle(*self._subscriptions):
@@ -129,7 +138,7 @@ class Delta:
         subscription = self._subscriptions.get(kind)
         if self._wanted is None or subscription is None or subscription.unacknowledged is not None:
             return []
-        wanted = self._wanted[kind]
+        wanted = self._wanted.get(kind, {})
         subscription.suspects &= wanted.keys()
         changed = _changed(subscription, wanted)
         removed = sorted(subscription.versions.keys() - wanted.keys()) if removing and self._is_complete else []

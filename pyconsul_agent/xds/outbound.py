@@ -106,7 +106,7 @@ def route_rows(chain: CompiledDiscoveryChain) -> list[Document]:
         to = rule.destination or ServiceRouteDestination()
         if node.resolver is not None and not to.request_timeout:
             to = replace(to, request_timeout=node.resolver.request_timeout)
-        action = _forwarding(chain, node) | _handling(to)
+        action = _forwarding(chain, node) | handling(to)
         rows.append({"match": _match(match), "route": action, **elements.header_changes(to)})
     return rows
 
@@ -157,7 +157,8 @@ def _hash_source(policy: HashPolicy) -> Document | None:
     return {policy.field: sources[policy.field]} if policy.field in sources else None
 
 
-def _handling(destination: ServiceRouteDestination) -> Document:
+def handling(destination: ServiceRouteDestination) -> Document:
+    """Return the fields of a route's action for its rewrite, timeouts and retries."""
     codes = list(destination.retry_on_status_codes or ())
     causes = [*(destination.retry_on or ()), *(["connect-failure"] if destination.retry_on_connect_failure else [])]
     causes += ["retriable-status-codes"] if codes else []

@@ -11,11 +11,21 @@ from contextlib import contextmanager
 from functools import partial
 
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.config_kinds import INGRESS_GATEWAY, TERMINATING_GATEWAY
+from pyconsul_agent.structs.config_kinds import API_GATEWAY, INGRESS_GATEWAY, TERMINATING_GATEWAY
 from pyconsul_agent.structs.peering import MESH_GATEWAY_KIND
 from pyconsul_agent.structs.unsupported import Unsupported
-from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, Document, Resource, packed
-from pyconsul_agent.xds import clusters, inbound, ingress, listeners, mesh_gateway, outbound, terminating, transparent
+from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, SECRETS, Document, Resource, packed
+from pyconsul_agent.xds import (
+    api_gateway,
+    clusters,
+    inbound,
+    ingress,
+    listeners,
+    mesh_gateway,
+    outbound,
+    terminating,
+    transparent,
+)
 from pyconsul_agent.xds.settings import HTTP, Settings
 from pyconsul_agent.xds.snapshot import Destination, MeshRoutes, ProxySnapshot, ResolvedUpstream, Transparent
 
@@ -39,6 +49,7 @@ class ProxyResources:
             )
         kinds = {
             MESH_GATEWAY_KIND: self._add_mesh_gateway,
+            API_GATEWAY: self._add_api_gateway,
             INGRESS_GATEWAY: self._add_ingress,
             TERMINATING_GATEWAY: self._add_terminating,
         }
@@ -163,6 +174,24 @@ class ProxyResources:
                     if not any(resolved.instances.values()):
                         self.absent.add(resolved.upstream.destination_name)
                 for kind, documents in ((ROUTES, tables), (LISTENERS, opened)):
+                    for document in documents:
+                        self._add(kind, document)
+
+    def _add_api_gateway(self) -> None:
+        snapshot = self._snapshot
+        assert snapshot.api_gateway is not None
+        self.resources[SECRETS] = {}
+        for resolved in snapshot.upstreams:
+            with self._part(f"service {resolved.upstream.destination_name}"):
+                self._add_clusters(resolved)
+            if not any(resolved.instances.values()):
+                self.absent.add(resolved.upstream.destination_name)
+        for port in api_gateway.ports_of(snapshot.api_gateway):
+            with self._part(f"listener on port {port.number}"):
+                if port.protocol in HTTP:
+                    self._add(ROUTES, api_gateway.route_table(snapshot, port, self.problems.append))
+                opened, secrets = api_gateway.listeners_and_secrets(snapshot, port)
+                for kind, documents in ((SECRETS, secrets), (LISTENERS, opened)):
                     for document in documents:
                         self._add(kind, document)
 

@@ -4,6 +4,7 @@
 |---------------------|---------------------|---------------------|
 | sidecar             | its own service     | of its registration |
 | ingress gateway     | none                | of its config entry |
+| API gateway         | none                | of its routes       |
 | terminating gateway | the linked services | none                |
 | mesh gateway        | none                | none                |
 """
@@ -14,6 +15,7 @@ from collections.abc import Mapping, Sequence
 
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.catalog import ExposePath, GatewayService, NodeService, Upstream
+from pyconsul_agent.structs.config_api_gateway import APIGatewayConfigEntry, Certificate, ResourceReference, Route
 from pyconsul_agent.structs.config_entry import IngressGatewayConfigEntry, MeshConfigEntry
 from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
 from pyconsul_agent.structs.config_options import DestinationConfig
@@ -149,6 +151,14 @@ class MeshRoutes(Record, kw_only=True):
     peering_servers: Mapping[str, PeeringServers] = field(default_factory=dict)
 
 
+class APIGateway(Record):
+    """An API gateway's entry, the routes that are bound to each listener by its name, and the known certificates."""
+
+    entry: APIGatewayConfigEntry
+    routes: Mapping[str, Sequence[Route]]
+    certificates: Mapping[ResourceReference, Certificate]
+
+
 class ProxySnapshot(Record, kw_only=True):
     """`leaf` is the proxy's own, for upstreams. Unless `is_complete`, some parts are still being looked up."""
 
@@ -162,6 +172,7 @@ class ProxySnapshot(Record, kw_only=True):
     transparent: Transparent | None = None
     ingress: IngressGatewayConfigEntry | None = None
     mesh_routes: MeshRoutes | None = None
+    api_gateway: APIGateway | None = None
     exposed_checks: Sequence[ExposePath] = ()
     agent_address: str = ""
     is_complete: bool = True

@@ -167,7 +167,7 @@ ENVOY = Command(
         Flag("prometheus-ca-path", "string", "Folder of such authorities."),
         Flag("envoy-ready-bind-address", "string", "IP address at which Envoy answers /ready."),
         Flag("envoy-ready-bind-port", "int", "Port at which Envoy answers /ready.", default=0),
-        Flag("gateway", "string", "Run a gateway: ingress, mesh or terminating."),
+        Flag("gateway", "string", "Run a gateway: api, ingress, mesh or terminating."),
         Flag("register", "bool", "Register the gateway at the agent first."),
         Flag("service", "string", "Name of the gateway. Unset, its kind, such as mesh-gateway."),
         Flag("address", "string", "The gateway's address, as host:port or a template; the port is 8443 if left out. "

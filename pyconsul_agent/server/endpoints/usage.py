@@ -52,7 +52,7 @@ class UsageOperator(StoreFamily):
         counted = ServiceUsage(
             services=len({each.service.lower() for each in services}),
             service_instances=len(services),
-            connect_service_instances={kind: kinds[kind] for kind in (NATIVE, CONNECT_PROXY, "api-gateway", *GATEWAYS)},
+            connect_service_instances={kind: kinds[kind] for kind in (NATIVE, CONNECT_PROXY, *GATEWAYS)},
             billable_service_instances=sum(not each.kind and each.service != "consul" for each in services),
             nodes=len(self._store.tables.nodes),
         )

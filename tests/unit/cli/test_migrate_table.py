@@ -46,7 +46,7 @@ def query(**fields):
 
 
 EXAMPLES = {
-    "GATEWAY_KIND": sidecar(kind="api-gateway"),
+    "GATEWAY_KIND": sidecar(kind="later-gateway"),
     "PEER_QUERY": query(Service={"Failover": {"Targets": [{"Peer": "other"}]}}),
     "WAN_FEDERATION": (
         "services",

@@ -1,0 +1,53 @@
+"""Collects the config entries of an API gateway for its snapshot: listeners, bound routes and certificates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from pyconsul_agent.agent.proxy_reads import Answer
+from pyconsul_agent.structs.api_gateway_rules import names_listener
+from pyconsul_agent.structs.config_api_gateway import (
+    APIGatewayConfigEntry,
+    APIGatewayListener,
+    BoundAPIGatewayConfigEntry,
+    Certificate,
+    ResourceReference,
+    Route,
+)
+from pyconsul_agent.structs.config_kinds import API_GATEWAY, BOUND_API_GATEWAY, ConfigEntry
+from pyconsul_agent.structs.config_requests import ConfigEntryResponse
+from pyconsul_agent.xds.snapshot import APIGateway
+
+ReadEntry = Callable[[str, str], Answer[ConfigEntryResponse]]
+
+
+def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> APIGateway | None:
+    """Return what the gateway serves, or None while its own two entries are unknown. `read` takes kind and name."""
+
+    def referenced(reference: ResourceReference) -> ConfigEntry | None:
+        answer = read(reference.kind, reference.name)
+        if answer.is_denied and answer.value is None:
+            report(f"{reference.kind} {reference.name}: the gateway's token needs mesh:read")
+        return answer.value.entry if answer.value else None
+
+    own, bound = read(API_GATEWAY, name).value, read(BOUND_API_GATEWAY, name).value
+    if own is None or bound is None:
+        return None
+    entry = own.entry if isinstance(own.entry, APIGatewayConfigEntry) else APIGatewayConfigEntry()
+    binding = bound.entry if isinstance(bound.entry, BoundAPIGatewayConfigEntry) else BoundAPIGatewayConfigEntry()
+    references = {each.name: each.routes or () for each in binding.listeners or ()}
+    routes: dict[str, list[Route]] = {}
+    certificates: dict[ResourceReference, Certificate] = {}
+    for listener in entry.listeners or ():
+        found = map(referenced, references.get(listener.name, ()))
+        routes[listener.name] = [each for each in found if isinstance(each, Route) and _fits(each, entry, listener)]
+        for reference in listener.tls.certificates or ():
+            if isinstance(certificate := referenced(reference), Certificate):
+                certificates[reference] = certificate
+    return APIGateway(entry, routes, certificates)
+
+
+def _fits(route: Route, gateway: APIGatewayConfigEntry, listener: APIGatewayListener) -> bool:
+    """The binding follows a change of a route or listener with a delay, so it is checked again here."""
+    is_named = any(names_listener(parent, gateway.name, listener) for parent in route.parents or ())
+    return is_named and listener.protocol == route.PROTOCOL

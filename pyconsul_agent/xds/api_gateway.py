@@ -1,0 +1,180 @@
+"""Builds the listeners, route tables and secrets of an API gateway.
+
+Certificates are sent as secrets (SDS) rather than inside a listener. Envoy then takes a renewed one without closing
+connections, watches those that are files, and selects one by the server name that the client asks for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.api_gateway_rules import services_of
+from pyconsul_agent.structs.catalog import Upstream
+from pyconsul_agent.structs.config_api_gateway import (
+    HEADERS_KB_MAX,
+    HIDDEN_KEY,
+    APIGatewayListener,
+    Certificate,
+    FileSystemCertificateConfigEntry,
+    HTTPRouteConfigEntry,
+    HTTPService,
+    Route,
+)
+from pyconsul_agent.structs.config_entry import GatewayTLSConfig, UpstreamLimits
+from pyconsul_agent.wire.xds import Document
+from pyconsul_agent.xds import api_routes, elements, listeners, outbound, tls
+from pyconsul_agent.xds.ingress import LIMITS
+from pyconsul_agent.xds.settings import Settings
+from pyconsul_agent.xds.snapshot import APIGateway, ProxySnapshot
+
+
+class Port(Record):
+    """The listeners of a gateway that share a port, and therefore a protocol and a host name, with their routes."""
+
+    number: int
+    listeners: Sequence[APIGatewayListener]
+    routes: Sequence[Route]
+
+    @property
+    def protocol(self) -> str:
+        """`http` or `tcp`."""
+        return self.listeners[0].protocol
+
+
+def ports_of(gateway: APIGateway) -> list[Port]:
+    """Group the listeners by port. Routes come oldest first."""
+    by_number: dict[int, list[APIGatewayListener]] = {}
+    for listener in gateway.entry.listeners or ():
+        by_number.setdefault(listener.port, []).append(listener)
+    ports = []
+    for number, sharing in by_number.items():
+        routes = {route.name: route for each in sharing for route in gateway.routes[each.name]}
+        ports.append(Port(number, sharing, sorted(routes.values(), key=lambda route: route.create_index)))
+    return ports
+
+
+def upstreams_of(gateway: APIGateway) -> list[Upstream]:
+    """Return each service that a route leads to. It has one cluster, so the lowest limit that a route gives applies."""
+    given: dict[str, list[UpstreamLimits]] = {}
+    for port in ports_of(gateway):
+        for service in (each for route in port.routes for each in services_of(route)):
+            of_service = given.setdefault(service.name, [])
+            if isinstance(service, HTTPService) and service.limits is not None:
+                of_service.append(service.limits)
+    upstreams = []
+    for name, of_service in given.items():
+        limits = {}
+        for key in LIMITS:
+            values = [value for each in of_service if (value := getattr(each, key))]
+            if value := min(values, default=getattr(gateway.entry.defaults, key, None)):
+                limits[key] = value
+        upstreams.append(Upstream(destination_name=name, config={"limits": limits}))
+    return upstreams
+
+
+def route_table(snapshot: ProxySnapshot, port: Port, report: Callable[[str], None]) -> Document:
+    """Build the route table of an HTTP port.
+
+    A port without routes gets an empty table. Its listener is removed, but open connections still use the table.
+    """
+    routes = [each for each in port.routes if isinstance(each, HTTPRouteConfigEntry)]
+    chains = {each.upstream.destination_name: each.chain for each in snapshot.upstreams}
+    hosts = api_routes.virtual_hosts(port.listeners[0], routes, chains, report)
+    return {"name": str(port.number), "virtual_hosts": hosts}
+
+
+def listeners_and_secrets(snapshot: ProxySnapshot, port: Port) -> tuple[list[Document], list[Document]]:
+    """Build the port's listener on each address of the gateway, and its certificates. Raises ValueError."""
+    if not port.routes:
+        return [], []
+    forward: Document | None
+    if port.protocol == "http":
+        name, forward = "http", _http_filter(snapshot, port)
+    else:
+        name, forward = _tcp_filter(snapshot, port)
+    certificates = _certificates(snapshot, port)
+    if forward is None or certificates is None:
+        return [], []
+    secrets = [_secret(each) for each in certificates]
+    chains = [{"filters": [forward], "transport_socket": _transport_socket(snapshot, port, secrets)}]
+    hosts = dict.fromkeys(host for _, host, _ in listeners.gateway_addresses(snapshot.service))
+    places = (elements.address(host, port.number) for host in hosts)
+    return [listeners.listener(snapshot.service, name, at, "OUTBOUND", chains) for at in places], secrets
+
+
+def _http_filter(snapshot: ProxySnapshot, port: Port) -> Document:
+    sizes = [each.max_request_headers_kb for each in port.listeners if each.max_request_headers_kb]
+    if not all(0 < size <= HEADERS_KB_MAX for size in sizes):
+        raise ValueError(f"MaxRequestHeadersKB must be between 1 and {HEADERS_KB_MAX}")
+    config = {
+        **listeners.routes_by_ads(snapshot.service, str(port.number)),
+        "max_request_headers_kb": min(sizes, default=None),
+        # compat: without this, `/public/../admin` would match a route for `/public/` and reach `/admin`.
+        "normalize_path": True,
+    }
+    return listeners.http_filter(snapshot.service, f"ingress_upstream_{port.number}", "http", config)
+
+
+def _tcp_filter(snapshot: ProxySnapshot, port: Port) -> tuple[str, Document | None]:
+    """Return the name of the listener and its filter, which is None while the service's chain is unknown."""
+    if len(port.routes) > 1:
+        names = ", ".join(route.name for route in port.routes)
+        raise ValueError(f"a TCP listener takes one route, but it has several: {names}")
+    wanted = [service.name for service in services_of(port.routes[0])]
+    for resolved in snapshot.upstreams:
+        if resolved.upstream.destination_name in wanted:
+            return outbound.upstream_id(resolved.upstream), outbound.tcp_filter(snapshot.service, resolved.chain)
+    return "", None
+
+
+def _certificates(snapshot: ProxySnapshot, port: Port) -> list[Certificate] | None:
+    """Return the port's certificates, or None while one is being looked up. The port never opens without them."""
+    assert snapshot.api_gateway is not None
+    known = snapshot.api_gateway.certificates
+    references = dict.fromkeys(each for listener in port.listeners for each in listener.tls.certificates or ())
+    for reference in references:
+        if reference not in known and not snapshot.is_complete:
+            return None
+        if reference not in known:
+            raise ValueError(f"{reference.kind} {reference.name} is not available")
+        if known[reference].private_key == HIDDEN_KEY:
+            raise ValueError(f"the gateway's token may not read the private key of {reference.name}")
+    return [known[each] for each in references]
+
+
+def _secret(certificate: Certificate) -> Document:
+    source = "filename" if isinstance(certificate, FileSystemCertificateConfigEntry) else "inline_string"
+    pair = {"certificate_chain": {source: certificate.certificate}, "private_key": {source: certificate.private_key}}
+    return {"name": f"{certificate.KIND}/{certificate.name}", "tls_certificate": pair}
+
+
+def _transport_socket(snapshot: ProxySnapshot, port: Port, secrets: Sequence[Document]) -> Document | None:
+    """With TLS settings but no certificate, the port shows the gateway's certificate of the mesh, as in Consul."""
+    config, *others = (_tls_config(each) for each in port.listeners)
+    if any(each != config for each in others):
+        raise ValueError("its listeners differ in their use of TLS, its versions or its cipher suites")
+    if not config.enabled:
+        return None
+    context: Document = {
+        "tls_params": tls.parameters(config),
+        "alpn_protocols": tls.application_protocols(port.protocol),
+    }
+    if secrets:
+        source = elements.by_ads(Settings(snapshot.service.proxy.config))
+        named = [{"name": each["name"], "sds_config": source} for each in secrets]
+        context["tls_certificate_sds_secret_configs"] = named
+    else:
+        assert snapshot.leaf is not None
+        context["tls_certificates"] = [tls.certificate(snapshot.leaf)]
+    return elements.server_tls(context, is_mutual=False)
+
+
+def _tls_config(listener: APIGatewayListener) -> GatewayTLSConfig:
+    given = listener.tls
+    return GatewayTLSConfig(
+        enabled=any((given.certificates, given.min_version, given.max_version, given.cipher_suites)),
+        tls_min_version=given.min_version,
+        tls_max_version=given.max_version,
+        cipher_suites=given.cipher_suites or None,
+    )

@@ -1,0 +1,184 @@
+"""Turns the `http-route` entries of one port into Envoy's virtual hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.api_gateway_rules import hosts_of
+from pyconsul_agent.structs.config_api_gateway import (
+    APIGatewayListener,
+    HTTPHeaderFilter,
+    HTTPHeaderMatch,
+    HTTPMatch,
+    HTTPPathMatch,
+    HTTPQueryMatch,
+    HTTPRouteConfigEntry,
+    HTTPRouteRule,
+    HTTPService,
+    RetryFilter,
+    TimeoutFilter,
+)
+from pyconsul_agent.structs.config_kinds import WILDCARD
+from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
+from pyconsul_agent.structs.config_routing import ServiceRouteDestination
+from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
+from pyconsul_agent.wire.envoy_routes import route_problems
+from pyconsul_agent.wire.xds import Document
+from pyconsul_agent.xds import elements, outbound
+from pyconsul_agent.xds.chained_routes import UNAVAILABLE, chained, header_fields
+
+ANY_REQUEST = HTTPMatch(path=HTTPPathMatch(match="prefix", value="/"))
+WEIGHT_SUM = 10_000
+MILLION = 1_000_000
+
+Chains = Mapping[str, CompiledDiscoveryChain]
+Report = Callable[[str], None]
+
+
+class _Matcher(Record):
+    """One match of a rule, with Envoy's routes for it."""
+
+    match: HTTPMatch
+    rows: list[Document]
+
+    def rank(self) -> tuple[int, int, int]:
+        """The longest path comes first, then the most headers, then the most query parameters."""
+        return -len(self.match.path.value), -len(self.match.headers or ()), -len(self.match.query or ())
+
+
+def virtual_hosts(
+    listener: APIGatewayListener, routes: Sequence[HTTPRouteConfigEntry], chains: Chains, report: Report
+) -> list[Document]:
+    """Build one virtual host for each host name. Of two matches with the same rank, the earlier one wins."""
+    by_host: dict[str, list[_Matcher]] = {}
+    for route in routes:
+        if problem := next(route_problems(route), None):
+            report(f"http-route {route.name}: {problem}")
+            continue
+        problems: list[str] = []
+        matchers = [
+            _Matcher(match, _rows(rule, match, chains, problems.append))
+            for rule in route.rules or ()
+            for match in rule.matches or (ANY_REQUEST,)
+        ]
+        for problem in problems:
+            report(f"http-route {route.name}: {problem}")
+        for host in hosts_of(route, listener):
+            by_host.setdefault(host, []).extend(matchers)
+    hosts = []
+    for host, matchers in sorted(by_host.items()):
+        # Clients send the port with the host. Envoy rejects a table that has a domain twice.
+        with_port = f"{host}:{listener.port}"
+        needs_port = host != WILDCARD and ":" not in host and with_port not in by_host
+        rows = [row for each in sorted(matchers, key=_Matcher.rank) for row in each.rows]
+        hosts.append({"name": host, "domains": [host, with_port] if needs_port else [host], "routes": rows})
+    return hosts
+
+
+def _rows(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, report: Report) -> list[Document]:
+    """Build the routes for one match. Every request that matches is handled by them, even if only with a 503."""
+    condition = _match(match)
+    services = [each for each in rule.services or () if each.weight > 0] or rule.services or ()
+    shares = []
+    for service in services:
+        rows = [{"match": condition, **UNAVAILABLE}]
+        if service.name in chains:
+            try:
+                rows = chained(condition, _filters(rule, service), outbound.route_rows(chains[service.name]))
+            except ValueError as error:
+                report(f"service {service.name}: {error}")
+        shares.append((max(service.weight, 1), rows))
+    if not shares:
+        return [{"match": condition, **UNAVAILABLE}]
+    if len(shares) == 1:
+        return shares[0][1]
+    return _as_weighted_clusters(shares) or _as_fractions(shares)
+
+
+def _match(match: HTTPMatch) -> Document:
+    path = match.path
+    found: Document = {"prefix": path.value or "/"}
+    if path.match == "exact":
+        found = {"path": path.value}
+    elif path.match == "regex":
+        found = {"safe_regex": {"regex": path.value}}
+    headers = [_condition(each) for each in match.headers or ()]
+    if match.method:
+        headers.append({"name": ":method", "string_match": elements.string_matcher(regex=match.method)})
+    return {**found, "headers": headers, "query_parameters": [_condition(each) for each in match.query or ()]}
+
+
+def _condition(given: HTTPHeaderMatch | HTTPQueryMatch) -> Document:
+    """Every value has the empty prefix and suffix. compat: Consul drops a condition whose value is empty."""
+    if given.match == "regex":
+        return {"name": given.name, "string_match": elements.string_matcher(regex=given.value)}
+    if given.match == "exact" or (given.match in ("prefix", "suffix") and given.value):
+        return {"name": given.name, "string_match": {given.match: given.value}}
+    return {"name": given.name, "present_match": True}
+
+
+def _filters(rule: HTTPRouteRule, service: HTTPService) -> ServiceRouteDestination:
+    """Join the filters of a rule and of one of its services. Those of the service take precedence."""
+    rewrite = service.filters.url_rewrite or rule.filters.url_rewrite
+    retry = service.filters.retry_filter or rule.filters.retry_filter or RetryFilter()
+    timeouts = service.filters.timeout_filter or rule.filters.timeout_filter or TimeoutFilter()
+    return ServiceRouteDestination(
+        prefix_rewrite=rewrite.path if rewrite else "",
+        request_timeout=timeouts.request_timeout,
+        idle_timeout=timeouts.idle_timeout,
+        num_retries=retry.num_retries,
+        retry_on=retry.retry_on,
+        retry_on_status_codes=retry.retry_on_status_codes,
+        retry_on_connect_failure=retry.retry_on_connect_failure,
+        request_headers=_modifiers(rule.filters.headers, service.filters.headers),
+        response_headers=_modifiers(rule.response_filters.headers, service.response_filters.headers),
+    )
+
+
+def _modifiers(*lists: Iterable[HTTPHeaderFilter] | None) -> HTTPHeaderModifiers:
+    filters = [each for given in lists for each in given or ()]
+    return HTTPHeaderModifiers(
+        add={name.lower(): value for each in filters for name, value in (each.add or {}).items()},
+        set={name.lower(): value for each in filters for name, value in (each.set or {}).items()},
+        remove=tuple(name.lower() for each in filters for name in each.remove or ()),
+    )
+
+
+# --- several services -------------------------------------------------------------------------------------------
+
+
+def _as_weighted_clusters(shares: Sequence[tuple[int, list[Document]]]) -> list[Document] | None:
+    """Join the services into one route. Return None if they differ in more than their clusters and headers."""
+    if any(len(rows) != 1 or "route" not in rows[0] for _, rows in shares):
+        return None
+    total = sum(weight for weight, _ in shares)
+    clusters, rests = [], []
+    for weight, (row,) in shares:
+        action = dict(row["route"])
+        name, split = action.pop("cluster", None), action.pop("weighted_clusters", None)
+        rests.append({"match": row["match"], "route": action})
+        targets = split["clusters"] if split else [{"name": name, "weight": 1}]
+        inner_total = sum(each["weight"] for each in targets)
+        for target in targets:
+            share = round(WEIGHT_SUM * weight * target["weight"] / (total * inner_total))
+            clusters.append({"name": target["name"], "weight": max(share, 1), **header_fields(row, target)})
+    if any(each != rests[0] for each in rests):
+        return None
+    return [{**rests[0], "route": {**rests[0]["route"], "weighted_clusters": {"clusters": clusters}}}]
+
+
+def _as_fractions(shares: Sequence[tuple[int, list[Document]]]) -> list[Document]:
+    """Give each service its own routes, which match only a fraction of the requests.
+
+    Envoy draws one random number for a request and compares it with the fraction of every route. So the fractions are
+    cumulative, and the last service takes the rest.
+    """
+    total = sum(weight for weight, _ in shares)
+    found: list[Document] = []
+    reached = 0
+    for weight, rows in shares[:-1]:
+        reached += weight
+        fraction = {"default_value": {"numerator": MILLION * reached // total, "denominator": "MILLION"}}
+        found += [{**row, "match": {**row["match"], "runtime_fraction": fraction}} for row in rows]
+    return found + shares[-1][1]

@@ -1,0 +1,231 @@
+"""Joins a rule of an API gateway with the routes of its service's own router.
+
+The router applies to the request as the gateway's filters leave it. But Envoy selects one route, once, by the request
+that the client sent. So each route of the router is translated back into a condition on that request. For example,
+if the gateway rewrites `/shop/` to `/`, the router's prefix `/admin` becomes the prefix `/shop/admin`.
+
+compat: Consul skips the service's router.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from pyconsul_agent.record import Record
+from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
+from pyconsul_agent.structs.config_routing import ServiceRouteDestination
+from pyconsul_agent.wire.go.regexp import compile_regexp
+from pyconsul_agent.wire.xds import Document
+from pyconsul_agent.xds import elements, outbound
+
+UNAVAILABLE: Document = {"direct_response": {"status": 503}}
+PATH_FIELDS = ("prefix", "path", "safe_regex", "case_sensitive")
+
+
+class _Path(Record):
+    """The path fields of a joined route's match, and the fields of its action that rewrite the path."""
+
+    match: Document
+    rewrite: Document
+    conditions: Sequence[Document] = ()
+    """Further conditions on the header `:path`, because a match has only one path field."""
+
+
+def chained(match: Document, filters: ServiceRouteDestination, inner_rows: Sequence[Document]) -> list[Document]:
+    """Return the routes for requests that have this match. Raises ValueError if the router cannot be translated.
+
+    The gateway's timeouts and retries replace those of the router. Its header changes come before the router's.
+    """
+    handling = {name: value for name, value in outbound.handling(filters).items() if value is not None}
+    rows = []
+    for inner in inner_rows:
+        headers = _header_conditions(inner["match"].get("headers", ()), filters.request_headers)
+        if headers is None:
+            continue
+        path = _path(match, filters.prefix_rewrite, inner["match"], inner["route"].get("prefix_rewrite") or "")
+        if path is None:
+            continue
+        joined = {
+            **path.match,
+            "headers": [*match["headers"], *headers, *path.conditions],
+            "query_parameters": [*match["query_parameters"], *inner["match"].get("query_parameters", ())],
+        }
+        action = {**inner["route"], **handling, "prefix_rewrite": None, **path.rewrite}
+        rows.append({"match": joined, "route": action, **header_fields(elements.header_changes(filters), inner)})
+        if joined == match:
+            return rows  # this route takes all requests
+    return [*rows, {"match": match, **UNAVAILABLE}]
+
+
+def header_fields(first: Document, second: Document) -> Document:
+    """Join the header changes of two routes or clusters, as if the second were applied after the first."""
+    found: Document = {}
+    for side in ("request", "response"):
+        add, remove = f"{side}_headers_to_add", f"{side}_headers_to_remove"
+        removed = {name.lower() for name in second.get(remove, ())}
+        removed |= {
+            each["header"]["key"].lower()
+            for each in second.get(add, ())
+            if each["append_action"] == "OVERWRITE_IF_EXISTS_OR_ADD"
+        }
+        kept = [each for each in first.get(add, ()) if each["header"]["key"].lower() not in removed]
+        found[add] = [*kept, *second.get(add, ())]
+        found[remove] = [*first.get(remove, ()), *second.get(remove, ())]
+    return found
+
+
+# --- headers ----------------------------------------------------------------------------------------------------
+
+
+def _header_conditions(conditions: Sequence[Document], changes: HTTPHeaderModifiers | None) -> list[Document] | None:
+    """Return the router's conditions that depend on the client, or None if the route can never match.
+
+    A header that the gateway sets or removes is decided here. A client must not be able to reach a route by sending
+    a header that the gateway removes.
+    """
+    changes = changes or HTTPHeaderModifiers()
+    added, removed = changes.add or {}, changes.remove or ()
+    fixed: dict[str, str | None] = {name: added.get(name) for name in removed}
+    fixed |= changes.set or {}
+    remaining = []
+    for condition in conditions:
+        name = condition["name"].lower()
+        if name in fixed:
+            if not _header_matches(condition, fixed[name]):
+                return None
+        elif name in added and _header_matches(condition, added[name]):
+            continue
+        elif name in added and condition.get("invert_match"):
+            return None
+        else:
+            remaining.append(condition)
+    return remaining
+
+
+def _header_matches(condition: Document, value: str | None) -> bool:
+    is_inverted = bool(condition.get("invert_match"))
+    if not condition.get("string_match"):
+        return (value is not None) != is_inverted
+    return value is not None and _matches(condition["string_match"], value) != is_inverted
+
+
+def _matches(matcher: Document, text: str) -> bool:
+    if "safe_regex" in matcher:
+        return compile_regexp(f"^(?:{matcher['safe_regex']['regex']})$").matches(text)
+    if "prefix" in matcher:
+        return text.startswith(matcher["prefix"])
+    if "suffix" in matcher:
+        return text.endswith(matcher["suffix"])
+    return text == str(matcher["exact"])
+
+
+# --- paths ------------------------------------------------------------------------------------------------------
+
+
+def _path(outer: Document, outer_rewrite: str, inner: Document, inner_rewrite: str) -> _Path | None:
+    """Join the gateway's path match with the router's. Return None if no request can have both."""
+    own = {name: outer[name] for name in PATH_FIELDS if name in outer}
+    if "prefix" in outer:
+        return _below_prefix(outer["prefix"], outer_rewrite, inner, inner_rewrite)
+    if "path" in outer or outer_rewrite:
+        # The router always sees the same path, because a rewrite replaces all that the gateway has matched.
+        seen = outer_rewrite or outer["path"]
+        if not _accepts(inner, seen):
+            return None
+        return _Path(own, _rewrite(_rewritten(inner, inner_rewrite, seen) or outer_rewrite))
+    return _within_regex(own, inner, inner_rewrite)
+
+
+def _below_prefix(prefix: str, rewrite: str, inner: Document, inner_rewrite: str) -> _Path | None:
+    seen = rewrite or prefix
+    if "safe_regex" in inner:
+        return _regex_below_prefix(prefix, seen, inner["safe_regex"]["regex"])
+    if "prefix" in inner and _accepts(inner, seen):
+        return _Path({"prefix": prefix}, _rewrite(_rewritten(inner, inner_rewrite, seen) or rewrite))
+    field = "prefix" if "prefix" in inner else "path"
+    if not _folded(inner, inner[field]).startswith(_folded(inner, seen)):
+        return None
+    rest = inner[field][len(seen) :]
+    action = _rewrite(inner_rewrite or (rewrite and rewrite + rest))
+    if inner.get("case_sensitive") is False:
+        if rewrite and not inner_rewrite:  # the rest must keep the client's letter case
+            action = _prefix_replacement(re.escape(prefix), rewrite)
+        return _Path({field: prefix + rest, "case_sensitive": False}, action, [_path_header({"prefix": prefix})])
+    return _Path({field: prefix + rest}, action)
+
+
+def _regex_below_prefix(prefix: str, seen: str, regex: str) -> _Path | None:
+    if seen == prefix:
+        return _Path({"safe_regex": {"regex": regex}}, {}, [_path_header({"prefix": prefix})])
+    literal, rest = _literal_start(regex)
+    if literal.startswith(seen):
+        translated = re.escape(prefix + literal[len(seen) :]) + rest
+        return _Path({"safe_regex": {"regex": translated}}, _prefix_replacement(re.escape(prefix), seen))
+    if not seen.startswith(literal):
+        return None
+    raise ValueError(f"its router's PathRegex {regex} cannot follow a URLRewrite, unless it starts with {seen}")
+
+
+def _within_regex(own: Document, inner: Document, inner_rewrite: str) -> _Path | None:
+    ignores_case = inner.get("case_sensitive") is False
+    if "safe_regex" in inner:
+        # `:path` includes the query, which a path expression must not see.
+        regex = inner["safe_regex"]["regex"].removesuffix("$")
+        return _Path(own, {}, [_path_header({"safe_regex": {"regex": rf"(?:{regex})(?:\?.*)?"}})])
+    if "path" in inner:
+        exact = _path_header({"safe_regex": {"regex": rf"{_literal(inner['path'], ignores_case)}(?:\?.*)?"}})
+        return _Path(own, _rewrite(inner_rewrite), [exact])
+    action = _prefix_replacement(_literal(inner["prefix"], ignores_case), inner_rewrite) if inner_rewrite else {}
+    if inner["prefix"] == "/":
+        return _Path(own, action)
+    return _Path(own, action, [_path_header({"prefix": inner["prefix"], "ignore_case": ignores_case})])
+
+
+def _literal(text: str, ignores_case: bool) -> str:
+    return f"(?i:{re.escape(text)})" if ignores_case else re.escape(text)
+
+
+def _literal_start(regex: str) -> tuple[str, str]:
+    """Split an expression into the text with which all its matches start, and the rest."""
+    regex = regex.removeprefix("^")
+    depth = 0
+    for token in re.findall(r"\\.|\[\^?\]?(?:\\.|[^\]])*\]|.", regex):
+        depth += {"(": 1, ")": -1}.get(token, 0)
+        if token == "|" and depth == 0:  # noqa: S105
+            return "", regex
+    start = re.match(r"(?:(?:[\w/~%,:;=@-]|\\[./-])(?![*+?{]))*", regex)
+    assert start is not None
+    return start[0].replace("\\", ""), regex[start.end() :]
+
+
+def _accepts(match: Document, path: str) -> bool:
+    if "safe_regex" in match:
+        return _matches(match, path)
+    if "prefix" in match:
+        return _folded(match, path).startswith(_folded(match, match["prefix"]))
+    return _folded(match, path) == _folded(match, match["path"])
+
+
+def _rewritten(match: Document, rewrite: str, path: str) -> str:
+    """Return what a route makes of a path that it matches, or nothing if it has no rewrite."""
+    if rewrite and "prefix" in match:
+        return rewrite + path[len(match["prefix"]) :]
+    return rewrite
+
+
+def _folded(match: Document, text: str) -> str:
+    return text.lower() if match.get("case_sensitive") is False else text
+
+
+def _rewrite(path: str) -> Document:
+    return {"prefix_rewrite": path} if path else {}
+
+
+def _prefix_replacement(pattern: str, path: str) -> Document:
+    """For a route that matches by an expression, where `prefix_rewrite` would replace the whole path."""
+    return {"regex_rewrite": {"pattern": {"regex": f"^{pattern}"}, "substitution": path.replace("\\", "\\\\")}}
+
+
+def _path_header(matcher: Document) -> Document:
+    return {"name": ":path", "string_match": matcher}

@@ -1,0 +1,239 @@
+"""API gateways in virtual time: the leader's controller, private keys and resources. Real Envoys: conformance/mesh."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.structs.config_effect import needed_row
+from pyconsul_agent.version import DEFAULT, VersionGate
+from pyconsul_agent.wire import xds
+from pyconsul_agent.wire.protobuf import bytes_field, number_field
+from tests.sim.xds_support import ON, REGISTER, subscribed
+from tests.support.acl_cluster import rule, simulate
+from tests.support.api_gateway import HTTP_EVERYWHERE, certificate, gateway, http_route, listener, tcp_route, to
+
+EDGE = {"Name": "edge", "Kind": "api-gateway"}
+READS_MESH = 'mesh = "read"\n' + rule("service_prefix", "", "read") + rule("node_prefix", "", "read")
+SERVED = {"Accepted": "Accepted", "Bound": "Bound"}
+FILES = {"Kind": "file-system-certificate", "Name": "disk", "Certificate": "/c.pem", "PrivateKey": "/k.pem"}
+
+
+async def write(api, *entries):
+    for entry in entries:
+        await api.ok("PUT /v1/config", entry)
+    await asyncio.sleep(2)
+
+
+async def conditions(api, path):
+    return (await api.ok(f"GET /v1/config/{path}"))["Status"]["Conditions"] or []
+
+
+async def reasons(api, path):
+    return {each["Type"]: each["Reason"] for each in await conditions(api, path)}
+
+
+async def messages(api, path):
+    return " ".join(each["Message"] for each in await conditions(api, path))
+
+
+async def bound(api):
+    listeners = (await api.ok("GET /v1/config/bound-api-gateway/edge"))["Listeners"]
+    return {each["Name"]: [route["Name"] for route in each["Routes"] or ()] for each in listeners}
+
+
+async def table_index(api):
+    return (await api.ask("GET /v1/config/http-route")).headers["x-consul-index"]
+
+
+def test_a_status_names_each_missing_part_until_it_is_there():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await write(api, http_route("r", to("db", "web")), http_route("empty"))
+        assert (await reasons(api, "http-route/empty"))["Accepted"] == "NoUpstreamServicesTargeted"
+        await write(api, {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
+        assert await reasons(api, "http-route/r") == {"Accepted": "InvalidDiscoveryChain", "Bound": "GatewayNotFound"}
+        assert 'service "db" has protocol "tcp"' in await messages(api, "http-route/r")
+        await write(api, HTTP_EVERYWHERE, gateway(listener("https", 443, "http", "shop")))
+        assert await reasons(api, "http-route/r") == {"Accepted": "Accepted", "Bound": "FailedToBind"}
+        assert 'certificate "shop" not found' in await messages(api, "api-gateway/edge")
+        assert await bound(api) == {"https": []}
+        await write(api, certificate("shop"))
+        assert await reasons(api, "http-route/r") == SERVED
+        assert await bound(api) == {"https": ["r"]}
+        around = await api.ok("GET /v1/internal/ui/service-topology/edge?kind=api-gateway")
+        assert around["Protocol"] == "http"
+        await api.ok("DELETE /v1/config/api-gateway/edge")
+        await asyncio.sleep(2)
+        assert (await reasons(api, "http-route/r"))["Bound"] == "GatewayNotFound"
+        assert await api.ok("GET /v1/config/bound-api-gateway") == []
+
+    simulate(scenario)
+
+
+def test_a_route_binds_only_to_listeners_of_its_protocol_and_host():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await write(
+            api,
+            {"Kind": "service-defaults", "Name": "web", "Protocol": "http"},
+            gateway(listener("a", 80, Hostname="*.shop.test"), listener("b", 81), listener("sql", 5432, "tcp")),
+            http_route("below", to("web"), Hostnames=["WWW.shop.test"]),
+            http_route("alike", to("web"), Hostnames=["myshop.test"]),
+            http_route("wrong", to("web"), section="sql"),
+            http_route("typo", to("web"), section="c"),
+            tcp_route("one", "db"),
+        )
+        assert await bound(api) == {"a": ["below"], "b": ["below", "alike"], "sql": ["one"]}
+        assert await reasons(api, "http-route/alike") == SERVED
+        assert "listener sql is not a http listener" in await messages(api, "http-route/wrong")
+        assert "with listener 'c'" in await messages(api, "http-route/typo")
+        await api.ok(REGISTER, EDGE)
+        async with subscribed(site, api, proxy="edge") as stream:
+            assert set(stream.held) == {"http:0.0.0.0:80", "http:0.0.0.0:81", "db:0.0.0.0:5432"}
+            await write(api, tcp_route("two", "db"))
+            assert "db:0.0.0.0:5432" not in stream.held
+        assert "only support binding a single route" in await messages(api, "api-gateway/edge")
+        assert "has more than one route" in await messages(api, "tcp-route/one")
+
+    simulate(scenario)
+
+
+def test_the_controller_writes_nothing_at_rest_after_a_restart_or_after_a_restore():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await write(api, HTTP_EVERYWHERE, gateway(listener("web", 80)))
+        await api.ok("PUT /v1/config", http_route("r", to("web")))
+        early = (await api.ask("GET /v1/snapshot")).body  # before the controller has seen the route
+        await asyncio.sleep(2)
+        index, before = await table_index(api), await conditions(api, "http-route/r")
+        await write(api, http_route("r", to("web")))
+        api.node.kill()
+        api.node.start()
+        await asyncio.sleep(70)
+        assert (await table_index(api), await conditions(api, "http-route/r")) == (index, before)
+        await api.ok("DELETE /v1/config/http-route/r")
+        await asyncio.sleep(2)
+        assert await bound(api) == {"web": []}
+        await api.ok("PUT /v1/snapshot", early)
+        await asyncio.sleep(5)
+        assert (await reasons(api, "http-route/r"), await bound(api)) == (SERVED, {"web": ["r"]})
+        assert (await conditions(api, "http-route/r"))[0]["LastTransitionTime"] != before[0]["LastTransitionTime"]
+
+    simulate(scenario)
+
+
+def test_a_private_key_is_shown_only_to_writers_and_to_the_gateways_that_serve_it():
+    async def scenario(site):
+        api = await site.server(**ON)
+        client, shop = await site.client(api), certificate("shop")
+        await write(api, shop, gateway(listener("web", 80), name="other"))
+        reader, writer = await api.token(READS_MESH), await api.token('mesh = "write"')
+        edge, other = [await api.token(READS_MESH + rule("service", name, "write")) for name in ("edge", "other")]
+
+        async def sees(token):
+            paths = ("/inline-certificate/shop", "/inline-certificate", "/")
+            texts = [(await client.said(f"GET /v1/config{path}", token=token))[1] for path in paths]
+            assert all("BEGIN CERTIFICATE" in text for text in texts)
+            (shown,) = {"PRIVATE KEY" in text for text in texts}
+            return shown
+
+        assert [await sees(each) for each in (reader, writer, edge, other)] == [False, True, False, False]
+        path = f"GET /v1/config/inline-certificate/shop?index={await table_index(api)}"
+        waiting = asyncio.create_task(client.ok(path, token=edge))
+        await asyncio.sleep(1)
+        await write(api, gateway(listener("https", 443, "http", "shop")))
+        assert waiting.result()["PrivateKey"] == shop["PrivateKey"]
+        assert [await sees(each) for each in (reader, edge, other)] == [False, True, False]
+        hidden = await api.ok("GET /v1/config/inline-certificate/shop", token=reader)
+        assert "PrivateKey is hidden" in (await api.said("PUT /v1/config", hidden))[1]
+
+    simulate(scenario)
+
+
+def test_a_listener_has_its_tls_versions_and_never_opens_without_its_certificate():
+    async def scenario(site):
+        api = await site.server(**ON)
+        tls = {"Certificates": [{"Name": "shop"}, {"Kind": FILES["Kind"], "Name": "disk"}], "MinVersion": "TLSv1_3"}
+        shop = certificate("shop")
+        await write(api, HTTP_EVERYWHERE, shop, FILES, gateway(listener("a", 443, TLS=tls)), http_route("r", to("web")))
+        await api.ok(REGISTER, EDGE)
+        token = await api.token(READS_MESH + rule("service", "edge", "write"))
+        names = bytes_field(3, b"inline-certificate/shop") + bytes_field(3, b"file-system-certificate/disk")
+        async with subscribed(site, api, "edge", token, kind=xds.SECRETS, more=names) as stream:
+            assert shop["PrivateKey"] in stream.held["inline-certificate/shop"]
+            assert bytes_field(1, b"/k.pem").decode() in stream.held["file-system-certificate/disk"]
+        async with subscribed(site, api, "edge", token) as stream:
+            assert bytes_field(1, number_field(1, 4) + number_field(2, 4)).decode() in stream.held["http:0.0.0.0:443"]
+            await write(api, gateway(listener("a", 443, TLS=tls), listener("plain", 443)))
+            assert stream.held == {}
+            await write(api, gateway(listener("a", 443, TLS=tls)))
+            assert len(stream.held) == 1
+            await api.ok("DELETE /v1/config/inline-certificate/shop")
+            await asyncio.sleep(2)
+            assert stream.held == {}
+        assert any("differ in their use of TLS" in line for line in site.log)
+        async with subscribed(site, api, "edge", await api.token(rule("service", "edge", "write"))):
+            assert any("the gateway's token needs mesh:read" in line for line in site.log)
+
+    simulate(scenario)
+
+
+def test_a_weight_of_0_gets_no_requests_unless_all_are_0():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await write(api, HTTP_EVERYWHERE, gateway(listener("web", 80)))
+        await api.ok(REGISTER, EDGE)
+        await write(api, http_route("r", to("old")))
+        async with subscribed(site, api, "edge", kind=xds.ROUTES, more=bytes_field(3, b"80")) as stream:
+            for old, new, is_used in (
+                ({}, {"Weight": 0}, False),
+                ({"Weight": 3}, {}, True),
+                (*[{"Weight": 0}] * 2, True),
+            ):
+                await write(api, http_route("r", {"Services": [{"Name": "old", **old}, {"Name": "new", **new}]}))
+                assert ("old." in stream.held["80"], "new." in stream.held["80"]) == (True, is_used)
+            await api.ok("DELETE /v1/config/http-route/r")
+            await asyncio.sleep(2)
+            assert "old." not in stream.held["80"], "open connections lose a deleted route"
+
+    simulate(scenario)
+
+
+def test_a_route_that_envoy_would_reject_is_refused():
+    async def scenario(site):
+        api = await site.server(**ON)
+        for entry, words in (
+            (http_route("r", to("a", Matches=[{"Path": {"Match": "regex", "Value": "(?=a)"}}])), "regular expression"),
+            (http_route("r", to("a", Filters={"Headers": [{"Set": {"Host": "a"}}]})), 'change the header "Host"'),
+            (http_route("r", to("a", ResponseFilters={"Headers": [{"Add": {"a": "b\n"}}]})), "must be one line"),
+            (http_route("r", to("a", Filters={"RetryFilter": {"RetryOn": ["always"]}})), "invalid retry condition"),
+            (http_route("r", to("a", Filters={"TimeoutFilter": {"IdleTimeout": "-1s"}})), "cannot be negative"),
+            (FILES | {"PrivateKey": ""}, "PrivateKey is required"),
+            (certificate("a") | {"Kind": FILES["Kind"]}, "must be the path of a file"),
+        ):
+            status, text = await api.said("PUT /v1/config", entry)
+            assert (status, words in text) == (500, True), text
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("entry", "part"),
+    [
+        (FILES, "config entry kind file-system-certificate"),
+        (
+            gateway(listener("a", 1, TLS={"Certificates": [{"Kind": FILES["Kind"], "Name": "a"}]})),
+            "a file-system-certificate on a listener",
+        ),
+        (http_route("r", to("a", Filters={"RetryFilter": {}})), "HTTPFilters.RetryFilter"),
+        (http_route("r", to("a", Filters={"TimeoutFilter": {"IdleTimeout": 1}})), "HTTPFilters.TimeoutFilter"),
+        (http_route("r", to("a", ResponseFilters={"Headers": [{"Remove": ["a"]}]})), "HTTPRouteRule.ResponseFilters"),
+        (http_route("r", to("a", ResponseFilters={"Headers": []})), ""),
+    ],
+)
+def test_what_consul_1_16_would_drop_is_refused_while_it_is_a_server(entry, part):
+    gate = VersionGate(DEFAULT, lambda: [SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)])
+    refusal = gate.refusal(*needed_row(entry_of(entry)))
+    assert refusal == (part and f"{part} is not supported by server c, which is Consul 1.16.4")

@@ -1,0 +1,56 @@
+"""Config entries of an API gateway named `edge`, for tests."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from cryptography import x509
+
+from pyconsul_agent.env import issuing
+
+Json = dict[str, Any]
+HTTP_EVERYWHERE = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
+
+
+def listener(name: str, port: int, protocol: str = "http", *certificates: str, **more: Any) -> Json:
+    """Return a listener. `certificates` are the names of inline certificates."""
+    tls = {"Certificates": [{"Name": each} for each in certificates]} if certificates else {}
+    return {"Name": name, "Port": port, "Protocol": protocol, "TLS": tls, **more}
+
+
+def gateway(*listeners: Json, name: str = "edge", **more: Any) -> Json:
+    """Return an `api-gateway`."""
+    return {"Kind": "api-gateway", "Name": name, "Listeners": list(listeners), **more}
+
+
+def to(*services: str, prefix: str = "", **more: Any) -> Json:
+    """Return a rule that leads to these services."""
+    matches = [{"Path": {"Match": "prefix", "Value": prefix}}] if prefix else []
+    return {"Matches": matches, "Services": [{"Name": each} for each in services], **more}
+
+
+def http_route(name: str, *rules: Json, section: str = "", **more: Any) -> Json:
+    """Return an `http-route`."""
+    parents = [{"Name": "edge", "SectionName": section}]
+    return {"Kind": "http-route", "Name": name, "Parents": parents, "Rules": list(rules), **more}
+
+
+def tcp_route(name: str, service: str, section: str = "") -> Json:
+    """Return a `tcp-route`."""
+    parents = [{"Name": "edge", "SectionName": section}]
+    return {"Kind": "tcp-route", "Name": name, "Parents": parents, "Services": [{"Name": service}]}
+
+
+def certificate(name: str, host: str = "shop.test") -> Json:
+    """Return an `inline-certificate` that signs itself. The host is both its common name and its alternative name."""
+    key, now = issuing.make_key(), datetime.now(UTC)
+    template = issuing.Template(
+        serial=x509.random_serial_number(),
+        subject=issuing.common_name(host),
+        public_key=key.public_key(),
+        validity=(now - timedelta(hours=1), now + timedelta(hours=1)),
+        names=[x509.DNSName(host)],
+    )
+    pair = {"Certificate": issuing.issue(template, key), "PrivateKey": issuing.key_pem(key)}
+    return {"Kind": "inline-certificate", "Name": name, **pair}
