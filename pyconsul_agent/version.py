@@ -134,9 +134,9 @@ class Presented:
     """The HTTP match of a service router has `CaseInsensitive`."""
     later_mesh_fields: bool = _stored(1, 20, 1, ability="meshfields")
     """`Contains`, `IgnoreCase`, `RequestNormalization`, `ValidateClusters` and `DisableAutoHostRewrite` exist."""
-    gateway_filters: bool = _stored(1, 17)
+    gateway_filters: bool = _stored(1, 17, ability="meshfields")
     """HTTP routes have `RetryFilter`, `TimeoutFilter` and `ResponseFilters`."""
-    file_system_certificates: bool = _stored(1, 19)
+    file_system_certificates: bool = _stored(1, 19, ability="meshfields")
     """The kind `file-system-certificate` exists, and listeners of API gateways may name it."""
     gateway_limits: bool = _stored(1, 22)
     """API gateways and HTTP routes have limits, as in today's Go client; perhaps only from a later release on."""

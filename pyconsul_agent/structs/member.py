@@ -17,7 +17,7 @@ HISTORY_PREFIXES = "prefixes"
 ON_DEMAND_VIRTUAL_IPS = "vips"
 """It supports virtual IPs whatever version it presents, and enables them at the first use of transparent mode."""
 MESH_FIELDS = "meshfields"
-"""It stores and enforces the fields of `Presented.later_mesh_fields`."""
+"""It stores and enforces `later_mesh_fields`, `gateway_filters` and `file_system_certificates` of `Presented`."""
 SERVER_ABILITIES = (KEY_EXPIRY, HISTORY_PREFIXES, ON_DEMAND_VIRTUAL_IPS, MESH_FIELDS)
 
 
