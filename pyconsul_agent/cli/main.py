@@ -126,6 +126,9 @@ COMMANDS: dict[str, Entry] = {
     "connect envoy": Entry("Runs Envoy as a sidecar, or prints its bootstrap", "connect_envoy:ENVOY"),
     "connect expose": Entry("Exposes a service through an ingress gateway", "connect_expose:EXPOSE"),
     "connect proxy": Entry("Runs the built-in proxy for mutual TLS", "connect_proxy:PROXY"),
+    "connect redirect-traffic": Entry(
+        "Redirects a service's traffic to its transparent sidecar", "connect_redirect:REDIRECT_TRAFFIC"
+    ),
     "debug": Entry("Records what an agent is and does, for operators", "debug:DEBUG"),
     "event": Entry("Fire a new event", "event:EVENT"),
     "exec": Entry("Runs a command on many nodes", "exec:EXEC"),

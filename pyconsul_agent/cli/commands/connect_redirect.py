@@ -1,0 +1,169 @@
+"""`connect redirect-traffic`: send the TCP connections of a network namespace through a transparent sidecar."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.catalog import Catalog
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.failures import Failure, failing
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.cli.redirection import Firewall, Redirection
+from pyconsul_agent.structs.central_config import OUTBOUND_PORT, TRANSPARENT
+from pyconsul_agent.structs.unsupported import folded_keys
+
+PORT_MAX, USER_ID_MAX = 65535, 2**32 - 2
+
+
+def run(context: Context, arguments: Sequence[str]) -> int:
+    """Validate the flags, read the proxy's ports, and replace the rules."""
+    if arguments:
+        raise Failure("Should have no non-flag arguments.")
+    wanted = _wanted(context)
+    has_replaced = Firewall(context.text("netns"), context.environ.get("PATH", "")).apply(wanted)
+    note = ", which replace the earlier ones" if has_replaced else ""
+    context.say(f"    Successfully applied traffic redirection rules{note}")
+    return 0
+
+
+def _wanted(context: Context) -> Redirection:
+    proxy_id = context.text("proxy-id")
+    inbound, outbound = context.number("proxy-inbound-port"), context.number("proxy-outbound-port") or OUTBOUND_PORT
+    if not context.text("proxy-uid"):
+        raise Failure("-proxy-uid is required")
+    if not proxy_id and not inbound:
+        raise Failure("either -proxy-id or -proxy-inbound-port are required")
+    if proxy_id and (inbound or outbound != OUTBOUND_PORT):
+        raise Failure("-proxy-inbound-port and -proxy-outbound-port cannot be used with -proxy-id, which reads both")
+    if context.text("node-name") and not proxy_id:
+        raise Failure("-node-name needs -proxy-id")
+    users = [_user("-proxy-uid", context.text("proxy-uid"))]
+    users += [_user("-exclude-uid", each) for each in context.several("exclude-uid")]
+    open_ports = [_ports("-exclude-inbound-port", each) for each in context.several("exclude-inbound-port")]
+    direct_ports = [_ports("-exclude-outbound-port", each) for each in context.several("exclude-outbound-port")]
+    networks = [_network(each) for each in context.several("exclude-outbound-cidr")]
+    dns_ip, dns_port = _dns_server(context)
+    if proxy_id:
+        inbound, outbound, exposed = _ports_of_proxy(context, proxy_id)
+        open_ports += exposed
+    return Redirection(
+        inbound_port=_port("the proxy's inbound port", inbound),
+        outbound_port=_port("the proxy's outbound port", outbound),
+        excluded_users=users,
+        excluded_inbound_ports=open_ports,
+        excluded_outbound_ports=direct_ports,
+        excluded_networks=networks,
+        dns_ip=dns_ip,
+        dns_port=dns_port,
+    )
+
+
+def _port(what: str, given: object) -> int:
+    text = str(given)
+    if not (text.isascii() and text.isdecimal() and 0 < int(text) <= PORT_MAX):
+        raise Failure(f"{what} must be a port from 1 to {PORT_MAX}, not {text!r}")
+    return int(text)
+
+
+def _ports(flag: str, text: str) -> str:
+    """Return a port, or a range in the form FIRST:LAST."""
+    ends = [_port(flag, each) for each in text.split(":", 1)]
+    if ends != sorted(ends):
+        raise Failure(f"{flag}: the range {text} ends before it starts")
+    return ":".join(map(str, ends))
+
+
+def _user(flag: str, text: str) -> int:
+    if text.isascii() and text.isdecimal() and int(text) <= USER_ID_MAX:
+        return int(text)
+    try:
+        import pwd
+
+        return pwd.getpwnam(text).pw_uid
+    except (ImportError, KeyError):
+        raise Failure(f"{flag} must be a user ID or the name of a user, not {text!r}") from None
+
+
+def _network(text: str) -> str:
+    try:
+        return str(ipaddress.IPv4Network(text, strict=False))
+    except ValueError:
+        raise Failure(f"-exclude-outbound-cidr must be an IPv4 network such as 10.0.0.0/8, not {text!r}") from None
+
+
+def _dns_server(context: Context) -> tuple[str, int]:
+    host, port = context.text("consul-dns-ip"), context.number("consul-dns-port")
+    try:
+        host = host and str(ipaddress.IPv4Address(host))
+    except ValueError:
+        raise Failure(f"-consul-dns-ip must be an IPv4 address, not {host!r}") from None
+    return host, port and _port("-consul-dns-port", port)
+
+
+def _ports_of_proxy(context: Context, proxy_id: str) -> tuple[Any, Any, list[str]]:
+    """Return a registered proxy's inbound port, its outbound port, and the ports that it serves without TLS."""
+    api, node = context.api(), context.text("node-name")
+    with failing(f"Error reading the proxy {proxy_id}", APIError):
+        service = _registration(api, proxy_id, node)
+        proxy = service.get("Proxy") or {}
+        exposed = list(_exposed_ports(api, proxy, with_checks=not node))
+    if proxy.get("Mode") != TRANSPARENT:
+        context.complain(f'Warning: the mode of {proxy_id} is not "transparent", so outbound connections will fail')
+    bind_port = folded_keys(proxy.get("Config")).get("bindport")
+    outbound = (proxy.get("TransparentProxy") or {}).get("OutboundListenerPort") or OUTBOUND_PORT
+    return bind_port or service.get("Port", 0), outbound, exposed
+
+
+def _registration(api: API, proxy_id: str, node: str) -> Any:
+    if node:
+        listing = call(Catalog.node, node)
+        reply = api.json(listing.with_query({"merge-central-config": True})) or {}
+        service = next((each for each in reply.get("Services") or () if each["ID"] == proxy_id), None)
+    else:
+        service = api.json(call(LocalAgent.service, proxy_id), absent=404)
+    if service is None:
+        where = f"on node {node}" if node else "at this agent"
+        raise Failure(f"No service with the ID {proxy_id} is registered {where}, or the token may not read it")
+    if service.get("Kind") != "connect-proxy":
+        raise Failure(f"{proxy_id} is not a sidecar proxy. The ID of a service's sidecar is {proxy_id}-sidecar-proxy")
+    return service
+
+
+def _exposed_ports(api: API, proxy: Any, *, with_checks: bool) -> Iterator[str]:
+    config, expose = folded_keys(proxy.get("Config")), proxy.get("Expose") or {}
+    for key in ("envoy_prometheus_bind_addr", "envoy_stats_bind_addr"):
+        if address := config.get(key.replace("_", "")):
+            yield str(_port(f"the port of {key}", str(address).rpartition(":")[2]))
+    yield from (str(path["ListenerPort"]) for path in expose.get("Paths") or () if path.get("ListenerPort"))
+    if with_checks and expose.get("Checks"):
+        for check in api.json(call(LocalAgent.checks)).values():
+            if check.get("ExposedPort") and check["ServiceName"] == proxy["DestinationServiceName"]:
+                yield str(check["ExposedPort"])
+
+
+REDIRECT_TRAFFIC = Command(
+    "consul connect redirect-traffic [options]",
+    "Redirects all inbound and outbound IPv4 TCP connections of a network namespace to a transparent sidecar, with "
+    "iptables. It needs root. Run it in the service's own namespace: on a host, it redirects SSH too. "
+    "Running it again replaces its rules.",
+    run,
+    (
+        Flag("proxy-uid", "string", "User that runs Envoy, whose connections are not redirected. Required."),
+        Flag("proxy-id", "string", "Service ID of the sidecar, from whose registration the ports are read."),
+        Flag("node-name", "string", "Read -proxy-id from this node in the catalog, instead of from the agent."),
+        Flag("proxy-inbound-port", "int", "Port of the sidecar's public listener. Required without -proxy-id."),
+        Flag("proxy-outbound-port", "int", "Port of the sidecar's outbound listener.", default=OUTBOUND_PORT),
+        Flag("exclude-inbound-port", "strings", "Inbound port to leave alone. May be repeated.", shown="value"),
+        Flag("exclude-outbound-port", "strings", "Outbound port to leave alone. May be repeated.", shown="value"),
+        Flag("exclude-outbound-cidr", "strings", "Outbound network to leave alone. May be repeated.", shown="value"),
+        Flag("exclude-uid", "strings", "User whose connections are left alone. May be repeated.", shown="value"),
+        Flag("consul-dns-ip", "string", "Redirect DNS queries to this IP address."),
+        Flag("consul-dns-port", "int", "Redirect DNS queries for -consul-dns-ip, or else 127.0.0.1, to this port."),
+        Flag("netns", "string", "Path of the network namespace, such as /run/netns/web. Unset, the command's own."),
+    ),
+    groups="CN",
+)

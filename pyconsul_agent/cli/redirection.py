@@ -1,0 +1,112 @@
+"""The firewall rules that send a network namespace's TCP connections through a transparent sidecar.
+
+The chains have Consul's names. `iptables-restore` applies all changes in one transaction, so a failure changes nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from pyconsul_agent.cli.failures import Failure
+
+INBOUND, INBOUND_REDIRECT = "CONSUL_PROXY_INBOUND", "CONSUL_PROXY_IN_REDIRECT"
+OUTBOUND, OUTBOUND_REDIRECT = "CONSUL_PROXY_OUTPUT", "CONSUL_PROXY_REDIRECT"
+DNS = "CONSUL_DNS_REDIRECT"
+CHAINS = (INBOUND, INBOUND_REDIRECT, OUTBOUND, OUTBOUND_REDIRECT, DNS)
+LOOPBACK = "127.0.0.1"
+SYSTEM_DIRECTORIES = ("/usr/sbin", "/sbin")
+"""Where iptables is, which the PATH of an ordinary user often lacks."""
+LOCK_WAIT_S, TIMEOUT_S = 10, 30
+
+
+@dataclass(frozen=True, slots=True)
+class Redirection:
+    """What to redirect, with validated values. An excluded port may be a range, as in `8000:8100`."""
+
+    inbound_port: int
+    outbound_port: int
+    excluded_users: Sequence[int]
+    excluded_inbound_ports: Sequence[str] = ()
+    excluded_outbound_ports: Sequence[str] = ()
+    excluded_networks: Sequence[str] = ()
+    dns_ip: str = ""
+    dns_port: int = 0
+
+
+def script(wanted: Redirection, saved: str) -> str:
+    """Return the input for `iptables-restore --noflush` that replaces our rules in `saved`, the current nat table."""
+    declarations = [f":{chain} - [0:0]" for chain in CHAINS]  # declaring a chain empties it
+    old_jumps = [
+        line.replace("-A", "-D", 1)
+        for line in saved.splitlines()
+        if line.startswith(("-A OUTPUT ", "-A PREROUTING ")) and line.split()[-1] in CHAINS
+    ]
+    lines = ["*nat", *declarations, *old_jumps, *_dns(wanted), *_outbound(wanted), *_inbound(wanted), "COMMIT"]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _dns(wanted: Redirection) -> Iterator[str]:
+    """With a port, only queries to that IP address are redirected. Without one, all are."""
+    if not (wanted.dns_ip or wanted.dns_port):
+        return
+    host = wanted.dns_ip or LOOPBACK
+    match = f"-d {host} --dport 53" if wanted.dns_port else "--dport 53"
+    target = f"{host}:{wanted.dns_port}" if wanted.dns_port else host
+    for protocol in ("udp", "tcp"):
+        yield f"-A {DNS} -p {protocol} {match} -j DNAT --to-destination {target}"
+        yield f"-A OUTPUT -p {protocol} {match} -j {DNS}"
+
+
+def _outbound(wanted: Redirection) -> Iterator[str]:
+    yield f"-A OUTPUT -p tcp -j {OUTBOUND}"
+    yield from (f"-A {OUTBOUND} -m owner --uid-owner {user} -j RETURN" for user in wanted.excluded_users)
+    yield from (f"-A {OUTBOUND} -d {network} -j RETURN" for network in (f"{LOOPBACK}/32", *wanted.excluded_networks))
+    yield from (f"-A {OUTBOUND} -p tcp --dport {port} -j RETURN" for port in wanted.excluded_outbound_ports)
+    yield f"-A {OUTBOUND} -j {OUTBOUND_REDIRECT}"
+    yield f"-A {OUTBOUND_REDIRECT} -p tcp -j REDIRECT --to-ports {wanted.outbound_port}"
+
+
+def _inbound(wanted: Redirection) -> Iterator[str]:
+    yield f"-A PREROUTING -p tcp -j {INBOUND}"
+    yield from (f"-A {INBOUND} -p tcp --dport {port} -j RETURN" for port in wanted.excluded_inbound_ports)
+    yield f"-A {INBOUND} -p tcp -j {INBOUND_REDIRECT}"
+    yield f"-A {INBOUND_REDIRECT} -p tcp -j REDIRECT --to-ports {wanted.inbound_port}"
+
+
+class Firewall:
+    """The nat table of the network namespace at the path `netns`, or of this process's own. Raises Failure."""
+
+    def __init__(self, netns: str, search_path: str) -> None:
+        self._search_path = os.pathsep.join(filter(None, (search_path, *SYSTEM_DIRECTORIES)))
+        if netns and not os.path.exists(netns):
+            raise Failure(f"-netns: {netns} does not exist or is not accessible. It is a path such as /run/netns/web")
+        self._prefix = [self._find("nsenter", "util-linux"), f"--net={netns}", "--"] if netns else []
+
+    def apply(self, wanted: Redirection) -> bool:
+        """Install the rules. Return whether they have replaced earlier ones."""
+        saved = self._run("iptables", "--wait", str(LOCK_WAIT_S), "--table", "nat", "--list-rules")
+        self._run("iptables-restore", "--wait", str(LOCK_WAIT_S), "--noflush", given=script(wanted, saved))
+        return f"-N {OUTBOUND}" in saved.splitlines()
+
+    def _find(self, program: str, package: str) -> str:
+        path = shutil.which(program, path=self._search_path)
+        if path is None:
+            raise Failure(f"{program} was not found. Traffic redirection needs Linux and the package {package}")
+        return path
+
+    def _run(self, program: str, *arguments: str, given: str = "") -> str:
+        command = [*self._prefix, self._find(program, "iptables"), *arguments]
+        try:
+            done = subprocess.run(command, input=given, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)  # noqa: S603
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise Failure(f"Error running {program}: {error}") from error
+        if done.returncode == 0:
+            return done.stdout
+        reason = " ".join(done.stderr.split())
+        if "Permission denied" in reason or "not permitted" in reason:
+            raise Failure(f"No rule was changed: this command needs root, or the capability CAP_NET_ADMIN ({reason})")
+        raise Failure(f"No rule was changed: {program} failed: {reason}")
