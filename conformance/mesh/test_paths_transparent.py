@@ -24,6 +24,8 @@ from conformance.tls.certificates import make_files
 from tests.support.acl import MANAGEMENT
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.process
+
 HUB, WEB, API, UNUSED = "10.0.0.1", "10.0.0.2", "10.0.0.3", "192.0.2.1"
 AS_APPLICATION = "setpriv --reuid=1000"
 CLOSED = "closed"
@@ -207,7 +209,6 @@ def test_each_path_of_a_transparent_sidecar_obeys_intentions(site):
     site.assert_nothing_rejected()
 
 
-@pytest.mark.process
 def test_a_failed_redirection_changes_no_rule(tmp_path):
     command = "pyconsul connect redirect-traffic -proxy-uid=1 -proxy-inbound-port=21000"
     with lan_in(tmp_path) as lan:

@@ -47,6 +47,7 @@ SUITES = {
         "../../conformance/vectors/test_vectors",
     ),
     "moves": ("gossip/test_serf_search", "server/test_addresses", "gossip/test_serf_consul", "../sim/test_named_moves"),
+    "transparent": ("../sim/test_xds_transparent",),
     "absence": ("../sim/test_absent_nodes",),
     "dns": ("../sim/test_dns",),
     "kept": ("../sim/test_restarted_checks",),
@@ -336,6 +337,15 @@ MUTANTS = (
     Mutant("earlier_agent_gets_contains", "server/endpoints/intention.py", "if not entry.knows_header_fields and", "if False and", "jwt"),
     Mutant("older_server_does_not_block_mesh_fields", "version.py", "if server.is_ours and row in _ABILITIES and", "if False and", "jwt"),
     Mutant("accepted_resource_stays_a_finding", "xds/delta.py", "subscription.errors.pop(each.version, None)", "pass", "jwt"),
+    # --- transparent mode ---------------------------------------------------------------------------------------
+    Mutant("mesh_destinations_only_is_ignored", "agent/proxy_watch.py", " and not base.mesh.transparent_proxy.mesh_destinations_only", "", "transparent"),
+    Mutant("denied_service_is_an_upstream", "state/topology.py", "if not (decision.allowed or decision.has_permissions):", "if False:", "transparent"),
+    Mutant("every_instance_is_dialed_directly", "xds/transparent.py", "if is_central or row.service.proxy.transparent_proxy.dialed_directly:", "if True:", "transparent"),
+    Mutant("two_upstreams_share_an_address", "xds/transparent.py", "return owner == name", "return True", "transparent"),
+    Mutant("strict_sidecar_admits_plain_connections", "xds/transparent.py", ' and proxy.mutual_tls_mode == "permissive"', "", "transparent"),
+    Mutant("destination_takes_the_port_of_virtual_ips", "xds/transparent.py", "for port in ports for each in by_address", "for port in () for each in by_address", "transparent"),
+    Mutant("virtual_ips_start_beside_an_old_server", "server/leader/transparent_mode.py", "if is_used and not lacking:", "if is_used:", "transparent"),
+    Mutant("older_proxies_get_no_virtual_ip", "server/leader/transparent_mode.py", "        await self._address_instances()\n", "", "transparent"),
     # --- the Python client's locks and elections ----------------------------------------------------------------
     Mutant("holder_has_no_time_to_stop", "api/holds.py", "self._certain_s - terms.margin_s", "self._certain_s", "candidates"),
     Mutant("candidate_ignores_the_lock_delay", "api/election_holds.py", "(entry.session or self._delay_left_s(entry) > 0)", "entry.session", "candidates"),
