@@ -55,6 +55,10 @@ class Site:
         self.hub.start("agent", "pyconsul", "agent", *flags, f"-config-file={name}.json")
         wait_for(lambda: self.api("GET /v1/connect/ca/roots")["Roots"], "the CA")
 
+    def another(self, name: str, address: str) -> Site:
+        """Start a second cluster on the same network."""
+        return Site(self.lan, self._stack, name, address)
+
     def api(self, line: str, body: object = None) -> Any:
         """Return the response to `METHOD path`. Raises ValueError and OSError."""
         reply = self.hub.call(line, None if body is None else json.dumps(body).encode(), token=MANAGEMENT)
@@ -96,11 +100,12 @@ class Site:
         self.envoy(machine, f"{name}-sidecar-proxy", [name])
         return machine
 
-    def envoy(self, machine: Machine, proxy_id: str, services: list[str], *flags: str) -> None:
-        """Start an Envoy with a token of these services."""
-        token = self.api("PUT /v1/acl/token", {"ServiceIdentities": [{"ServiceName": each} for each in services]})
+    def envoy(self, machine: Machine, proxy_id: str, services: list[str] | None, *flags: str) -> None:
+        """Start an Envoy with a token of these services, or else with the management token."""
+        identities = [{"ServiceName": each} for each in services or ()]
+        token = self.api("PUT /v1/acl/token", {"ServiceIdentities": identities})["SecretID"] if services else MANAGEMENT
         agent = (f"-http-addr={self.hub.address}:8500", f"-grpc-addr={self.hub.address}:8502")
-        words = (f"-proxy-id={proxy_id}", f"-token={token['SecretID']}", *agent, *flags)
+        words = (f"-proxy-id={proxy_id}", f"-token={token}", *agent, *flags)
         machine.start("envoy", "pyconsul", "connect", "envoy", *words, "--", "--concurrency", "1", "-l", "warn")
         self.envoys[proxy_id] = machine
 
@@ -224,3 +229,37 @@ def test_a_failed_redirection_changes_no_rule(tmp_path):
         after = machine.run("iptables -t nat -S")
         assert f"-d {UNUSED}/32 -j RETURN" in after, "other rules stay"
         assert "--dport 53" not in after, "the rules of an earlier run go"
+
+
+@pytest.mark.long
+def test_a_service_of_a_peer_is_called_by_its_own_virtual_ip(site):
+    """Both clusters have `web` and `api`. The import is older than the first transparent proxy."""
+    far = site.another("far", "10.0.0.21")
+    far.sidecar("api", "10.0.0.22", "far api")
+    far.api("PUT /v1/agent/service/register", {"Name": "gw", "Kind": "mesh-gateway", "Port": 8443})
+    far.envoy(far.hub, "gw", None, "-gateway=mesh")
+    far.entry("exported-services", "default", Services=[{"Name": "api", "Consumers": [{"Peer": "near"}]}])
+    token = wait_for(lambda: far.api("POST /v1/peering/token", {"PeerName": "near"}), "a peering token")
+    wait_for(lambda: site.api("POST /v1/peering/establish", {"PeerName": "far", **token}) is not None, "the peering")
+    wait_for(lambda: site.api("GET /v1/health/connect/api?peer=far"), "the import")
+    site.entry("mesh", "", TransparentProxy={"MeshDestinationsOnly": True})
+    site.entry("service-intentions", "api", Sources=[{"Name": "web", "Action": "allow"}])
+    site.sidecar("api", API)
+    web = site.sidecar("web", WEB, Mode="transparent")
+    site.redirect(web, "web")
+    local, imported = "http://api.virtual.consul", "http://api.virtual.far.consul"
+    from_near = {"Name": "web", "Peer": "near", "Action": "allow"}
+    for step, sources, wanted in (
+        ("allow", [from_near], "far api"),
+        ("deny", [{**from_near, "Action": "deny"}], CLOSED),
+        ("allow again", [from_near], "far api"),
+        ("only the peer's own web is allowed", [{"Name": "web", "Action": "allow"}], CLOSED),
+        ("allow once more", [from_near], "far api"),
+    ):
+        far.entry("service-intentions", "api", Sources=sources)
+        soon(web, {local: "api", imported: wanted}, step)
+    far.api("DELETE /v1/config/service-intentions/api")
+    soon(web, {local: "api", imported: CLOSED}, "no intention")
+    far.api("DELETE /v1/config/exported-services/default")
+    wait_for(lambda: b".far." not in web.call("GET /clusters", port=19000).body, "the upstream goes with its export")
+    site.assert_nothing_rejected()

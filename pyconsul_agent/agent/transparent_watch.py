@@ -42,13 +42,14 @@ class TransparentWatch:
         """Return what is known so far. `resolve` looks up the chains and instances of upstreams."""
         own = proxy.destination_service_name
         local = [("", name) for name in self._allowed("upstreams", ALLOWED_SERVICES, own)]
-        resolved = resolve(inferred_upstreams(proxy, [*local, *self._imported()]))
+        # An imported service keeps its virtual IP after its export has ended.
+        imported = [(peer, name) for peer, name in self._imported() if self._instances(peer, name)]
+        upstreams = [
+            InferredUpstream(each, self._instances(each.upstream.destination_peer, each.upstream.destination_name))
+            for each in resolve(inferred_upstreams(proxy, [*local, *imported]))
+        ]
         egresses = [self._egress(name) for name in self._allowed("destinations", ALLOWED_DESTINATIONS, own)]
-        return Transparent(
-            upstreams=[InferredUpstream(each, self._own_instances(each.upstream)) for each in resolved],
-            egresses=[each for each in egresses if each is not None],
-            passes_through=passes_through,
-        )
+        return Transparent(upstreams, [each for each in egresses if each is not None], passes_through)
 
     def _request(self, service: str) -> ServiceSpecificRequest:
         return ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=service)
@@ -63,8 +64,8 @@ class TransparentWatch:
         reply = self._reads.cached("imported services", IMPORTED_SERVICES, asked).value
         return sorted((each.peer, each.service_name.name) for each in reply.services or ()) if reply else []
 
-    def _own_instances(self, upstream: Upstream) -> tuple[CheckServiceNode, ...]:
-        asked = replace(self._request(upstream.destination_name), connect=True, peer_name=upstream.destination_peer)
+    def _instances(self, peer: str, service: str) -> tuple[CheckServiceNode, ...]:
+        asked = replace(self._request(service), connect=True, peer_name=peer)
         reply = self._reads.cached(f"instances of {asked.service_name}", HEALTH_NODES, asked).value
         return tuple(reply.nodes or ()) if reply else ()
 
@@ -88,6 +89,9 @@ def inferred_upstreams(proxy: ConnectProxyConfig, services: Iterable[Peered]) ->
     }
     for peer, name in services:
         upstream = named.get((peer, name)) or named.get(ANY) or Upstream(centrally_configured=True)
-        if upstream.centrally_configured:
-            gateway = upstream.mesh_gateway if upstream.mesh_gateway.mode else proxy.mesh_gateway
-            yield replace(upstream, destination_peer=peer, destination_name=name, mesh_gateway=gateway)
+        if not upstream.centrally_configured:
+            continue
+        if peer:  # the peer states the protocol of its service
+            config = {key: value for key, value in (upstream.config or {}).items() if key != "protocol"}
+            upstream = replace(upstream, config=config)
+        yield replace(upstream, destination_peer=peer, destination_name=name)
