@@ -69,6 +69,7 @@ def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: 
     if other := _OTHER.search(text) or _OPEN_TEMPLATE.search(text):
         raise ValueError(f"{path}: cannot be joined: {other[0]}")
     text = _INDENTATION.sub("", _ANNOTATION.sub("", text))
+    text = "".join(map(_without_needless_break, text.splitlines(keepends=True)))
     name = names[path] = f"m{len(names)}"
     parts.append(f"const {name} = (() => {{\n{text}\nreturn {{{', '.join(exports)}}};\n}})();\n")
     return name
@@ -77,6 +78,11 @@ def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: 
 def _renamed(imports: str) -> str:
     """`a, b as c` of an import, as a pattern: `a,b:c`."""
     return ",".join(" ".join(each.split()).replace(" as ", ":") for each in imports.split(",") if each.strip())
+
+
+def _without_needless_break(line: str) -> str:
+    """A line that ends inside a list needs no line break, unless a comment may end there."""
+    return line[:-1] if line.endswith((",\n", "(\n", "[\n")) and "//" not in line else line
 
 
 def _without_comments(text: str) -> str:

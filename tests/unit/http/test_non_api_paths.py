@@ -93,6 +93,10 @@ def test_joining_leaves_out_indentation_and_types_and_refuses_a_string_of_severa
         ui_bundle.script("a.js", lambda path: "const a = `one\n  two`;")
 
 
+def test_joining_leaves_out_line_breaks_in_lists_but_not_after_a_comment():
+    assert "f(a,b, // or c,\nd,);" in ui_bundle.script("a.js", lambda path: "f(\n  a,\n  b, // or c,\n  d,\n);")
+
+
 def test_the_whole_interface_stays_small():
     ui = with_ui()
     files = [ask(ui, f"/ui/{name}", **{"accept-encoding": "gzip"}) for name in ("", "app.js", "style.css", "mark.svg")]
