@@ -133,3 +133,45 @@ browse("a gateway shows the services behind it", async (page) => {
   await open(page, "services/storefront/instances");
   await page.getByText(/^storefront\.ingress\./).waitFor();
 });
+
+browse("gateways: a route says why it is not served, until its gateway exists", async (page) => {
+  const Rules = [{ Services: [{ Name: "storefront" }] }];
+  const route = { Kind: "http-route", Name: "trial-route", Parents: [{ Name: "edge" }], Rules };
+  await ask("/v1/config", "PUT", route);
+  await open(page, "gateways");
+  await page.getByRole("row", { name: /shop-gateway ingress-gateway/ }).waitFor();
+  const row = page.getByRole("row", { name: /trial-route/ });
+  await row.getByText("edge: gateway was not found").waitFor();
+  await accessible(page);
+  const Listeners = [{ Name: "web", Port: 80, Protocol: "http" }];
+  await ask("/v1/config", "PUT", { Kind: "api-gateway", Name: "edge", Listeners });
+  await row.getByText("bound", { exact: true }).waitFor();
+  await page.getByRole("row", { name: "edge api-gateway no instances accepted" }).waitFor();
+  await ask("/v1/config/http-route/trial-route", "DELETE");
+  await ask("/v1/config/api-gateway/edge", "DELETE");
+});
+
+browse("intentions: a peer's source and a JWT are shown, and are changed in their entry", async (page) => {
+  await open(page, "config/create");
+  await page.getByLabel("Kind").selectOption("jwt-provider");
+  await page.getByLabel("Name", { exact: true }).fill("login");
+  await page.getByLabel("Issuer", { exact: true }).fill("https://login.example");
+  await page.getByLabel("JWKS URL").fill("https://login.example/keys");
+  await page.getByRole("button", { name: "Store it" }).click();
+  await page.waitForURL("**/config/jwt-provider/login");
+  const Sources = [
+    { Name: "caller", Action: "allow" },
+    { Name: "caller", Peer: "west", Action: "deny" },
+  ];
+  const JWT = { Providers: [{ Name: "login" }] };
+  await ask("/v1/config", "PUT", { Kind: "service-intentions", Name: "guarded", Sources, JWT });
+  await open(page, "intentions");
+  await page.locator(".row", { hasText: "guarded" }).getByText("with a JWT").waitFor();
+  const ofPeer = page.locator(".row", { hasText: "of peer west" });
+  await ofPeer.getByText("denied").waitFor();
+  assert.equal(await ofPeer.getByRole("button").count(), 0);
+  await ofPeer.locator("a").click();
+  await page.waitForURL("**/config/service-intentions/guarded");
+  await ask("/v1/config/service-intentions/guarded", "DELETE");
+  await ask("/v1/config/jwt-provider/login", "DELETE");
+});

@@ -22,6 +22,7 @@ const PAGES = [
   "kv/create",
   "intentions",
   "intentions/create",
+  "gateways",
   "config",
   "config/service-resolver/catalog",
   "config/create",

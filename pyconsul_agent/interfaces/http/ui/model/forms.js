@@ -23,6 +23,23 @@ const MESH_GATEWAY = {
   kind: "choice",
   options: GATEWAYS,
 };
+/** @type {Field} */
+const PROXY_MODE = {
+  path: "Mode",
+  label: "Proxy mode",
+  kind: "choice",
+  options: { "": "default", direct: "direct", transparent: "transparent" },
+};
+/** @param {string} path @param {string} label @param {string} one @param {Field[]} [more] @returns {Field} */
+const named = (path, label, one, more = []) => ({
+  path,
+  label,
+  kind: "list",
+  one,
+  fields: [{ path: "Name", label: "Name", required: true }, ...more],
+});
+const PARENTS = named("Parents", "Gateways", "gateway", [{ path: "SectionName", label: "Listener" }]);
+const SERVICES = named("Services", "Services", "service");
 /** @type {Field[]} */
 const DESTINATION = [
   { path: "Service", label: "Service", kind: "service", placeholder: "This one" },
@@ -31,8 +48,16 @@ const DESTINATION = [
 
 /** By kind of config entry. @type {Record<string, Field[]>} */
 export const CONFIG_FIELDS = {
-  "service-defaults": [{ path: "Protocol", label: "Protocol", kind: "choice", options: PROTOCOLS }, MESH_GATEWAY],
-  "proxy-defaults": [{ path: "Config.protocol", label: "Protocol", kind: "choice", options: PROTOCOLS }, MESH_GATEWAY],
+  "service-defaults": [
+    { path: "Protocol", label: "Protocol", kind: "choice", options: PROTOCOLS },
+    MESH_GATEWAY,
+    PROXY_MODE,
+  ],
+  "proxy-defaults": [
+    { path: "Config.protocol", label: "Protocol", kind: "choice", options: PROTOCOLS },
+    MESH_GATEWAY,
+    PROXY_MODE,
+  ],
   "service-resolver": [
     { path: "DefaultSubset", label: "Default subset" },
     { path: "ConnectTimeout", label: "Connect timeout", placeholder: "5s" },
@@ -89,6 +114,7 @@ export const CONFIG_FIELDS = {
       one: "source",
       fields: [
         { path: "Name", label: "Service", kind: "service", required: true, placeholder: "A service, or *" },
+        { path: "Peer", label: "Peer", placeholder: "This cluster" },
         {
           path: "Action",
           label: "Action",
@@ -98,7 +124,26 @@ export const CONFIG_FIELDS = {
         { path: "Description", label: "Description" },
       ],
     },
+    named("JWT.Providers", "Require a JWT from one of", "provider"),
   ],
+  "jwt-provider": [
+    { path: "Issuer", label: "Issuer", required: true },
+    { path: "Audiences", label: "Audiences", kind: "words" },
+    { path: "JSONWebKeySet.Remote.URI", label: "JWKS URL" },
+    { path: "JSONWebKeySet.Remote.JWKSCluster.TLSCertificates.TrustedCA.Filename", label: "CA file of that server" },
+  ],
+  "api-gateway": [
+    named("Listeners", "Listeners", "listener", [
+      { path: "Port", label: "Port", kind: "number", required: true },
+      { path: "Protocol", label: "Protocol", placeholder: "http or tcp", required: true },
+    ]),
+  ],
+  "http-route": [
+    PARENTS,
+    { path: "Hostnames", label: "Host names", kind: "words" },
+    { path: "Rules", label: "Rules", kind: "list", one: "rule", fields: [SERVICES] },
+  ],
+  "tcp-route": [PARENTS, SERVICES],
   "ingress-gateway": [
     {
       path: "Listeners",

@@ -6,12 +6,12 @@
 import { url } from "../core/api.js";
 import { byHealth } from "./catalog.js";
 import { fleetOf, isLocal } from "./fleet.js";
-import { decidedBy, isDeniedByDefault } from "./intentions.js";
+import { decidedBy, isDeniedByDefault, needsJWT } from "./intentions.js";
 
 /**
  * @typedef {import("../core/live.js").Live} Live
  * @typedef {import("./types.js").Neighbor} Row
- * @typedef {"allowed" | "denied" | "partly" | "unknown"} Verdict "partly": by the path, method or header of a request
+ * @typedef {"allowed" | "denied" | "partly" | "unknown"} Verdict "partly": by the path, method, header or JWT of a request
  * @typedef {{ key: string, name: string, service?: import("./fleet.js").ServiceHealth, note: string, verdict: Verdict,
  *   isAbsent?: boolean, isPossible?: boolean, intention?: import("./types.js").Intention | null }} Neighbor `note` says why
  *   there is no `service`; `intention` decides about an upstream; absent: it surely has no instance;
@@ -36,8 +36,9 @@ export function watchMesh(page, name, summary, intentions) {
 
   /** @param {string} source @param {string} destination @param {Row | undefined} row @returns {Verdict} */
   function verdictOf(source, destination, row) {
-    if (row) return row.Intention.HasPermissions ? "partly" : row.Intention.Allowed ? "allowed" : "denied";
     const found = decidedBy(source, destination, intentions.data ?? []);
+    if (found && needsJWT(found)) return "partly";
+    if (row) return row.Intention.HasPermissions ? "partly" : row.Intention.Allowed ? "allowed" : "denied";
     if (!found) return isDeniedByDefault(fleetOf(summary), intentions) ? "denied" : "unknown";
     return found.Permissions?.length ? "partly" : found.Action === "deny" ? "denied" : "allowed";
   }
@@ -104,6 +105,7 @@ export function watchMesh(page, name, summary, intentions) {
     return {
       isLoading,
       error: topology?.data ? null : topology?.error,
+      isTransparent: Boolean(topology?.data?.TransparentProxy),
       isFiltered: Boolean(topology?.data?.FilteredByACLs),
       upstreams: isLoading
         ? []

@@ -59,7 +59,7 @@ function newEntry(page) {
     ),
     documentForm({
       label: "Entry",
-      fields: FIXED_NAMES[kind] ? CONFIG_FIELDS[kind] : [NAME, ...CONFIG_FIELDS[kind]],
+      fields: FIXED_NAMES[kind] ? CONFIG_FIELDS[kind] : [nameField(kind), ...CONFIG_FIELDS[kind]],
       services: names(),
       draft,
       redraw: page.redraw,
@@ -72,6 +72,11 @@ function newEntry(page) {
       },
     }),
   ];
+}
+
+/** @param {string} kind */
+function nameField(kind) {
+  return /-(route|provider)$/.test(kind) ? { path: "Name", label: "Name", required: true } : NAME;
 }
 
 /** @param {string} kind */

@@ -21,6 +21,10 @@ export const KINDS = {
   "service-intentions": "Who may connect to a service",
   "ingress-gateway": "What is reachable from outside the mesh",
   "terminating-gateway": "Services outside that the mesh may reach",
+  "api-gateway": "Listeners for traffic from outside the mesh",
+  "http-route": "HTTP requests from an API gateway to services",
+  "tcp-route": "Connections from an API gateway to a service",
+  "jwt-provider": "An issuer of tokens that intentions can require",
   mesh: "Settings of the whole mesh",
 };
 
@@ -75,7 +79,7 @@ export function configPage(page) {
 }
 
 /** The first few settings, to tell entries apart. @param {ConfigEntry} entry */
-function gist({ Kind, Name, CreateIndex, ModifyIndex, ...rest }) {
+function gist({ Kind, Name, CreateIndex, ModifyIndex, PrivateKey, ...rest }) {
   return Object.entries(rest)
     .filter(([, value]) => brief(value))
     .slice(0, 3)

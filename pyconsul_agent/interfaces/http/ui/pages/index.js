@@ -11,6 +11,7 @@ import { accessPage } from "./access.js";
 import { authMethodPage } from "./auth-method.js";
 import { configPage } from "./config.js";
 import { configEntryPage } from "./config-entry.js";
+import { gatewaysPage } from "./gateways.js";
 import { historyPage } from "./history.js";
 import { intentionsPage } from "./intentions.js";
 import { machinesPage } from "./machines.js";
@@ -63,6 +64,8 @@ export function pageMaker({ dc, section, rest }) {
       return named(keysPage);
     case "intentions":
       return named(intentionsPage);
+    case "gateways":
+      return named(gatewaysPage);
     case "config":
       return first ? named(configEntryPage, first, second) : named(configPage);
     case "queries":

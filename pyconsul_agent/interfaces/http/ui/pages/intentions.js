@@ -6,7 +6,7 @@ import { go, route, to, toHistory } from "../core/route.js";
 import { refresh } from "../core/live.js";
 import { h } from "../core/view.js";
 import { matcher, serviceNames } from "../model/catalog.js";
-import { forget, hrefOf, INTENTIONS, nameOf, save } from "../model/intentions.js";
+import { decidedBy, forget, hrefOf, INTENTIONS, nameOf, needsJWT, save } from "../model/intentions.js";
 import { may, mayAny, mayNow } from "../model/rights.js";
 import { confirmed } from "../parts/dialog.js";
 import { intentionForm } from "../parts/intention-form.js";
@@ -28,7 +28,7 @@ export function intentionsPage(page) {
   const index = memo((/** @type {Intention[]} */ all) =>
     all.map((intention) => ({
       intention,
-      text: `${intention.SourceName} ${intention.DestinationName} ${intention.Action} ${intention.Description ?? ""}`.toLowerCase(),
+      text: `${intention.SourceName} ${intention.SourcePeer ?? ""} ${intention.DestinationName} ${intention.Action} ${intention.Description ?? ""}`.toLowerCase(),
     })),
   );
   const rows = new Rows({
@@ -53,7 +53,7 @@ export function intentionsPage(page) {
       wanted === "create"
         ? undefined
         : (intentions.data ?? (await ask(INTENTIONS)).data).find(
-            (/** @type {Intention} */ each) => nameOf(each) === short,
+            (/** @type {Intention} */ each) => !each.SourcePeer && nameOf(each) === short,
           );
     const result = await intentionForm(known, names(), known && !(await mayNow("intention", known.DestinationName)));
     if (result === "delete") await askAndForget(known);
@@ -70,9 +70,10 @@ export function intentionsPage(page) {
     const { data } = await ask(
       `${INTENTIONS}/check?source=${encodeURIComponent(source)}&destination=${encodeURIComponent(destination)}`,
     );
+    const deciding = decidedBy(source, destination, intentions.data ?? []);
     state.answer = data.Allowed
       ? `Yes, ${source} may connect to ${destination}.`
-      : `No, ${source} may not connect to ${destination}.`;
+      : `No, ${source} may not connect to ${destination}${deciding && needsJWT(deciding) ? " without a JWT" : ""}.`;
     page.redraw();
   };
 
@@ -146,19 +147,18 @@ function questionView(state, test, names) {
 
 /** @param {Intention} intention */
 function intentionRow(intention) {
-  const byRules = Boolean(intention.Permissions?.length);
+  const conditions = [intention.Permissions?.length && "by HTTP rules", needsJWT(intention) && "with a JWT"];
+  const byRules = conditions.filter(Boolean).join(", ");
   return {
     key: nameOf(intention),
     cells: [
       h("a", { class: "main", href: hrefOf(intention) }, intentionLine(intention)),
-      byRules
-        ? "by HTTP rules"
-        : intention.Action === "deny"
-          ? h("b", null, "denied")
-          : h("span", { class: "soft" }, "allowed"),
+      byRules || (intention.Action === "deny" ? h("b", null, "denied") : h("span", { class: "soft" }, "allowed")),
       h("span", { class: "soft" }, intention.Description ?? ""),
       h("span", { class: "soft number" }, intention.Precedence),
-      may("intention", intention.DestinationName) &&
+      // The API would delete the intention of the local service with that name.
+      !intention.SourcePeer &&
+        may("intention", intention.DestinationName) &&
         h(
           "button",
           {

@@ -116,7 +116,7 @@ function instancesTab(page, { name, summary, agent, journal, runs }) {
         : emptyList("", "", true);
     if (GATEWAYS.includes(all[0].Service.Kind ?? ""))
       behind ??= page.watch(url`/v1/internal/ui/gateway-services-nodes/${name}`, EVERY);
-    const { upstreams, downstreams } = mesh();
+    const { upstreams, downstreams, isTransparent } = mesh();
     return h(
       "div",
       { class: "with-side", key: "body" },
@@ -125,6 +125,7 @@ function instancesTab(page, { name, summary, agent, journal, runs }) {
         "aside",
         null,
         behind && behindView(behind.data ?? []),
+        isTransparent && h("p", { class: "soft" }, "Its proxies are transparent: intentions decide its upstreams."),
         neighborsView("Upstreams", behind ? [] : upstreams),
         neighborsView("Downstreams", downstreams),
         reachView(

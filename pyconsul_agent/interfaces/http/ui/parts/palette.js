@@ -16,6 +16,7 @@ const PAGES = {
   nodes: "Nodes",
   kv: "Key/Value",
   intentions: "Intentions",
+  gateways: "Gateways",
   config: "Config entries",
   queries: "Prepared queries",
   ...(settings.isEnrolled && { machines: "Machines" }),

@@ -18,6 +18,7 @@ const SECTIONS = [
   ["peers", "Peers"],
   ["kv", "Key/Value"],
   ["intentions", "Intentions"],
+  ["gateways", "Gateways"],
   ["config", "Config entries"],
   ["queries", "Prepared queries"],
   ["history", "History"],
