@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from conformance.differences import envoy
-from conformance.differences.messages import ABSENT, JUST_BEFORE, SNAPSHOT, Reply, Request, with_option
+from conformance.differences.messages import ABSENT, JUST_BEFORE, ROOT, SNAPSHOT, Reply, Request, with_option
 from conformance.differences.xds_stream import Stream
 from conformance.dns.replies import packet
 from pyconsul_agent.wire import dns
@@ -153,6 +153,6 @@ class Caller:
     def _resources(self, proxy: str) -> Reply:
         if proxy not in json.loads(self.line.http("GET", "/v1/agent/services").body):
             return Reply(404, "")
-        stream = Stream(proxy)
+        stream = Stream(proxy, ROOT)
         self.line.converse(stream)
         return Reply(200, stream.error or self._plain(json.dumps(envoy.summary(stream.held)).encode()))

@@ -56,10 +56,12 @@ def _cases(config: pytest.Config) -> list[tuple[str, str, int]]:
         for layout in config.getoption("layouts").split(",")
         for family in config.getoption("families").split(",")
         if not ((FAMILIES[family].is_local or FAMILIES[family].is_peered) and layout in LEADERS)
-        and (family not in ("later", "peering") or config.getoption("beside") == LATER)
+        and (family not in ("later", "peering", "jwt") or config.getoption("beside") == LATER)
     ]
     cases = [(*choices[seed % len(choices)], seed) for seed in _seeds(config) if choices]
-    return sorted(cases, key=lambda case: (case[0], case[1] == "acl", case[1] == "peering", FAMILIES[case[1]].is_local))
+    return sorted(
+        cases, key=lambda case: (case[0], case[1] in ("acl", "jwt"), case[1] == "peering", FAMILIES[case[1]].is_local)
+    )
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Sequence
 from typing import Any
 
+from conformance.differences import tokens
 from conformance.differences.families import SERVICES
 from conformance.differences.messages import ROOT, Json
 from pyconsul_agent.wire import protobuf, xds
@@ -100,7 +102,7 @@ def _chain(chain: Json, routes: dict[str, Json]) -> Json:
     filters += list(filter(None, per_route)) or [
         each.get("typed_config") or {} for each in last.get("http_filters", ())
     ]
-    rules = [each["rules"] for each in filters if "rules" in each]
+    rules = [each["rules"] for each in filters if "rules" in each and "providers" not in each]
     ranges = _at(chain, "filter_chain_match", "source_prefix_ranges") or ()
     sources = [each for each in ranges if each["address_prefix"] != "::1"]  # Consul's depends on the machine's kernel
     return {
@@ -109,10 +111,13 @@ def _chain(chain: Json, routes: dict[str, Json]) -> Json:
         "Mutual": bool(_at(chain, "transport_socket", "typed_config", "require_client_certificate")),
         "Cluster": last.get("cluster"),
         "Hosts": sorted(map(_host, hosts), key=lambda each: each["Domains"]),
-        "Denied": " ".join(
-            source + path for source, path in CALLS if not all(allows(each, source, path) for each in rules)
-        ),
+        "Denied": _denied(tokens.with_metadata(rules, {})),
+        **tokens.summary(last.get("http_filters", ()), rules, _denied),
     }
+
+
+def _denied(rules: Sequence[Json]) -> str:
+    return " ".join(source + path for source, path in CALLS if not all(allows(each, source, path) for each in rules))
 
 
 def _host(host: Json) -> Json:

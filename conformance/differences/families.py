@@ -104,6 +104,7 @@ FAMILIES = {
     "envoy": Family(
         "local:5 local_end:1 entry:8 intention:3 instance:4", "agent/checks", "ENVOY:{p}", length=25, is_local=True
     ),
+    "jwt": Family("jwt_provider:1 jwt_intentions:4", "config/jwt-provider", "ENVOY:{p}", length=22, is_local=True),
     "peering": Family(
         "register:8 deregister:3 txn:2 export:2",
         f"config/exported-services {CATALOG_ROWS}",

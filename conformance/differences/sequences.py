@@ -47,7 +47,10 @@ class Saved:
 
     @property
     def needs_acls(self) -> bool:
-        return any(each.token or each.path.startswith("/v1/acl/") for each in (*self.steps, *self.reads))
+        return any(
+            each.token or each.path.startswith("/v1/acl/") or '"JWT"' in str(each)
+            for each in (*self.steps, *self.reads)
+        )
 
     def text(self) -> str:
         """The content of its file."""

@@ -18,7 +18,7 @@ def test_a_seed_shows_no_difference(layout, family, seed, pair_of, pytestconfig,
     """A failure lists its findings, each with the file of its sequence."""
     beside = pytestconfig.getoption("beside")
     later = beside == LATER
-    pair = pair_of(layout, family == "acl", FAMILIES[family].is_local, FAMILIES[family].is_peered)
+    pair = pair_of(layout, family in ("acl", "jwt"), FAMILIES[family].is_local, FAMILIES[family].is_peered)
     search = Search(pair, pytestconfig.getoption("shrinks"))
     findings = search.run(Writer(seed, family).sequence(later=later), reads_of(family, later=later))
     for what, count in search.counts.items():

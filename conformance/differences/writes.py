@@ -6,6 +6,7 @@ import re
 from dataclasses import replace
 from typing import Any
 
+from conformance.differences import tokens
 from conformance.differences.families import FAMILIES, GATEWAYS, NODES, SERVICES
 from conformance.differences.messages import JUST_BEFORE, PEER, SECRETS, SNAPSHOT, Json, Request
 from conformance.differences.shrink import smaller
@@ -31,6 +32,8 @@ class Writer(StateWriter):
         if self.family == "envoy" and self.random.random() < 0.7:  # routers, splitters and permissions need it
             defaults = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
             steps.append(Request("PUT", "/v1/config", defaults))
+        if self.family == "jwt":
+            steps += tokens.first_steps(self)
         if family.is_peered:
             steps.append(self.export())
         restores = not (family.is_local or family.is_peered)
@@ -48,6 +51,12 @@ class Writer(StateWriter):
         if family.is_local and '"Limits"' in " ".join(map(str, steps)):  # the manual says how the two are merged
             steps = [replace(step, body=_without(step.body, {"limits"})) for step in steps]
         return steps if later else [_as_of_1_10(step) for step in steps]
+
+    def jwt_provider(self) -> Request:
+        return tokens.provider(self, self.one(*tokens.PROVIDERS))
+
+    def jwt_intentions(self) -> Request:
+        return tokens.intentions(self)
 
     def export(self) -> Request:
         """Replace the exports to the cluster peer, or delete them."""
