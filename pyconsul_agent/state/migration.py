@@ -8,14 +8,18 @@ from itertools import chain
 from typing import Any
 
 from pyconsul_agent.state import dropped_data
+from pyconsul_agent.state.config_entry import protocol_of
+from pyconsul_agent.state.discovery_chain import is_http_like
 from pyconsul_agent.state.store import Store, Tables, is_template
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import unsupported
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, ServiceDefinition
 from pyconsul_agent.structs.config_effect import unserved
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry
-from pyconsul_agent.structs.config_kinds import ConfigEntry, kind_of, name_of
+from pyconsul_agent.structs.config_jwt import JWKSCluster, JWTProviderConfigEntry
+from pyconsul_agent.structs.config_kinds import JWT_PROVIDER, WILDCARD, ConfigEntry, kind_of, name_of
 from pyconsul_agent.structs.connect_ca import CAConfiguration
+from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, jwt_providers
 from pyconsul_agent.structs.unsupported import Unsupported, folded_keys
 
 RIGHTS = (
@@ -44,6 +48,7 @@ def unknowns(store: Store) -> list[str]:
     is_possible = {
         Unsupported.OLD_ENVOY.effect: any(row.service.kind for row in tables.services.scan()),
         Unsupported.TEMPLATE.effect: any(map(is_template, tables.prepared_queries.scan())),
+        Unsupported.JWT_STRICTER.effect: any(kind_of(each) == JWT_PROVIDER for each in tables.config_entries.scan()),
         RIGHTS: len(tables.acl_tokens) > 0,
     }
     return [line for line, applies in is_possible.items() if applies]
@@ -56,7 +61,7 @@ def _name(entry: ConfigEntry) -> str:
 def _of_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
     instances = tables.services.scan()
     for entry in tables.config_entries.scan():
-        yield from ((row, _name(entry)) for row in _of_entry(entry))
+        yield from ((row, _name(entry)) for row in chain(_of_entry(entry), _of_jwts(tables, entry)))
     for each in instances:
         service, node = each.service, tables.nodes.get(fold(each.node))
         address = service.address or (node.address if node else "")
@@ -75,6 +80,20 @@ def _of_entry(entry: ConfigEntry) -> Iterator[Unsupported]:
         return
     if isinstance(entry, ProxyConfigEntry):
         yield from _of_config(entry.config)
+
+
+def _of_jwts(tables: Tables, entry: ConfigEntry) -> Iterator[Unsupported]:
+    if isinstance(entry, JWTProviderConfigEntry) and entry.json_web_key_set and entry.json_web_key_set.remote:
+        cluster = entry.json_web_key_set.remote.jwks_cluster or JWKSCluster()
+        lacks_ca = cluster.tls_certificates is not None and cluster.tls_certificates.trusted_ca is None
+        if lacks_ca or cluster.discovery_type not in ("", *unsupported.JWKS_DISCOVERY_TYPES):
+            yield Unsupported.JWT_KEY_SERVER
+    if isinstance(entry, ServiceIntentionsConfigEntry) and jwt_providers(entry):
+        proxies = (row.service.proxy for row in tables.services.scan() if row.service.kind == "connect-proxy")
+        own = {each.destination_service_name: folded_keys(each.config).get("protocol") for each in proxies}
+        names = own if entry.name == WILDCARD else [entry.name]
+        if not all(is_http_like(str(own.get(name) or protocol_of(tables, name))) for name in names):
+            yield Unsupported.JWT_WITHOUT_HTTP
 
 
 def _of_definition(service: ServiceDefinition) -> Iterator[tuple[Unsupported, str]]:

@@ -17,6 +17,7 @@ SERVED_PROXIES = ("connect-proxy", "api-gateway", "ingress-gateway", "mesh-gatew
 CA_PROVIDERS = ("consul", "vault")
 NOT_FOR_VAULT = ("rootpkinamespace", "intermediatepkinamespace", "privatekey")
 VAULT_LOGINS = ("approle", "cert", "github", "jwt", "kubernetes", "ldap", "okta", "radius", "userpass")
+JWKS_DISCOVERY_TYPES = ("STRICT_DNS", "LOGICAL_DNS", "STATIC")
 AUTH_METHODS = ("jwt", "kubernetes")
 WAN_FEDERATION_KEY = "consul-wan-federation"
 BOOTSTRAP_TEMPLATE = "envoy_bootstrap_json_tpl"
@@ -37,6 +38,19 @@ class Unsupported(enum.Enum):
     )
     PROXY_KEY = "{} is not supported by this agent", f"{BOOTSTRAP_TEMPLATE}: `connect envoy` refuses it"
     HOST_NAME = "{} is not an IP address and port", "sidecars with a host name as address: they get no calls"
+    JWT_WITHOUT_HTTP = (
+        "intentions that require a JWT deny, because the protocol is not http, http2 or grpc",
+        "JWT requirements for services that do not speak HTTP: they deny, where Consul ignores them",
+    )
+    JWT_KEY_SERVER = (
+        "{} is not supported for a key server",
+        "JWT providers with CaCertificateProviderInstance, EDS or ORIGINAL_DST: they accept no token",
+    )
+    JWT_STRICTER = (
+        "the key server's certificate is not verified; set TrustedCA",
+        "JWT requirements also apply if the default policy allows. ClockSkewSeconds takes effect. The certificate of a "
+        "key server must have the host of its URI, and one without TrustedCA is a finding.",
+    )
     CA_PROVIDER = (
         "the CA provider {} is not supported by this version",
         "the provider of Connect's CA: no certificate is signed",

@@ -17,6 +17,7 @@ from pyconsul_agent.structs.config_effect import unserved
 from pyconsul_agent.structs.config_jwt import JWKSCluster, JWTProviderConfigEntry, LocalJWKS, RemoteJWKS
 from pyconsul_agent.structs.config_options import IntentionJWTProvider, IntentionJWTRequirement
 from pyconsul_agent.structs.intention import Intention, required_providers
+from pyconsul_agent.structs.unsupported import JWKS_DISCOVERY_TYPES, Unsupported
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements
 
@@ -46,7 +47,7 @@ def verifiers(
     """Return the providers that the intentions name and Envoy can use, and the problems with them."""
     names = sorted(required_providers(intentions))
     if names and not is_http:
-        return {}, ["intentions that require a JWT deny, because the protocol is not http, http2 or grpc"]
+        return {}, [Unsupported.JWT_WITHOUT_HTTP.refusal()]
     usable, problems = {}, []
     for name in names:
         try:
@@ -57,7 +58,7 @@ def verifiers(
             problems.append(f"jwt-provider {name} accepts no token: {error}")
             continue
         if _is_key_server_unverified(entries[name]):
-            problems.append(f"jwt-provider {name}: the key server's certificate is not verified; set TrustedCA")
+            problems.append(f"jwt-provider {name}: {Unsupported.JWT_STRICTER.refusal()}")
     return usable, problems
 
 
@@ -218,8 +219,8 @@ def _key_server(name: str, remote: RemoteJWKS) -> Document:
     if url.scheme not in DEFAULT_PORTS or not url.hostname:
         raise ValueError("URI must begin with http:// or https:// and a host")
     discovery = options.discovery_type or "STRICT_DNS"
-    if discovery not in ("STRICT_DNS", "LOGICAL_DNS", "STATIC"):
-        raise ValueError(f"DiscoveryType {discovery} cannot find the host of the URI; use STRICT_DNS")
+    if discovery not in JWKS_DISCOVERY_TYPES:
+        raise ValueError(f"{Unsupported.JWT_KEY_SERVER.refusal(f'DiscoveryType {discovery}')}; use STRICT_DNS")
     if discovery == "STATIC" and not elements.is_ip(url.hostname):
         raise ValueError("DiscoveryType STATIC needs an IP address in the URI")
     at = elements.address(url.hostname, url.port or DEFAULT_PORTS[url.scheme], by_name=True)
@@ -241,7 +242,7 @@ def _tls(host: str, options: JWKSCluster) -> Document:
         name = {"san_type": "IP_ADDRESS" if is_address else "DNS", "matcher": {"exact": host}}
         source = next(_trusted_ca(options), None)
         if source is None:
-            raise ValueError("Envoy ignores CaCertificateProviderInstance; use TrustedCA")
+            raise ValueError(f"{Unsupported.JWT_KEY_SERVER.refusal('CaCertificateProviderInstance')}; use TrustedCA")
         context["validation_context"] = {"trusted_ca": source, "match_typed_subject_alt_names": [name]}
     return elements.client_tls(context, "" if is_address else host)
 

@@ -164,7 +164,7 @@ KINDS: Mapping[str, Kind] = {
         public="An Envoy rejects part of its configuration; `troubleshoot` on that machine shows its error.",
     ),
     "proxy-config-incomplete": Kind(
-        "Fix or remove that setting. The manual's page on Envoy says what is not supported.",
+        "Fix or remove that setting. The manual's page on Envoy lists the limits.",
         public="Part of a proxy's configuration is not applied; `troubleshoot` on that machine says which.",
     ),
     "ca-expiring": _NEW_CA,

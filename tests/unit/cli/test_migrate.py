@@ -17,14 +17,12 @@ def test_what_would_stop_is_listed_by_name_with_the_configuration(tmp_path):
     (tmp_path / "agent.hcl").write_text('data_dir = "data"\nno_such_key = true')
     code, text = check("1.16/routes.snap", str(tmp_path))
     assert code == 2
-    for words in (
-        "http-route/r1",
-        "(service-intentions/pay)",
-        "(edge, mgw)",
-        "no_such_key",
-        "1.16.4",
-    ):
-        assert words in text
+    assert "no_such_key" in text and "1.16.4" in text
+
+
+def test_gateways_routes_peers_and_jwts_are_no_obstacle():
+    code, text = check("1.16/routes.snap")
+    assert code == 0 and "JWT requirements also apply if the default policy allows" in text
 
 
 def test_a_plain_cluster_passes_and_a_file_that_is_no_snapshot_fails():

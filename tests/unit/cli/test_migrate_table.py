@@ -12,7 +12,9 @@ from pyconsul_agent.state.migration import unknowns, unsupported_features
 from pyconsul_agent.state.store import ServiceRow, Store
 from pyconsul_agent.structs.acl import ACLAuthMethod, ACLToken
 from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
 from pyconsul_agent.structs.connect_ca import CAConfiguration
+from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry
 from pyconsul_agent.structs.prepared_query import PreparedQuery
 from pyconsul_agent.structs.unsupported import VAULT_LOGINS, Unsupported
 from pyconsul_agent.wire.go.gojson_reader import decode
@@ -45,6 +47,11 @@ def query(**fields):
     return "prepared_queries", decode(PreparedQuery, {"ID": ID, "Name": "q", **fields})
 
 
+def provider(**cluster):
+    keys = {"Remote": {"URI": "https://login.example/keys", "JWKSCluster": cluster}}
+    return "config_entries", decode(JWTProviderConfigEntry, {"Name": "login", "JSONWebKeySet": keys})
+
+
 EXAMPLES = {
     "GATEWAY_KIND": sidecar(kind="later-gateway"),
     "PEER_QUERY": query(Service={"Failover": {"Targets": [{"Peer": "other"}]}}),
@@ -55,6 +62,12 @@ EXAMPLES = {
     "EXTENSION": sidecar(EnvoyExtensions=[{"Name": "builtin/lua"}]),
     "PROXY_KEY": sidecar(Config={"envoy_bootstrap_json_tpl": "{}"}),
     "HOST_NAME": sidecar(address="web.test"),
+    "JWT_WITHOUT_HTTP": (
+        "config_entries",
+        decode(ServiceIntentionsConfigEntry, {"Name": "db", "JWT": {"Providers": [{"Name": "login"}]}}),
+    ),
+    "JWT_KEY_SERVER": provider(DiscoveryType="EDS"),
+    "JWT_STRICTER": provider(),
     "CA_PROVIDER": ca("aws-pca"),
     "VAULT_KEY": ca("vault", RootPKINamespace="a"),
     "VAULT_LOGIN": ca("vault", auth_method=[{"type": "aws"}]),
@@ -88,7 +101,7 @@ def test_the_preview_names_every_row_where_it_applies(row):
 
 
 def test_what_is_served_is_no_obstacle():
-    served = ca("vault", AuthMethod={"Type": "approle"}), sidecar(Upstreams=[{"Datacenter": "dc2"}])
+    served = provider(), ca("vault", AuthMethod={"Type": "approle"}), sidecar(Upstreams=[{"Datacenter": "dc2"}])
     assert unsupported_features(state_with(TOKEN, *served)) == {}
     assert unsupported_features(state_with(EXAMPLES["ENVOY_JSON"])) == {}, "without ACLs no right is missing"
     assert sorted(REQUIRED) == sorted(VAULT_LOGINS)
