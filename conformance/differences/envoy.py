@@ -121,13 +121,27 @@ def _denied(rules: Sequence[Json]) -> str:
 
 
 def _host(host: Json) -> Json:
-    return {"Domains": sorted(host.get("domains", ())), "Routes": [_route(each) for each in host.get("routes", ())]}
+    domains = [each for each in host.get("domains", ()) if not each.startswith("*:")]  # `*` covers it
+    return {"Domains": sorted(domains), "Routes": [_route(each) for each in host.get("routes", ())]}
+
+
+def _match(match: Any) -> Any:
+    """Return a route's match without the deprecated spellings that Consul sends."""
+    if isinstance(match, list):
+        return [_match(each) for each in match]
+    if not isinstance(match, dict):
+        return match
+    found = {name: _match(value) for name, value in match.items() if name != "google_re2"}
+    for kind in ("exact", "prefix", "suffix", "safe_regex"):
+        if f"{kind}_match" in found:
+            found["string_match"] = {kind: found.pop(f"{kind}_match")}
+    return found
 
 
 def _route(route: Json) -> Json:
     action = route.get("route", {})
     return {
-        "Match": route.get("match"),
+        "Match": _match(route.get("match")),
         "Cluster": action.get("cluster"),
         "Weights": [[each["name"], each.get("weight")] for each in _at(action, "weighted_clusters", "clusters") or ()],
         "Rewrite": action.get("prefix_rewrite"),

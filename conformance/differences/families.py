@@ -105,6 +105,9 @@ FAMILIES = {
         "local:5 local_end:1 entry:8 intention:3 instance:4", "agent/checks", "ENVOY:{p}", length=25, is_local=True
     ),
     "jwt": Family("jwt_provider:1 jwt_intentions:4", "config/jwt-provider", "ENVOY:{p}", length=22, is_local=True),
+    "api": Family(
+        "http_route:8 tcp_route:2 api_resolver:2 instance:3", "agent/checks", "ENVOY:edge", length=25, is_local=True
+    ),
     "peering": Family(
         "register:8 deregister:3 txn:2 export:2",
         f"config/exported-services {CATALOG_ROWS}",

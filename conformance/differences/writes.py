@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.differences import tokens
+from conformance.differences.api_gateway_writes import APIGatewayWriter
 from conformance.differences.families import FAMILIES, GATEWAYS, NODES, SERVICES
 from conformance.differences.messages import JUST_BEFORE, PEER, SECRETS, SNAPSHOT, Json, Request
 from conformance.differences.shrink import smaller
-from conformance.differences.state_writes import StateWriter
 
 LATER_MEMBERS = {"Locality", "MaxInboundConnections", "Targets", "IdleTimeout"}
 """What `StateWriter` draws and 1.10.11 lacks."""
@@ -20,7 +20,7 @@ NEVER = "9000h"
 """An interval after which no check is due while a seed runs."""
 
 
-class Writer(StateWriter):
+class Writer(APIGatewayWriter):
     """Makes the requests of one seed."""
 
     def sequence(self, *, later: bool = True) -> list[Request]:
@@ -34,6 +34,8 @@ class Writer(StateWriter):
             steps.append(Request("PUT", "/v1/config", defaults))
         if self.family == "jwt":
             steps += tokens.first_steps(self)
+        if self.family == "api":
+            steps += self.api_start()
         if family.is_peered:
             steps.append(self.export())
         restores = not (family.is_local or family.is_peered)
