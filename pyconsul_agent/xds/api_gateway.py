@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.api_gateway_rules import services_of
 from pyconsul_agent.structs.catalog import Upstream
 from pyconsul_agent.structs.config_api_gateway import (
@@ -21,6 +21,7 @@ from pyconsul_agent.structs.config_api_gateway import (
     HTTPService,
     Route,
 )
+from pyconsul_agent.structs.config_effect import unserved
 from pyconsul_agent.structs.config_entry import GatewayTLSConfig, UpstreamLimits
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import api_routes, elements, listeners, outbound, tls
@@ -88,6 +89,7 @@ def listeners_and_secrets(snapshot: ProxySnapshot, port: Port) -> tuple[list[Doc
     """Build the port's listener on each address of the gateway, and its certificates. Raises ValueError."""
     if not port.routes:
         return [], []
+    _require_known_fields(snapshot, port)
     forward: Document | None
     if port.protocol == "http":
         name, forward = "http", _http_filter(snapshot, port)
@@ -101,6 +103,16 @@ def listeners_and_secrets(snapshot: ProxySnapshot, port: Port) -> tuple[list[Doc
     hosts = dict.fromkeys(host for _, host, _ in listeners.gateway_addresses(snapshot.service))
     places = (elements.address(host, port.number) for host in hosts)
     return [listeners.listener(snapshot.service, name, at, "OUTBOUND", chains) for at in places], secrets
+
+
+def _require_known_fields(snapshot: ProxySnapshot, port: Port) -> None:
+    """Raise ValueError for a field of a later Consul. It may be a restriction, such as a listener's JWT policy."""
+    assert snapshot.api_gateway is not None
+    unknown = unserved(replace(snapshot.api_gateway.entry, listeners=tuple(port.listeners)))
+    if port.protocol == "tcp":
+        unknown += [part for route in port.routes for part in unserved(route)]
+    if unknown:
+        raise ValueError(f"{unknown[0]} cannot be honored, so the port is closed")
 
 
 def _http_filter(snapshot: ProxySnapshot, port: Port) -> Document:
@@ -147,6 +159,19 @@ def _secret(certificate: Certificate) -> Document:
     source = "filename" if isinstance(certificate, FileSystemCertificateConfigEntry) else "inline_string"
     pair = {"certificate_chain": {source: certificate.certificate}, "private_key": {source: certificate.private_key}}
     return {"name": f"{certificate.KIND}/{certificate.name}", "tls_certificate": pair}
+
+
+def respelled(secret: Document) -> Document | None:
+    """Return a secret with another spelling of the same file, or None if it is inline.
+
+    Envoy rejects a secret whose files are missing, but remembers its hash, and then ignores the same secret when it
+    comes again. Offering the two spellings in turn makes it look for the files at each retry.
+    """
+    pair = secret["tls_certificate"]
+    if "filename" not in pair["certificate_chain"]:
+        return None
+    directory, slash, name = pair["certificate_chain"]["filename"].rpartition("/")
+    return {**secret, "tls_certificate": {**pair, "certificate_chain": {"filename": f"{directory}{slash}./{name}"}}}
 
 
 def _transport_socket(snapshot: ProxySnapshot, port: Port, secrets: Sequence[Document]) -> Document | None:

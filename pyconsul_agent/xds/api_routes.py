@@ -19,6 +19,7 @@ from pyconsul_agent.structs.config_api_gateway import (
     RetryFilter,
     TimeoutFilter,
 )
+from pyconsul_agent.structs.config_effect import unserved
 from pyconsul_agent.structs.config_kinds import WILDCARD
 from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
 from pyconsul_agent.structs.config_routing import ServiceRouteDestination
@@ -56,9 +57,11 @@ def virtual_hosts(
         if problem := next(route_problems(route), None):
             report(f"http-route {route.name}: {problem}")
             continue
-        problems: list[str] = []
+        # An unknown field may be a restriction, such as a JWT filter. Without chains, the route responds with 503.
+        problems = [f"{part} cannot be honored, so the route is closed" for part in unserved(route)]
+        usable = {} if problems else chains
         matchers = [
-            _Matcher(match, _rows(rule, match, chains, problems.append))
+            _Matcher(match, _rows(rule, match, usable, problems.append))
             for rule in route.rules or ()
             for match in rule.matches or (ANY_REQUEST,)
         ]

@@ -191,9 +191,11 @@ class ProxyResources:
                 if port.protocol in HTTP:
                     self._add(ROUTES, api_gateway.route_table(snapshot, port, self.problems.append))
                 opened, secrets = api_gateway.listeners_and_secrets(snapshot, port)
-                for kind, documents in ((SECRETS, secrets), (LISTENERS, opened)):
-                    for document in documents:
-                        self._add(kind, document)
+                for secret in secrets:
+                    other = api_gateway.respelled(secret)
+                    self._add(SECRETS, secret, _resource(SECRETS, other) if other else None)
+                for listener in opened:
+                    self._add(LISTENERS, listener)
 
     def _add_terminating(self) -> None:
         snapshot, chains, closed = self._snapshot, [], []

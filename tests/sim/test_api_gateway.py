@@ -6,7 +6,12 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.interfaces.http.config import entry_of
+from pyconsul_agent.record import replace
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.config_api_gateway import HTTPFilters
 from pyconsul_agent.structs.config_effect import needed_row
+from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.version import DEFAULT, VersionGate
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field, number_field
@@ -164,6 +169,9 @@ def test_a_listener_has_its_tls_versions_and_never_opens_without_its_certificate
         async with subscribed(site, api, "edge", token, kind=xds.SECRETS, more=names) as stream:
             assert shop["PrivateKey"] in stream.held["inline-certificate/shop"]
             assert bytes_field(1, b"/k.pem").decode() in stream.held["file-system-certificate/disk"]
+            stream.rejects = bytes_field(1, b"/new.pem").decode()  # as Envoy does while the file is missing
+            await write(api, FILES | {"Certificate": "/new.pem"})
+            assert "/./new.pem" in stream.held["file-system-certificate/disk"], "it is offered in another spelling"
         async with subscribed(site, api, "edge", token) as stream:
             assert bytes_field(1, number_field(1, 4) + number_field(2, 4)).decode() in stream.held["http:0.0.0.0:443"]
             await write(api, gateway(listener("a", 443, TLS=tls), listener("plain", 443)))
@@ -197,6 +205,27 @@ def test_a_weight_of_0_gets_no_requests_unless_all_are_0():
             await api.ok("DELETE /v1/config/http-route/r")
             await asyncio.sleep(2)
             assert "old." not in stream.held["80"], "open connections lose a deleted route"
+
+    simulate(scenario)
+
+
+def test_a_restriction_that_a_later_consul_has_stored_closes_its_route_or_port():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await write(api, HTTP_EVERYWHERE, gateway(listener("a", 80), listener("b", 81)), http_route("r", to("web")))
+        await api.ok(REGISTER, EDGE)
+        policy = {"JWT": {"Providers": [{"Name": "okta"}]}}
+        edge, route = entry_of(gateway(listener("a", 80), listener("b", 81))), entry_of(http_route("r", to("web")))
+        edge = replace(edge, listeners=(edge.listeners[0], replace(edge.listeners[1], unknown={"Override": policy})))
+        route = replace(route, rules=(replace(route.rules[0], filters=HTTPFilters(unknown=policy)),))
+        for entry in (edge, route):
+            request = ConfigEntryRequest(op="upsert", entry=entry)
+            await propose(api.node.raft, CommandType.CONFIG_ENTRY, request)
+        async with subscribed(site, api, "edge") as stream:
+            assert set(stream.held) == {"http:0.0.0.0:80"}
+        async with subscribed(site, api, "edge", kind=xds.ROUTES, more=bytes_field(3, b"80")) as stream:
+            assert "web." not in stream.held["80"]
+        assert any("field HTTPFilters.JWT cannot be honored" in line for line in site.log)
 
     simulate(scenario)
 
