@@ -69,6 +69,7 @@ SUITES = {
     "credentials": ("../sim/test_enrollment_credentials",),
     "candidates": ("api/test_elections",),
     "question": ("wire/test_server_search",),
+    "api gateway": ("xds/test_chained_routes", "../sim/test_api_gateway"),
     "jwt": ("xds/test_jwt", "../sim/test_later_mesh_fields", "../sim/test_proxy_findings"),
 }
 """Suite -> files of tests/unit."""
@@ -346,6 +347,18 @@ MUTANTS = (
     Mutant("destination_takes_the_port_of_virtual_ips", "xds/transparent.py", "for port in ports for each in by_address", "for port in () for each in by_address", "transparent"),
     Mutant("virtual_ips_start_beside_an_old_server", "server/leader/transparent_mode.py", "if is_used and not lacking:", "if is_used:", "transparent"),
     Mutant("older_proxies_get_no_virtual_ip", "server/leader/transparent_mode.py", "        await self._address_instances()\n", "", "transparent"),
+    # --- API gateways -------------------------------------------------------------------------------------------
+    Mutant("private_key_shown_to_mesh_read", "acl/certificate_keys.py", "if authorizer.mesh_write() or", "if authorizer.mesh_read() or", "api gateway"),
+    Mutant("any_gateway_reads_every_key", "acl/certificate_keys.py", "any(_uses(each, certificate) and ", "any(", "api gateway"),
+    Mutant("listener_ignores_min_version", "xds/api_gateway.py", "tls.parameters(config)", "tls.parameters()", "api gateway"),
+    Mutant("plain_listener_shares_a_tls_port", "xds/api_gateway.py", "if any(each != config for each in others):", "if False:", "api gateway"),
+    Mutant("weight_0_gets_requests", "xds/api_routes.py", " if each.weight > 0]", "]", "api gateway"),
+    Mutant("one_of_two_tcp_routes_is_served", "xds/api_gateway.py", "if len(port.routes) > 1:", "if False:", "api gateway"),
+    Mutant("router_sees_a_removed_header", "xds/chained_routes.py", "{name: added.get(name) for name in removed}", "{}", "api gateway"),
+    Mutant("router_sees_the_path_before_the_rewrite", "xds/chained_routes.py", "seen = rewrite or prefix", "seen = prefix", "api gateway"),
+    Mutant("wildcard_listener_takes_a_lookalike_host", "structs/api_gateway_rules.py", 'allowed.removeprefix(WILDCARD)', 'allowed.removeprefix("*.")', "api gateway"),
+    Mutant("controller_writes_at_rest", "state/api_gateway.py", "if wanted == stored:", "if False:", "api gateway"),
+    Mutant("binding_outlives_its_gateway", "state/api_gateway.py", "for orphan in stored_bindings.values()]", "for orphan in ()]", "api gateway"),
     # --- the Python client's locks and elections ----------------------------------------------------------------
     Mutant("holder_has_no_time_to_stop", "api/holds.py", "self._certain_s - terms.margin_s", "self._certain_s", "candidates"),
     Mutant("candidate_ignores_the_lock_delay", "api/election_holds.py", "(entry.session or self._delay_left_s(entry) > 0)", "entry.session", "candidates"),
