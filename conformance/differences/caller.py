@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Protocol
 
-from conformance.differences import envoy
+from conformance.differences import envoy, tokens
 from conformance.differences.messages import ABSENT, JUST_BEFORE, ROOT, SNAPSHOT, Reply, Request, with_option
 from conformance.differences.xds_stream import Stream
 from conformance.dns.replies import packet
@@ -155,4 +155,6 @@ class Caller:
             return Reply(404, "")
         stream = Stream(proxy, ROOT)
         self.line.converse(stream)
-        return Reply(200, stream.error or self._plain(json.dumps(envoy.summary(stream.held)).encode()))
+        return Reply(
+            200, stream.error or self._plain(json.dumps(envoy.summary(tokens.with_filters(stream.held))).encode())
+        )

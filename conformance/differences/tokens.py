@@ -13,6 +13,7 @@ from typing import Any
 from conformance.differences.families import SERVICES
 from conformance.differences.messages import Json, Request
 from conformance.differences.state_writes import StateWriter
+from pyconsul_agent.wire import xds
 
 PROVIDERS = ("j", "k")
 KEYS = base64.b64encode(json.dumps({"keys": [{"kty": "oct", "k": "aw"}]}).encode()).decode()
@@ -69,6 +70,19 @@ def first_steps(draw: StateWriter) -> list[Request]:
         *(provider(draw, name) for name in PROVIDERS),
         *(Request("PUT", "/v1/agent/service/register", each) for each in services),
     ]
+
+
+def with_filters(held: dict[str, dict[str, Json]]) -> dict[str, dict[str, Json]]:
+    """Put the filters that are resources of their own into the listeners that name them, where Consul has them."""
+
+    def filled(value: Any) -> Any:
+        if isinstance(value, dict) and "config_discovery" in value:
+            return held.get(xds.FILTERS, {}).get(value["name"], {})
+        if isinstance(value, dict):
+            return {key: filled(each) for key, each in value.items()}
+        return [filled(each) for each in value] if isinstance(value, list) else value
+
+    return {**held, xds.LISTENERS: filled(held.get(xds.LISTENERS, {}))}
 
 
 def summary(http_filters: Sequence[Json], rules: Sequence[Json], denied: Callable[[Sequence[Json]], str]) -> Json:

@@ -57,6 +57,12 @@ def _route_names(value: Any) -> set[str]:
     return set().union(*map(_route_names, value)) if isinstance(value, list) else set()
 
 
+def _filter_names(value: Any) -> set[str]:
+    if isinstance(value, dict):
+        return {value["name"]} if "config_discovery" in value else _filter_names(list(value.values()))
+    return set().union(*map(_filter_names, value)) if isinstance(value, list) else set()
+
+
 class Stream:
     """`held` has the resources by type and name; `error` says why the agent ended the stream."""
 
@@ -112,6 +118,7 @@ class Stream:
         if kind == xds.CLUSTERS:
             self._subscribe(xds.ENDPOINTS, {name for name, each in held.items() if each.get("type") == "EDS"})
         elif kind == xds.LISTENERS:
+            self._subscribe(xds.FILTERS, _filter_names(list(held.values())))
             self._subscribe(xds.ROUTES, _route_names(list(held.values())))
         self._send(kind, bytes_field(6, response["nonce"].encode()))
 

@@ -121,6 +121,19 @@ class Walk:
             invalid = ([], bearer(OTHER_KEY), bearer(iss="other"), bearer(aud="other"), bearer(exp=1))
             self.expect(step, ("/", bearer(), status), *(("/", each, DENIED) for each in invalid))
 
+    def open_connections(self) -> None:
+        """The first requirement and a new key reach the connection that the sidecars keep open."""
+        mesh = self.mesh
+        mesh.entry("service-intentions", "api", Sources=[{"Name": "web", "Action": "allow"}])
+        self.expect("no requirement", ("/", [], PASSES))
+        opened = mesh.count("api", "http.public_listener.downstream_cx_total")
+        self.provide(local(OTHER_KEY))
+        mesh.entry("service-intentions", "api", Sources=[{"Name": "web", "Action": "allow"}], JWT=LOGIN)
+        self.expect("the first requirement", ("/", [], DENIED), ("/", bearer(OTHER_KEY), PASSES))
+        self.provide(local(KEY))
+        self.expect("a revoked key", ("/", bearer(OTHER_KEY), DENIED), ("/", bearer(), PASSES))
+        assert mesh.count("api", "http.public_listener.downstream_cx_total") == opened
+
     def permissions(self) -> None:
         """Two providers with one issuer, nested claims, and a later permission that allows everything."""
         self.provide(local(OTHER_KEY), "staff")
@@ -167,6 +180,13 @@ class Walk:
         sent = {"x-token": f"T {valid}", "x-payload": "forged"}
         assert self.mesh.ask("web", API, "/header/x-payload", **sent) == valid.split(".")[1]
         assert self.mesh.ask("web", API, "/header/x-token", **sent) == f"T {valid}"
+        self.intend(
+            {"Action": "allow", "HTTP": {"PathPrefix": "/a"}, "JWT": LOGIN},
+            {"Action": "allow", "HTTP": {"PathPrefix": "/"}},
+        )
+        self.expect("a path without a requirement", ("/", [], PASSES))
+        assert self.mesh.ask("web", API, "/header/x-payload", **{"x-payload": "forged"}) == "None"
+        self.mesh.entry("service-intentions", "api", Sources=[{"Name": "web", "Action": "allow"}], JWT=LOGIN)
 
     def remote_keys(self) -> None:
         """Keys are fetched again after `CacheDuration`, and only from a server with the right certificate."""
@@ -188,7 +208,8 @@ class Walk:
         keys[0] = OTHER_KEY
         self.expect("a rotation", ("/", bearer(), DENIED), ("/", bearer(OTHER_KEY), PASSES))
         provide("other-ca")
-        wait_for(lambda: mesh.count("api", "jwks_cluster_login.ssl.fail_verify_error"), "another CA is refused")
+        self.expect("a key server of another CA", ("/", bearer(OTHER_KEY), DENIED))
+        assert mesh.count("api", "jwks_cluster_login.ssl.fail_verify_error")
 
     def _serve_keys(self, keys: list[bytes]) -> None:
         class Handler(BaseHTTPRequestHandler):
@@ -213,9 +234,7 @@ class Walk:
         self.provide({"Local": {"Filename": f"{self.mesh.certs}/absent.json"}})
         self.expect("a missing file", ("/", bearer(), DENIED))
         wait_for(lambda: "absent.json" in self.findings(), "the finding", detail=self.findings)
-        assert self.findings().startswith(
-            "proxy-config-rejected: The Envoy of api-sidecar-proxy rejects public_listener"
-        )
+        assert self.findings().startswith("proxy-config-rejected: The Envoy of api-sidecar-proxy rejects jwt_authn/api")
         (self.mesh.certs / "keys.json").write_bytes(key_set(KEY))
         self.provide({"Local": {"Filename": f"{self.mesh.certs}/keys.json"}})
         self.expect("a file", ("/", bearer(), PASSES))
@@ -318,6 +337,7 @@ def walk(start, net, tmp_path) -> Iterator[Walk]:
 
 @pytest.mark.parametrize("short", [in_ci(True), in_full(False)])
 def test_envoys_check_tokens_and_headers(short, walk):
+    walk.open_connections()
     walk.table()
     walk.permissions()
     walk.locations()

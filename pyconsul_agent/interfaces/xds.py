@@ -288,5 +288,8 @@ class _Stream:
 def rejection_reason(text: str, characters_max: int = STATUS_TEXT_MAX) -> str:
     """Envoy's error for the log. It may quote a whole resource, private key included, before or after the reason."""
     text = re.sub(r"-----BEGIN [^\"]*", "<PEM>", " ".join(text.split()))
+    text = re.sub(
+        r'(inline_(?:string|bytes): )"(?!<PEM>)(?:[^"\\]|\\.)*"?', r'\1"<hidden>"', text
+    )  # a JWKS may be secret
     half = characters_max // 2
     return text if len(text) <= characters_max else f"{text[:half]} ... {text[-half:]}"

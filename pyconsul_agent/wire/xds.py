@@ -37,6 +37,8 @@ CLUSTERS = TYPE_PREFIX + "envoy.config.cluster.v3.Cluster"
 ENDPOINTS = TYPE_PREFIX + "envoy.config.endpoint.v3.ClusterLoadAssignment"
 LISTENERS = TYPE_PREFIX + "envoy.config.listener.v3.Listener"
 ROUTES = TYPE_PREFIX + "envoy.config.route.v3.RouteConfiguration"
+FILTERS = TYPE_PREFIX + "envoy.config.core.v3.TypedExtensionConfig"
+"""The configurations of filters that a listener only names (ECDS)."""
 SECRETS = TYPE_PREFIX + "envoy.extensions.transport_sockets.tls.v3.Secret"
 
 

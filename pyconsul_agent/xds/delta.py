@@ -1,8 +1,9 @@
 """Incremental xDS for one stream: what Envoy has, what it should have, and which responses are due.
 
 Each type has at most one response under way. Clusters and endpoints go before the listeners and routes that use them,
-and clusters are removed last. A rejected response is sent again resource by resource, so that a bad one holds up no
-other. A listener is removed when Envoy rejects every form of it that has the current intentions.
+filters go before the routes that need their results, and clusters are removed last. A rejected response is sent again
+resource by resource, so that a bad one holds up no other. A listener is removed when Envoy rejects every form of it
+that has the current intentions.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.wire.xds import (
     CLUSTERS,
     ENDPOINTS,
+    FILTERS,
     LISTENERS,
     ROUTES,
     SECRETS,
@@ -61,7 +63,7 @@ class Delta:
         self._wanted, self._is_complete = resources, is_complete
         for kind, subscription in self._subscriptions.items():
             if subscription.errors:
-                offered = {each.version for each in resources[kind].values()}
+                offered = {each.version for each in resources.get(kind, {}).values()}
                 subscription.errors = {key: text for key, text in subscription.errors.items() if key in offered}
 
     def rejections(self) -> dict[str, str]:
@@ -70,7 +72,7 @@ class Delta:
             name: subscription.errors[offered.version]
             for kind, subscription in self._subscriptions.items()
             if self._wanted is not None and subscription.errors
-            for name, offered in self._wanted[kind].items()
+            for name, offered in self._wanted.get(kind, {}).items()
             if offered.version in subscription.errors and (subscription.names is None or name in subscription.names)
         }
 
@@ -88,7 +90,7 @@ class Delta:
     def receive(self, request: DeltaRequest) -> None:
         """Other types are never answered. Raises DecodeError."""
         kind = request.type_url
-        if kind not in (CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, SECRETS):
+        if kind not in (CLUSTERS, ENDPOINTS, LISTENERS, FILTERS, ROUTES, SECRETS):
             return
         if kind not in self._subscriptions:
             held = dict.fromkeys(request.initial_versions or (), UNKNOWN)
@@ -121,7 +123,7 @@ class Delta:
         """The responses that are due, in order."""
         due = self._respond(CLUSTERS) + self._respond(ENDPOINTS) + self._respond(SECRETS)
         if self._is_idle(CLUSTERS, ENDPOINTS):
-            due += self._respond(LISTENERS, removing=True) + self._respond(ROUTES)
+            due += self._respond(LISTENERS, removing=True) + self._respond(FILTERS) + self._respond(ROUTES)
         if LISTENERS in self._subscriptions and self._is_idle(*self._subscriptions):
             # What was rejected stays in force in its old form, which may need the old clusters.
             is_current = not any(self._has_suspects(kind) for kind in (LISTENERS, ROUTES))

@@ -34,12 +34,9 @@ def filter_chain(
         config = {**listeners.routes_by_ads(service, routes), **normalization(snapshot)}
         if destination.peers is not None or _shows_client(snapshot, destination):
             config |= CLIENT_CERTIFICATE
+        tokens = jwt.discovered_filter(destination.name, elements.by_ads(Settings(service.proxy.config)))
         nobody = _http_guard(rbac.rules((), default_allow=False, is_http=True))
-        filters = [
-            listeners.http_filter(
-                service, stat_prefix, destination.protocol, config, [*_jwt_filters(destination), nobody]
-            )
-        ]
+        filters = [listeners.http_filter(service, stat_prefix, destination.protocol, config, [tokens, nobody])]
     else:
         filters = [_tcp_guard(destination), listeners.tcp_filter(service, stat_prefix, cluster)]
     return {"filters": filters, "transport_socket": tls.inbound(snapshot, destination)}
@@ -97,7 +94,9 @@ def jwt_verifiers(destination: Destination) -> tuple[jwt.Verifiers, list[str]]:
 
 
 def _jwt_filters(destination: Destination) -> list[Document]:
-    return jwt.http_filters(jwt_verifiers(destination)[0])
+    """Return the filter for a user's listener. That has the rules in it, so the two change together."""
+    verifiers, _ = jwt_verifiers(destination)
+    return [jwt.http_filter(jwt.FILTER, verifiers)] if verifiers else []
 
 
 def _rules(destination: Destination, *, is_http: bool) -> Document:

@@ -1,8 +1,12 @@
 """Builds Envoy's filter that verifies JWTs, the clusters that fetch their keys, and the RBAC matchers for their claims.
 
 The filter refuses no request. It puts the payload of each valid token into the request's metadata, and the RBAC rules
-decide. So whatever keeps the filter from working (a missing provider, a rejected listener, a key server that is down)
+decide. So whatever keeps the filter from working (a missing provider, rejected keys, a key server that is down)
 leaves the metadata empty, and every rule that needs a token denies.
+
+Every HTTP listener names the filter, and its configuration is a resource of its own. A change of the listener would not
+reach open connections until Envoy has drained them, which takes up to ten minutes. They would accept a revoked key
+until then. And after the first requirement is written, they would have new rules but no filter, and deny every token.
 """
 
 from __future__ import annotations
@@ -18,12 +22,13 @@ from pyconsul_agent.structs.config_jwt import JWKSCluster, JWTProviderConfigEntr
 from pyconsul_agent.structs.config_options import IntentionJWTProvider, IntentionJWTRequirement
 from pyconsul_agent.structs.intention import Intention, required_providers
 from pyconsul_agent.structs.unsupported import JWKS_DISCOVERY_TYPES, Unsupported
-from pyconsul_agent.wire.xds import Document
+from pyconsul_agent.wire.xds import TYPE_PREFIX, Document, typed
 from pyconsul_agent.xds import elements
 
 FILTER = "envoy.filters.http.jwt_authn"
+MESSAGE = "envoy.extensions.filters.http.jwt_authn.v3.JwtAuthentication"
 FETCH_TIMEOUT_NS = 5_000_000_000
-"""The default of `RequestTimeoutMs`. A listener waits for its first fetch, so there must be a limit."""
+"""The default of `RequestTimeoutMs`. Requests wait for a fetch, so there must be a limit."""
 RETRY_INTERVAL_NS = 1_000_000_000
 UINT32_MAX = 2**32 - 1
 DEFAULT_PORTS = {"http": 80, "https": 443}
@@ -62,20 +67,31 @@ def verifiers(
     return usable, problems
 
 
-def http_filters(usable: Verifiers) -> list[Document]:
-    """Return the filter that must precede the RBAC filter, or none if there is no provider."""
+def resource_name(service: str) -> str:
+    """Return the name under which a proxy asks for the filter of a destination."""
+    return f"jwt_authn/{service}"
+
+
+def discovered_filter(service: str, source: Document) -> Document:
+    """Return the filter of a listener that stands for the resource. It must precede the RBAC filter."""
+    discovery = {"config_source": source, "default_config": typed(MESSAGE, {}), "type_urls": [TYPE_PREFIX + MESSAGE]}
+    return {"name": resource_name(service), "config_discovery": discovery}
+
+
+def http_filter(name: str, usable: Verifiers) -> Document:
+    """Return the filter with its configuration, for a listener or as a resource. Without providers it does nothing."""
     if not usable:
-        return []
+        return elements.extension(name, MESSAGE, {})
     attempts = [
-        {"requires_any": {"requirements": [{"provider_name": name}, {"allow_missing_or_failed": {}}]}}
-        for name in usable
+        {"requires_any": {"requirements": [{"provider_name": provider}, {"allow_missing_or_failed": {}}]}}
+        for provider in usable
     ]
     requires = attempts[0] if len(attempts) == 1 else {"requires_all": {"requirements": attempts}}
     config = {
-        "providers": {name: each.config for name, each in usable.items()},
+        "providers": {provider: each.config for provider, each in usable.items()},
         "rules": [{"match": {"prefix": "/"}, "requires": requires}],
     }
-    return [elements.extension(FILTER, "envoy.extensions.filters.http.jwt_authn.v3.JwtAuthentication", config)]
+    return elements.extension(name, MESSAGE, config)
 
 
 # --- RBAC -----------------------------------------------------------------------------------------------------
@@ -194,12 +210,14 @@ def _local_keys(local: LocalJWKS) -> Document:
 
 
 def _remote_keys(remote: RemoteJWKS, cluster: str) -> Document:
-    """compat: Consul 1.16 rounds the timeout down to seconds, and takes the nanoseconds of the cache for seconds."""
+    """Keys are fetched by the first request that needs them, because a filter that is updated has no start to delay.
+
+    compat: Consul 1.16 rounds the timeout down to seconds, and takes the nanoseconds of the cache for seconds.
+    """
     timeout_ns = _unsigned("RequestTimeoutMs", remote.request_timeout_ms) * 1_000_000
     config: Document = {
         "http_uri": {"uri": remote.uri, "cluster": cluster, "timeout": timeout_ns or FETCH_TIMEOUT_NS},
         "cache_duration": _duration_ns("CacheDuration", remote.cache_duration) or None,
-        "async_fetch": {"fast_listener": remote.fetch_asynchronously},
     }
     if (retry := remote.retry_policy) is not None:
         config["retry_policy"] = {"num_retries": _unsigned("NumRetries", retry.num_retries)}

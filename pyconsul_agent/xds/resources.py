@@ -14,12 +14,13 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs.config_kinds import API_GATEWAY, INGRESS_GATEWAY, TERMINATING_GATEWAY
 from pyconsul_agent.structs.peering import MESH_GATEWAY_KIND
 from pyconsul_agent.structs.unsupported import Unsupported
-from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, SECRETS, Document, Resource, packed
+from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, FILTERS, LISTENERS, ROUTES, SECRETS, Document, Resource, packed
 from pyconsul_agent.xds import (
     api_gateway,
     clusters,
     inbound,
     ingress,
+    jwt,
     listeners,
     mesh_gateway,
     outbound,
@@ -34,7 +35,9 @@ class ProxyResources:
     """`resources` by type and name, and the `problems` for the log. A gateway's `absent` services have no instance."""
 
     def __init__(self, snapshot: ProxySnapshot) -> None:
-        self.resources: dict[str, dict[str, Resource]] = {CLUSTERS: {}, ENDPOINTS: {}, LISTENERS: {}, ROUTES: {}}
+        self.resources: dict[str, dict[str, Resource]] = {
+            kind: {} for kind in (CLUSTERS, ENDPOINTS, LISTENERS, FILTERS, ROUTES)
+        }
         self.problems = list(snapshot.problems)
         self.absent: set[str] = set()
         self._snapshot = snapshot
@@ -56,15 +59,18 @@ class ProxyResources:
         with self._part(snapshot.service.kind):
             kinds.get(snapshot.service.kind, self._add_sidecar)()
         for destination in self._snapshot.destinations:
-            self._add_key_servers(destination)
+            self._add_jwt_filter(destination)
         self.problems = list(dict.fromkeys(self.problems))
 
-    def _add_key_servers(self, destination: Destination) -> None:
+    def _add_jwt_filter(self, destination: Destination) -> None:
         verifiers, problems = inbound.jwt_verifiers(destination)
         self.problems += [f"service {destination.name}: {problem}" for problem in problems]
         for each in verifiers.values():
             if each.cluster is not None:
                 self._add(CLUSTERS, each.cluster)
+        # If Envoy rejects the new keys, it must not keep the old ones.
+        name = jwt.resource_name(destination.name)
+        self._add(FILTERS, jwt.http_filter(name, verifiers), _resource(FILTERS, jwt.http_filter(name, {})))
 
     def _add_sidecar(self) -> None:
         snapshot, proxy = self._snapshot, self._snapshot.service.proxy

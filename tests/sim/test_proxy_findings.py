@@ -3,10 +3,13 @@
 import asyncio
 import base64
 
-from tests.sim.xds_support import ON, PUBLIC, REGISTER, SIDECAR, subscribed, web
+from pyconsul_agent.wire import xds
+from pyconsul_agent.wire.protobuf import bytes_field
+from tests.sim.xds_support import ON, REGISTER, SIDECAR, subscribed, web
 from tests.support.acl_cluster import simulate
 
 CONFIG = "PUT /v1/config"
+FILTER = "jwt_authn/web"
 KEYS = {"Local": {"JWKS": base64.b64encode(b'{"keys": [{"kid": "first-key"}]}').decode()}}
 PROVIDER = {"Kind": "jwt-provider", "Name": "login", "Issuer": "i", "JSONWebKeySet": KEYS}
 INTENTIONS = {
@@ -30,17 +33,17 @@ def test_an_unenforceable_requirement_and_a_rejection_are_findings_until_they_ar
         for entry in (PROVIDER, INTENTIONS):
             await api.ok(CONFIG, entry)
         await api.ok(REGISTER, web())
-        async with subscribed(site, api) as stream:
+        async with subscribed(site, api, kind=xds.FILTERS, more=bytes_field(3, FILTER.encode())) as stream:
             assert "intentions that require a JWT deny" in (await findings(api))["proxy-config-incomplete"]
             stream.rejects = "first-key"
             await api.ok(CONFIG, {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
-            rejected = {"proxy-config-rejected": f"The Envoy of {SIDECAR} rejects {PUBLIC}: cannot use that"}
+            rejected = {"proxy-config-rejected": f"The Envoy of {SIDECAR} rejects {FILTER}: cannot use that"}
             for _ in range(4):  # also across the agent's retry
                 assert await findings(api) == rejected
-            assert "jwt_authn" not in stream.held[PUBLIC], "the fallback verifies no token"
+            assert "login" not in stream.held[FILTER], "the fallback verifies no token"
             assert SIDECAR not in (await findings(server, 40))["proxy-config-rejected"], "gossip names no service"
             stream.rejects = None
-            assert await findings(api, 35) == {} and "first-key" in stream.held[PUBLIC]
+            assert await findings(api, 35) == {} and "first-key" in stream.held[FILTER]
 
     simulate(scenario)
 

@@ -80,3 +80,8 @@ def test_what_envoy_brings_along_is_removed_only_once_everything_is_known():
 def test_a_key_that_envoy_quotes_is_not_logged():
     quoted = 'key { inline_string: "-----BEGIN EC PRIVATE KEY-----\\nabc\\n-----END EC PRIVATE KEY-----" }\n: invalid'
     assert rejection_reason(quoted) == 'key { inline_string: "<PEM>" } : invalid'
+
+
+def test_a_rejection_shows_no_inline_key_set():
+    text = r'invalid header: local_jwks { inline_string: "{\"k\": \"secret\"}" } forward: true'
+    assert rejection_reason(text) == 'invalid header: local_jwks { inline_string: "<hidden>" } forward: true'

@@ -160,8 +160,8 @@ def test_a_key_server_without_a_trusted_ca_is_used_and_reported():
 
 
 def test_the_durations_of_remote_keys_keep_their_units():
-    keys = {"URI": "http://10.0.0.1/k", "RequestTimeoutMs": 500, "CacheDuration": "5m", "FetchAsynchronously": True}
+    keys = {"URI": "http://10.0.0.1/k", "RequestTimeoutMs": 500, "CacheDuration": "5m"}
     usable, _ = translated(provider({"Remote": keys}))
     fetch = usable["login"].config["remote_jwks"]
     assert (fetch["http_uri"]["timeout"], fetch["cache_duration"]) == (500_000_000, 300_000_000_000)
-    assert fetch["async_fetch"] == {"fast_listener": True} and usable["login"].cluster["transport_socket"] is None
+    assert usable["login"].cluster["transport_socket"] is None
