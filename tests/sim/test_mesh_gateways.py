@@ -1,0 +1,224 @@
+"""What mesh gateways and their sidecars are sent. Real Envoys: conformance/mesh/test_paths_gateways.py."""
+
+import asyncio
+import contextlib
+
+from conformance.differences.xds_stream import Stream
+from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.wire import peering as wire
+from pyconsul_agent.wire import xds
+from tests.sim.peering_support import PeerSite, peer, simulate
+from tests.sim.xds_support import ON, REGISTER
+
+CONFIG = "PUT /v1/config"
+GATEWAY_PATH = "/gateway/mesh/"
+THROUGH_GATEWAYS = {"Kind": "mesh", "Peering": {"PeerThroughMeshGateways": True}}
+
+
+async def held(site, proxy, node=None):
+    """Return the resources that a new Envoy gets, by type and name."""
+    await asyncio.sleep(3)
+    stream = Stream(proxy)
+    reader, writer = await open_stream(site.lab.env.net, (node or site.leader).ip, 8502)
+    with contextlib.suppress(TimeoutError):
+        while not stream.is_complete:
+            writer.write(stream.outgoing())
+            stream.feed(await asyncio.wait_for(reader.read(65536), 10))
+    writer.close()
+    return stream.held
+
+
+def endpoints(resources, cluster):
+    """Return the healthy `host:port` of a cluster."""
+    assignment = resources[xds.CLUSTERS][cluster].get("load_assignment") or resources[xds.ENDPOINTS][cluster]
+    rows = [row for group in assignment["endpoints"] for row in group.get("lb_endpoints", ())]
+    places = [row["endpoint"]["address"]["socket_address"] for row in rows if row.get("health_status") != "UNHEALTHY"]
+    return sorted(f"{each['address']}:{each['port_value']}" for each in places)
+
+
+def chains(resources):
+    """Return the filter chains of a gateway by server name."""
+    (listener,) = resources[xds.LISTENERS].values()
+    return {
+        "".join(each.get("filter_chain_match", {}).get("server_names", ())): each for each in listener["filter_chains"]
+    }
+
+
+def tls_of(document):
+    return document["transport_socket"]["typed_config"]
+
+
+def validation(document):
+    return tls_of(document)["common_tls_context"]["validation_context"]
+
+
+async def roots(site):
+    reply = await site.ok("GET /v1/connect/ca/roots")
+    return reply["TrustDomain"], reply["Roots"][0]["RootCert"]
+
+
+async def add_gateway(site, wan, at=None):
+    tagged = {"wan": {"Address": wan, "Port": 443}}
+    await site.ok(REGISTER, {"Kind": "mesh-gateway", "Name": "gw", "Port": 8443, "TaggedAddresses": tagged}, at=at)
+
+
+async def add_service(site, name, *upstreams, at=None):
+    bound = [{**each, "LocalBindPort": 9000 + place} for place, each in enumerate(upstreams)]
+    sidecar = {"Check": {"CheckID": name, "TTL": "9h", "Status": "passing"}, "Proxy": {"Upstreams": bound}}
+    await site.ok(REGISTER, {"Name": name, "Port": 80, "Connect": {"SidecarService": sidecar}}, at=at)
+
+
+def logged(site, text):
+    return any(text in line and f" {site.leader.name} " in line for line in site.lab.log)
+
+
+def test_each_failover_target_in_another_datacenter_has_its_own_server_name_and_health():
+    async def scenario(east, _):
+        await east.ok(CONFIG, {"Kind": "proxy-defaults", "Name": "global", "MeshGateway": {"Mode": "local"}})
+        federated = {"datacenter": "dc2", "primary_datacenter": "dc1", "retry_join_wan": [east.leader.ip]}
+        far = east.lab.cluster.add("far", "10.3.0.1", server=True, bootstrap=True, **federated, **ON)
+        near = east.leader
+        far.start()
+        await asyncio.sleep(30)
+        resolver = {"Subsets": {"fit": {"OnlyPassing": True}}, "Failover": {"*": {"Datacenters": ["dc2"]}}}
+        await east.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", "DefaultSubset": "fit", **resolver})
+        await add_gateway(east, "192.0.2.1")
+        await add_gateway(east, "far.test", at=far)
+        await add_service(east, "db", at=far)
+        remote = {"DestinationName": "api", "Datacenter": "dc2", "MeshGateway": {"Mode": "remote"}}
+        await add_service(east, "api", at=far)
+        await add_service(east, "web", {"DestinationName": "db"}, remote)
+        domain, _ = await roots(east)
+        own, other = (f"fit.db.default.{each}.internal.{domain}" for each in ("dc1", "dc2"))
+
+        sidecar = await held(east, "web-sidecar-proxy")
+        members = sidecar[xds.CLUSTERS][own]["cluster_type"]["typed_config"]["clusters"]
+        assert [tls_of(sidecar[xds.CLUSTERS][each])["sni"] for each in members] == [own, other]
+        assert [endpoints(sidecar, each) for each in members] == [[], [f"{near.ip}:8443"]]
+        (api,) = (name for name in sidecar[xds.CLUSTERS] if "api." in name)
+        assert (sidecar[xds.CLUSTERS][api]["type"], endpoints(sidecar, api)) == ("STRICT_DNS", ["far.test:443"])
+        gateway = await held(east, "gw")
+        assert set(chains(gateway)) == {"", f"*.dc1.internal.{domain}", f"*.dc2.internal.{domain}"}
+        assert "filters" not in chains(gateway)[""], "an unknown name leads nowhere"
+        assert endpoints(gateway, f"dc2.internal.{domain}") == ["far.test:443"]
+        assert endpoints(await held(east, "gw", far), other) == ["10.3.0.1:21000"]
+
+        await east.ok("PUT /v1/agent/check/warn/db", at=far)
+        assert endpoints(await held(east, "web-sidecar-proxy"), members[1]) == []
+        assert endpoints(await held(east, "gw", far), other) == []
+
+    simulate(scenario, **ON)
+
+
+def test_a_mesh_service_is_exported_at_the_gateways_and_called_with_the_roots_of_its_peer():
+    async def scenario(east, west):
+        await peer(east, west)
+        await add_service(east, "db")
+        await east.register("plain")
+        await east.export("west", "db", "plain")
+        await add_service(west, "web", {"DestinationName": "db", "DestinationPeer": "east"})
+        (domain, root), (west_domain, west_root) = await roots(east), await roots(west)
+        cluster, name = f"db.default.east.external.{domain}", f"db.default.default.west.external.{domain}"
+        assert endpoints(await held(west, "web-sidecar-proxy"), cluster) == []
+        assert logged(west, "or the peer has no mesh gateway")
+
+        await add_gateway(east, "192.0.2.1")
+        caller = await held(west, "web-sidecar-proxy")
+        assert endpoints(caller, cluster) == ["192.0.2.1:443"]
+        assert tls_of(caller[xds.CLUSTERS][cluster])["sni"] == name
+        assert validation(caller[xds.CLUSTERS][cluster])["trusted_ca"]["inline_string"] == root
+        assert {row[0] for row in west.imports()[1].values()} == {"db", "db-sidecar-proxy", "plain"}
+        assert "transport_socket" not in chains(await held(east, "gw"))[name]
+        (public,) = (await held(east, "db-sidecar-proxy"))[xds.LISTENERS].values()
+        context = validation(public["filter_chains"][0])
+        trusted = context["custom_validator_config"]["typed_config"]["trust_domains"]
+        assert "trusted_ca" not in context
+        assert {each["name"]: each["trust_bundle"]["inline_string"] for each in trusted} == {
+            domain: root,
+            west_domain: west_root,
+        }
+
+        await east.ok(CONFIG, {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
+        ending = chains(await held(east, "gw"))[name]
+        assert ending["filters"][0]["typed_config"]["forward_client_cert_details"] == "SANITIZE_SET"
+        trusted = validation(ending)["custom_validator_config"]["typed_config"]["trust_domains"]
+        assert [each["name"] for each in trusted] == [west_domain]
+        assert "db?peer=east" in (await held(west, "web-sidecar-proxy"))[xds.ROUTES]
+
+        await east.ok("PUT /v1/agent/service/maintenance/gw?enable=true")
+        assert endpoints(await held(west, "web-sidecar-proxy"), cluster) == []
+        await east.export("west", "plain")
+        assert name not in chains(await held(east, "gw"))
+        assert GATEWAY_PATH not in str((await held(east, "db-sidecar-proxy"))[xds.LISTENERS])
+        assert {row[0] for row in west.imports()[1].values()} == {"plain"}
+
+    simulate(scenario, **ON)
+
+
+def test_an_intention_for_a_peer_admits_no_local_caller_and_counts_only_while_the_service_is_exported():
+    async def scenario(east, west):
+        await peer(east, west)
+        await add_service(east, "db")
+        sources = [{"Name": "web", "Peer": "west", "Action": "allow"}]
+        await east.ok(CONFIG, {"Kind": "service-intentions", "Name": "db", "Sources": sources})
+
+        async def policies():
+            (public,) = (await held(east, "db-sidecar-proxy"))[xds.LISTENERS].values()
+            return set(public["filter_chains"][0]["filters"][0]["typed_config"]["rules"].get("policies", ()))
+
+        assert await policies() == set()
+        await east.ok(CONFIG, {"Kind": "service-resolver", "Name": "alias", "Redirect": {"Service": "db"}})
+        await east.export("west", "alias")
+        assert await policies() == {"consul-intentions-layer4-peer-west"}
+
+    simulate(scenario, default_intention_policy="deny", **ON)
+
+
+def test_clusters_with_one_trust_domain_exchange_no_mesh_traffic_and_say_why():
+    async def scenario(east, _):
+        west = PeerSite(east.lab, "twin", 3)
+        west.add(server=True, bootstrap=True, datacenter="dc2", **flags)
+        await west.led()
+        await peer(east, west)
+        await add_gateway(east, "192.0.2.1")
+        await add_service(east, "db")
+        await east.export("twin", "db")
+        await add_service(west, "web", {"DestinationName": "db", "DestinationPeer": "east"})
+        caller = await held(west, "web-sidecar-proxy")
+        assert [endpoints(caller, name) for name in caller[xds.ENDPOINTS]] == [[]]
+        assert not [name for name in chains(await held(east, "gw")) if ".external." in name]
+        assert logged(east, "the same trust domain")
+        assert logged(west, "the same trust domain")
+
+    connect = {"enabled": True, "ca_config": {"cluster_id": "11111111-2222-3333-4444-555555555555"}}
+    flags = ON | {"connect": connect}
+    simulate(scenario, **flags)
+
+
+def test_a_peering_through_gateways_has_their_addresses_and_routes():
+    async def scenario(east, west):
+        for site in (east, west):
+            await site.ok(CONFIG, THROUGH_GATEWAYS)
+        status, text = await east.said("POST /v1/peering/token", {"PeerName": "west"})
+        assert (status, "no mesh gateway is registered" in text) == (500, True)
+        await add_gateway(east, "192.0.2.1")
+        await add_gateway(west, "192.0.2.2")
+        await asyncio.sleep(3)
+        token = await east.token_for("west")
+        assert wire.decode_token(token).server_addresses == ("192.0.2.1:443",)
+
+        # No Envoy runs here, so the exchange fails at the west's gateway and at the east's.
+        status, text = await west.said("POST /v1/peering/establish", {"PeerName": "east", "PeeringToken": token})
+        assert (status, f"our mesh gateway {west.leader.ip}:8443" in text, "192.0.2.1:443" in text) == (500, True, True)
+        assert await west.ok("GET /v1/peerings") == []
+
+        direct = f"{east.leader.ip}:8503"
+        made = await east.ok("POST /v1/peering/token", {"PeerName": "west", "ServerExternalAddresses": [direct]})
+        await west.ok("POST /v1/peering/establish", {"PeerName": "east", **made})
+        name = wire.decode_token(token).server_name
+        for site in (east, west):
+            gateway = await held(site, "gw")
+            assert (name in chains(gateway), endpoints(gateway, name)) == (True, [direct])
+        assert (await west.ok("GET /v1/peering/east"))["PeerServerAddresses"] == ["192.0.2.1:443"]
+
+    simulate(scenario, **ON)

@@ -1,0 +1,154 @@
+"""The rules for callers from cluster peers, and which of their roots and names are trusted."""
+
+import itertools
+import re
+
+import pytest
+
+from pyconsul_agent.structs.catalog import NodeService, PeeringServiceMeta, ServiceConnect
+from pyconsul_agent.structs.connect_ca import IssuedCert
+from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.intention import Intention
+from pyconsul_agent.structs.peering import TrustBundle
+from pyconsul_agent.xds import peer_rbac, peers
+from pyconsul_agent.xds.snapshot import Destination, PeerCallers, PeerTrust
+
+ORIGINS = ("", "shop", "rival")
+GATEWAY = "spiffe://own.consul/gateway/mesh/dc/dc1"
+
+
+def uri(peer, service="web"):
+    return f"spiffe://{peer or 'own'}.consul/ns/default/dc/dc1/svc/{service}"
+
+
+def trust(peer):
+    return PeerTrust((peer,) if peer else (), f"{peer or 'own'}.consul", ("root",))
+
+
+def rules(intentions, *, is_http, default_allow=False, trusts=("shop", "rival")):
+    at_peers = [each for each in intentions if each.source_peer]
+    callers = PeerCallers(own=trust(""), gateway=GATEWAY, trusts=[*map(trust, trusts)], intentions=at_peers)
+    local = [each for each in intentions if not each.source_peer]
+    destination = Destination("db", "", IssuedCert(), local, default_allow, peers=callers if trusts else None)
+    return peer_rbac.rules(destination, is_http=is_http, verifiers={})
+
+
+def intention(peer, name, action="allow"):
+    return Intention(source_peer=peer, source_name=name, action=action, precedence=8 if name == "*" else 9)
+
+
+def matches(matcher, text):
+    ((kind, value),) = matcher.items()
+    if kind == "safe_regex":
+        return re.fullmatch(value["regex"], text) is not None
+    return {"exact": text.__eq__, "prefix": text.startswith, "suffix": text.endswith, "contains": text.__contains__}[
+        kind
+    ](value)
+
+
+def holds(rule, names, header):
+    """Evaluate as Envoy does, where any name of the certificate may match."""
+    ((kind, inner),) = rule.items()
+    match kind:
+        case "not_id":
+            return not holds(inner, names, header)
+        case "and_ids" | "or_ids":
+            return (all if kind == "and_ids" else any)(holds(each, names, header) for each in inner["ids"])
+        case "authenticated":
+            return any(matches(inner["principal_name"], name) for name in names)
+        case "header":
+            return matches(inner["string_match"], header)
+    return {"any": True}[kind]
+
+
+def admits(made, names, header=""):
+    return any(holds(rule, names, header) for policy in made["policies"].values() for rule in policy["principals"])
+
+
+def header_for(*uris, subject="", sender=GATEWAY):
+    """Return the header after our gateway and the sidecar have each written an entry."""
+    first = f'By={GATEWAY};Hash=0a;Cert="--%0A";Subject="{subject}"' + "".join(f";URI={each}" for each in uris)
+    return f'{first},By={uri("", "db")};Hash=0b;Cert="--%0A";Subject="";URI={sender}'
+
+
+def calls(made, peer, service, *, is_http):
+    if is_http and peer:
+        return admits(made, [GATEWAY], header_for(uri(peer, service)))
+    return admits(made, [uri(peer, service)])
+
+
+@pytest.mark.parametrize(("default_allow", "is_http"), list(itertools.product((False, True), repeat=2)))
+def test_each_caller_is_judged_by_the_intentions_of_its_own_cluster(default_allow, is_http):
+    sources = [(peer, name) for peer in ("", "shop") for name in ("web", "*")]
+    for actions in itertools.product(("", "allow", "deny"), repeat=len(sources)):
+        chosen = {source: action for source, action in zip(sources, actions, strict=True) if action}
+        intentions = [intention(*source, action) for source, action in chosen.items()]
+        made = rules(intentions, is_http=is_http, default_allow=default_allow)
+        for peer, service in itertools.product(ORIGINS, ("web", "db", "cobweb")):
+            action = chosen.get((peer, service)) or chosen.get((peer, "*"))
+            wanted = action == "allow" if action else default_allow
+            assert calls(made, peer, service, is_http=is_http) == wanted, (chosen, peer, service)
+
+
+@pytest.mark.parametrize("claimed", ["", "shop"])
+def test_a_certificate_with_names_of_two_trust_domains_is_of_neither(claimed):
+    made = rules([intention(claimed, "web")], is_http=False)
+    assert admits(made, [uri(claimed)])
+    assert not admits(made, [uri("rival"), uri(claimed)])
+
+
+@pytest.mark.parametrize(
+    ("names", "header"),
+    [
+        ([uri("", "job")], header_for(uri("shop"), sender=uri("", "job"))),
+        ([uri("", "job"), GATEWAY], header_for(uri("shop"))),
+        (["spiffe://own.consul/gateway/mesh/dc/dc2"], header_for(uri("shop"))),
+        ([GATEWAY], header_for(uri("rival"), uri("shop"))),
+        ([GATEWAY], header_for(uri("rival"), subject=f"O=x\\;URI={uri('shop')},By=spiffe://x")),
+        ([GATEWAY], header_for(uri("shop", "job"), subject="O=/svc/web,By=spiffe://x")),
+        ([GATEWAY], header_for(f"{uri('rival')},By=spiffe://x;Hash=1;URI={uri('shop')}")),
+        ([GATEWAY], header_for(uri("shop", "web,By=x"))),
+        ([GATEWAY], ""),
+    ],
+)
+def test_a_caller_cannot_put_an_identity_into_the_header(names, header):
+    made = rules([intention("shop", "web")], is_http=True)
+    assert admits(made, [GATEWAY], header_for(uri("shop"), subject="O=a\\,b"))
+    assert not admits(made, names, header)
+
+
+def test_a_gateway_that_is_still_connected_is_denied_when_the_export_ends():
+    made = rules([intention("", "*")], is_http=True, default_allow=True, trusts=())
+    assert admits(made, [uri("")])
+    assert not admits(made, [GATEWAY], header_for(uri("shop")))
+
+
+def bundle(peer, domain, *roots):
+    return TrustBundle(peer_name=peer, trust_domain=domain, root_pems=roots)
+
+
+def test_no_peer_can_add_a_root_to_the_trust_domain_of_another_cluster():
+    bundles = [
+        bundle("twin", "OWN.consul", "x"),
+        bundle("east", "shop.consul", "a"),
+        bundle("west", "shop.consul", "a\n", "b"),
+        bundle("one", "same.consul", "c"),
+        bundle("two", "same.consul", "d"),
+        bundle("odd", "own.consul/ns", "e"),
+    ]
+    usable, refused = peers.trusts(bundles, "own.consul")
+    assert usable == dict.fromkeys(("east", "west"), PeerTrust(("east", "west"), "shop.consul", ("a",)))
+    assert set(refused) == {"twin", "one", "two", "odd"}
+    assert refused["twin"] == "it has the trust domain of this cluster, so mesh traffic is denied"
+
+
+def test_a_peer_cannot_name_a_server_or_an_identity_outside_its_trust_domain():
+    def meta(name, *identities):
+        connect = ServiceConnect(peer_meta=PeeringServiceMeta(sni=(name,), spiffe_id=identities))
+        return peers.imported_meta([CheckServiceNode(service=NodeService(connect=connect))], trust("shop"))
+
+    name = "db.default.default.us.external.shop.consul"
+    assert meta(name, uri(""), uri("shop")).spiffe_id == (uri("shop"),)
+    assert meta(name, uri("")) is None
+    assert meta("db.default.dc1.internal.own.consul", uri("shop")) is None
+    assert meta("*.external.shop.consul", uri("shop")) is None
