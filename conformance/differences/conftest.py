@@ -56,11 +56,12 @@ def _cases(config: pytest.Config) -> list[tuple[str, str, int]]:
         for layout in config.getoption("layouts").split(",")
         for family in config.getoption("families").split(",")
         if not ((FAMILIES[family].is_local or FAMILIES[family].is_peered) and layout in LEADERS)
-        and (family not in ("api", "later", "peering", "jwt") or config.getoption("beside") == LATER)
+        and (family not in ("api", "later", "peering", "sites", "jwt") or config.getoption("beside") == LATER)
     ]
     cases = [(*choices[seed % len(choices)], seed) for seed in _seeds(config) if choices]
     return sorted(
-        cases, key=lambda case: (case[0], case[1] in ("acl", "jwt"), case[1] == "peering", FAMILIES[case[1]].is_local)
+        cases,
+        key=lambda case: (case[0], case[1] in ("acl", "jwt"), FAMILIES[case[1]].is_peered, FAMILIES[case[1]].is_local),
     )
 
 

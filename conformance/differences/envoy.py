@@ -10,15 +10,23 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
-from conformance.differences import tokens
+from conformance.differences import envoy_sites, tokens
 from conformance.differences.families import SERVICES
 from conformance.differences.messages import ROOT, Json
-from pyconsul_agent.wire import protobuf, xds
+from pyconsul_agent.wire import xds
 
 HTTP_RBAC = "envoy.filters.http.rbac"
 CALLS = [(source, path) for source in (*SERVICES, "other") for path in ("/a", "/b")]
+
+
+class Call(NamedTuple):
+    """The name in a caller's certificate, its `x-forwarded-client-cert`, and its path."""
+
+    identity: str
+    header: str
+    path: str
 
 
 def summary(held: dict[str, dict[str, Json]]) -> Json:
@@ -29,6 +37,10 @@ def summary(held: dict[str, dict[str, Json]]) -> Json:
     for name, each in held.get(xds.CLUSTERS, {}).items():
         if members := _members(each):
             clusters[name] = _by_priority([clusters.pop(member) for member in members]) | {"Name": name}
+    for each in held.get(xds.LISTENERS, {}).values():
+        if envoy_sites.is_mesh_gateway(each):
+            names = envoy_sites.gateway_routes(each, clusters, lambda chain: _chain(chain, routes))
+            return {"Address": _address(each["address"]), "ServerNames": names}
     for name, listener in listeners.items():
         for chain in list(listener["Chains"]):
             if chain["Names"] and chain["Names"][0] in clusters and not clusters[chain["Names"][0]]["Endpoints"]:
@@ -44,9 +56,8 @@ def summary(held: dict[str, dict[str, Json]]) -> Json:
 
 
 def _members(cluster: Json) -> list[str]:
-    """Of an aggregate cluster. Our schema lacks its message, whose only field is their names."""
-    raw = bytes.fromhex(_at(cluster, "cluster_type", "typed_config") or "")
-    return [name.decode() for _, _, name in protobuf.fields_of(raw)]
+    """Return the clusters of an aggregate cluster."""
+    return _at(cluster, "cluster_type", "typed_config", "clusters") or []
 
 
 def _by_priority(members: list[Json]) -> Json:
@@ -105,7 +116,14 @@ def _chain(chain: Json, routes: dict[str, Json]) -> Json:
     rules = [each["rules"] for each in filters if "rules" in each and "providers" not in each]
     ranges = _at(chain, "filter_chain_match", "source_prefix_ranges") or ()
     sources = [each for each in ranges if each["address_prefix"] != "::1"]  # Consul's depends on the machine's kernel
+    callers = {each: envoy_sites.peer_caller(chain, each, is_http=bool(hosts)) for each, _ in CALLS}
+    from_peer = [
+        source + path
+        for source, path in CALLS
+        if (caller := callers[source]) and rules and all(_admits(each, Call(*caller, path)) for each in rules)
+    ]
     return {
+        **({"FromPeer": " ".join(from_peer)} if from_peer else {}),
         "Names": sorted(_at(chain, "filter_chain_match", "server_names") or ()),
         "Sources": sorted(f"{each['address_prefix']}/{each.get('prefix_len')}" for each in sources),
         "Mutual": bool(_at(chain, "transport_socket", "typed_config", "require_client_certificate")),
@@ -153,28 +171,33 @@ def _route(route: Json) -> Json:
 
 def allows(rules: Json, source: str, path: str) -> bool:
     """The verdict of RBAC rules on a call of a service."""
-    identity = f"spiffe://{ROOT}.consul/ns/default/dc/dc1/svc/{source}"
+    return _admits(rules, Call(f"spiffe://{ROOT}.consul/ns/default/dc/dc1/svc/{source}", "", path))
+
+
+def _admits(rules: Json, call: Call) -> bool:
     is_listed = any(
-        all(any(_holds(each, identity, path) for each in policy[part]) for part in ("principals", "permissions"))
+        all(any(_holds(each, call) for each in policy[part]) for part in ("principals", "permissions"))
         for policy in rules.get("policies", {}).values()
     )
     return is_listed != (rules.get("action") == "DENY")
 
 
-def _holds(condition: Json, identity: str, path: str) -> bool:
+def _holds(condition: Json, call: Call) -> bool:
     ((kind, value),) = condition.items()
     match kind:
         case "any":
             return True
         case "not_id" | "not_rule":
-            return not _holds(value, identity, path)
+            return not _holds(value, call)
         case "and_ids" | "and_rules" | "or_ids" | "or_rules":
             (parts,) = value.values()
-            return (all if kind.startswith("and") else any)(_holds(each, identity, path) for each in parts)
+            return (all if kind.startswith("and") else any)(_holds(each, call) for each in parts)
         case "authenticated":
-            return _matches(value["principal_name"], identity)
+            return _matches(value["principal_name"], call.identity)
+        case "header" if value["name"] == "x-forwarded-client-cert":
+            return _matches(value["string_match"], call.header)
         case "url_path":
-            return _matches(value["path"], path)
+            return _matches(value["path"], call.path)
     raise ValueError(f"an RBAC condition that is not evaluated: {condition}")
 
 

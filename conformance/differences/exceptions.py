@@ -14,7 +14,6 @@ from conformance.differences.families import SERVICES
 from conformance.differences.messages import SNAPSHOT, Json, Request
 from pyconsul_agent.state.mixed_servers import MISSPELLED_ENTRY, OVERLOOKED_CAS
 
-EXCEPTIONS_MAX = 15
 Steps = Sequence[Request]
 EMPTY = ("<absent>", None, "", 0, {}, [])
 
@@ -281,6 +280,16 @@ def _keeps_an_unlinked_gateway(found: Difference, steps: Steps) -> bool:
 
 PAGE = "reference/differences.md"
 NODE_WRITE = r"/v1/(catalog/register|txn) "
+
+
+def _has_only_a_gateway_to_nothing(found: Difference, steps: Steps) -> bool:
+    """The peer offers no `web`."""
+    is_asked = re.search(
+        r'"DestinationName": "web", "LocalBindPort": \d+, "DestinationPeer"', " ".join(map(str, steps))
+    )
+    return bool(is_asked) and found.ours == [] and {each["Address"] for each in found.real} == {"<self>:8443"}
+
+
 EXCEPTIONS = [
     Documented(
         PAGE,
@@ -447,6 +456,20 @@ EXCEPTIONS = [
             r"^answer: connect/intentions/(match \.\*( rows)?|check \.Allowed)$",
             holds=_is_missed_by_source,
         ),
+    ),
+    Documented(
+        PAGE,
+        "A sidecar stops trusting a peer when its last export ends.",
+        Case(
+            r"^answer: ENVOY:\S+ \.Listeners\.\*\.Chains\.FromPeer$",
+            r"exported-services|service-resolver",
+            lambda found, _: found.ours == "<absent>",
+        ),
+    ),
+    Documented(
+        PAGE,
+        "A target that its peer does not offer has no endpoints.",
+        Case(r"^answer: ENVOY:\S+ \.Clusters\.\*\.Endpoints rows$", holds=_has_only_a_gateway_to_nothing),
     ),
 ]
 

@@ -25,6 +25,7 @@ KINDS = [
     "mesh",
 ]
 
+MESH_GATEWAY = "mesh"
 PROXIES = ["web-sidecar-proxy", "db-sidecar-proxy", *GATEWAYS]
 
 CATALOG_ROWS = "catalog/nodes catalog/node-services/{n} health/state/any session/list"
@@ -107,6 +108,14 @@ FAMILIES = {
     "jwt": Family("jwt_provider:1 jwt_intentions:4", "config/jwt-provider", "ENVOY:{p}", length=22, is_local=True),
     "api": Family(
         "http_route:8 tcp_route:2 api_resolver:2 instance:3", "agent/checks", "ENVOY:edge", length=25, is_local=True
+    ),
+    "sites": Family(
+        "mesh_gateway:2 site_sidecar:4 site_entry:9 export:2 instance:3",
+        "config/exported-services",
+        f"ENVOY:web-sidecar-proxy ENVOY:db-sidecar-proxy ENVOY:{MESH_GATEWAY}",
+        length=20,
+        is_local=True,
+        is_peered=True,
     ),
     "peering": Family(
         "register:8 deregister:3 txn:2 export:2",

@@ -17,6 +17,8 @@ NODE_IDS, SECRETS, ACCESSORS, AGENT_IDS = _FIXED[:3], _FIXED[3:5], _FIXED[5:7], 
 SNAPSHOT = "/v1/snapshot"
 PEER = "p"
 """The name of the peering, at both of its ends."""
+PEER_CLUSTER = "000000b0-0000-4000-8000-000000000000"
+"""The ID in the peer's trust domain."""
 JUST_BEFORE = "<a snapshot taken just before>"
 
 

@@ -15,7 +15,8 @@ from conformance.differences.agents import Agent, ConsulDeadlock, Program, confi
 from conformance.differences.caller import Caller, Line
 from conformance.differences.compare import Difference, compare
 from conformance.differences.families import KINDS, NODES
-from conformance.differences.messages import PEER, SNAPSHOT, Json, Reply, Request
+from conformance.differences.messages import PEER, PEER_CLUSTER, SNAPSHOT, Json, Reply, Request
+from conformance.differences.site_writes import AT_THE_PEER
 from conformance.differences.watchers import REFRESHED, Watchers
 from tests.support.waiting import until
 
@@ -73,10 +74,13 @@ class Side:
                 check.pop("ServiceTags", None)
         return reply
 
-    def export_to(self, importer: Agent) -> None:
-        """Peer with another cluster at the start of each sequence."""
+    def export_to(self, importer: Agent, its_state: Sequence[Request]) -> None:
+        """Peer with another cluster at the start of each sequence. It gets the writes of `its_state` now."""
         importer.wait_for(lambda: b"RootCert" in importer.http("GET", "/v1/connect/ca/roots").body, "the CA")
         self._importer = Caller(importer)
+        for step in its_state:
+            if (reply := self._importer.write(step)).status != 200:
+                raise OSError(f"the peer refuses {step}: {reply.body}")
 
     def _peer(self, importer: Line) -> None:
         def establishes() -> bool:
@@ -184,7 +188,7 @@ class Pair:
         for side in sides if self._leader is None else [sides[self._leader]]:
             prepare(side.caller, self.setup.real.version)
             if self.setup.peered:
-                side.export_to(self._importer(sides.index(side)))
+                side.export_to(self._importer(sides.index(side)), AT_THE_PEER if self.setup.grpc else ())
             side.empty = side.server.http("GET", SNAPSHOT).body
         self.sides = sides
 
@@ -201,7 +205,7 @@ class Pair:
     def _importer(self, at: int) -> Agent:
         program = (self.setup.ours, self.setup.real)[at]
         ports = configuration(program.version, acl=False, grpc=False)["ports"] | {"grpc_tls": 8503}
-        connect = {"enabled": True}  # with a trust domain of its own
+        connect = {"enabled": True, "ca_config": {"cluster_id": PEER_CLUSTER}}
         return self._agent(program, "importer", 31 + at, {"bootstrap": True, "ports": ports, "connect": connect}, 1)
 
     def _joining(self, host: int) -> Json:

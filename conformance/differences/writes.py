@@ -11,6 +11,7 @@ from conformance.differences.api_gateway_writes import APIGatewayWriter
 from conformance.differences.families import FAMILIES, GATEWAYS, NODES, SERVICES
 from conformance.differences.messages import JUST_BEFORE, PEER, SECRETS, SNAPSHOT, Json, Request
 from conformance.differences.shrink import smaller
+from conformance.differences.site_writes import SiteWriter
 
 LATER_MEMBERS = {"Locality", "MaxInboundConnections", "Targets", "IdleTimeout"}
 """What `StateWriter` draws and 1.10.11 lacks."""
@@ -20,7 +21,7 @@ NEVER = "9000h"
 """An interval after which no check is due while a seed runs."""
 
 
-class Writer(APIGatewayWriter):
+class Writer(APIGatewayWriter, SiteWriter):
     """Makes the requests of one seed."""
 
     def sequence(self, *, later: bool = True) -> list[Request]:

@@ -1,0 +1,67 @@
+"""What matters in the resources for traffic between peers: where a mesh gateway leads, and whom a sidecar admits.
+
+Ours and Consul's gateways arrange their filter chains differently, so each is asked for a number of server names.
+A name counts as closed if it leads to no endpoint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from conformance.differences.families import SERVICES
+from conformance.differences.messages import PEER, PEER_CLUSTER, ROOT, Json
+
+OWN, FAR = f"{ROOT}.consul", f"{PEER_CLUSTER}.consul"
+GATEWAY = f"spiffe://{OWN}/gateway/mesh/dc/dc1"
+BY_SERVER_NAME = "envoy.filters.network.sni_cluster"
+SERVER_NAMES = [
+    *(f"{subset}{name}.default.dc1.internal.{OWN}" for name in SERVICES for subset in ("", "v1.", "v2.")),
+    *(f"{name}.default.default.{PEER}.external.{domain}" for name in SERVICES for domain in (OWN, FAR)),
+    f"server.dc1.peering.{FAR}",
+]
+
+
+def is_mesh_gateway(listener: Json) -> bool:
+    """Return whether a listener passes connections to the cluster of their server name."""
+    return any(map(_is_by_name, listener.get("filter_chains", ())))
+
+
+def _is_by_name(chain: Json) -> bool:
+    return any(each["name"] == BY_SERVER_NAME for each in chain.get("filters", ()))
+
+
+def gateway_routes(listener: Json, clusters: dict[str, Json], summarize: Callable[[Json], Json]) -> Json:
+    """Return what each server name leads to. `clusters` are summaries, and `summarize` makes that of a filter chain."""
+    found = {}
+    for name in SERVER_NAMES:
+        chain = _chain_for(listener, name)
+        shown = summarize(chain) | ({"Cluster": name} if _is_by_name(chain) else {})
+        routes = [route for host in shown["Hosts"] for route in host["Routes"]]
+        weighted = (each for route in routes for each, _ in route["Weights"])
+        used = {shown["Cluster"], *(route["Cluster"] for route in routes), *weighted}
+        reached = {each: clusters[each] for each in sorted(used & clusters.keys())}
+        if any(each["Endpoints"] for each in reached.values()):
+            found[name] = {"Mutual": shown["Mutual"], "Hosts": shown["Hosts"], "Clusters": reached}
+    return found
+
+
+def _chain_for(listener: Json, name: str) -> Json:
+    """Select as Envoy does: by the exact name, then by the longest wildcard, then the chain without names."""
+    labels = name.split(".")
+    for wanted in (name, *(".".join(["*", *labels[cut:]]) for cut in range(1, len(labels))), ""):
+        for chain in listener["filter_chains"]:
+            if wanted in chain.get("filter_chain_match", {}).get("server_names", [""]):
+                return chain
+    return {}
+
+
+def peer_caller(chain: Json, source: str, *, is_http: bool) -> tuple[str, str] | None:
+    """Return the certificate's name and the header with which a peer's service arrives. None if TLS refuses it."""
+    context = str(chain.get("transport_socket"))
+    if FAR not in context and GATEWAY not in context:
+        return None
+    identity = f"spiffe://{FAR}/ns/default/dc/dc1/svc/{source}"
+    if not is_http:
+        return identity, ""
+    callee = f"spiffe://{OWN}/ns/default/dc/dc1/svc/callee"
+    return GATEWAY, f"By={GATEWAY};Hash=1;URI={identity},By={callee};Hash=2;URI={GATEWAY}"
