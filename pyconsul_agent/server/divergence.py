@@ -26,7 +26,7 @@ def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> 
     theirs = of_release(server.build)
     who, found = f"server {server.name} is Consul {theirs.version}", []
     if theirs.later_commands:
-        found.append(f"{who}: as the leader it accepts writes that have no effect here, such as those of mesh gateways")
+        found.append(f"{who}: as the leader it accepts writes that have no effect here, such as Envoy extensions")
     lacking = [row for row in STORED if getattr(presented, row) and not getattr(theirs, row)]
     if lacking and not presented.is_default:
         found.append(f"{who} and lacks {', '.join(lacking)}, which this server accepts: lower present_version")

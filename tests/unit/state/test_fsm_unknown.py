@@ -154,7 +154,7 @@ def test_a_call_that_would_be_half_understood_is_refused_by_name(method, taken, 
         ((1, 8, 7), False, "1.10.11", (), []),
         ((1, 10, 11), True, "1.22", FEATURES, []),
         ((1, 10, 11), False, "1.10.11", FEATURES, ["lacks virtual IPs"]),
-        ((1, 16, 4), False, "1.22", FEATURES, ["mesh gateways", "limits, session_checks, named_ports,"]),
+        ((1, 16, 4), False, "1.22", FEATURES, ["Envoy extensions", "limits, session_checks, named_ports,"]),
     ],
 )
 def test_risks_follow_from_the_version_of_a_server(build, is_ours, presented, features, words):
