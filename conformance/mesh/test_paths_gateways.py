@@ -280,8 +280,10 @@ def test_a_peering_through_a_gateway_finds_each_new_leader(site_of):
     assert shop.count("gateway", "cluster.server.*peering.*upstream_cx_total") > 0
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("near", "far"), [("ours", "ours"), ("ours", "consul"), ("consul", "ours")])
+@pytest.mark.parametrize(
+    ("near", "far"),
+    [in_ci("ours", "ours"), in_full("ours", "consul", id="to-consul"), in_full("consul", "ours", id="from-consul")],
+)
 def test_calls_between_datacenters_follow_modes_intentions_and_health(near, far, site_of):
     one = site_of("one", near, primary_datacenter="dc1")
     federated = {"retry_join_wan": [one.server.ip], "retry_interval_wan": "1s"}
@@ -292,7 +294,8 @@ def test_calls_between_datacenters_follow_modes_intentions_and_health(near, far,
         site.add_gateway()
     for name in ("db", "api"):
         two.add(name)
-    remote = {"DestinationName": "db", "Datacenter": "dc2", "MeshGateway": {"Mode": "remote"}}
+    one.entry("service-resolver", "alias", Redirect={"Service": "db"})
+    remote = {"DestinationName": "alias", "Datacenter": "dc2", "MeshGateway": {"Mode": "remote"}}
     one.add("web", upstreams_at({"Datacenter": "dc2"}) | {DIRECT: remote, SPARE: {"DestinationName": "spare"}})
     allowed, denied = ("db@two", "api@two", "db@two"), (CLOSED, "403", CLOSED)
     web = {"Name": "web"}
