@@ -266,3 +266,23 @@ def test_what_consul_1_16_would_drop_is_refused_while_it_is_a_server(entry, part
     gate = VersionGate(DEFAULT, lambda: [SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)])
     refusal = gate.refusal(*needed_row(entry_of(entry)))
     assert refusal == (part and f"{part} is not supported by server c, which is Consul 1.16.4")
+
+
+@pytest.mark.parametrize("may_read_keys", [True, False])
+def test_a_secondary_datacenter_binds_routes_itself_and_copies_no_hidden_key(may_read_keys):
+    async def scenario(site):
+        primary = await site.server(**ON)
+        token = await primary.token(READS_MESH + f'acl = "{"write" if may_read_keys else "read"}"')
+        joining = {"datacenter": "dc2", "retry_join_wan": [primary.node.ip], "tokens": {"replication": token}}
+        secondary = await site.server("secondary", **joining)
+        edge = gateway(listener("https", 443, "http", "shop"))
+        await write(primary, HTTP_EVERYWHERE, certificate("shop"), edge, http_route("r", to("web")))
+        await asyncio.sleep(30)
+        assert await bound(primary) == {"https": ["r"]}
+        assert await bound(secondary) == {"https": ["r"] if may_read_keys else []}
+        assert any("to read the private key" in line for line in site.log) != may_read_keys
+        index = await table_index(secondary)
+        await asyncio.sleep(130)
+        assert await table_index(secondary) == index
+
+    simulate(scenario)

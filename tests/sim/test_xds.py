@@ -24,13 +24,13 @@ def test_a_refused_stream_is_told_why_and_gets_nothing():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, web())
-        await api.ok(REGISTER, {"Name": "edge", "Kind": "api-gateway", "Port": 1})
+        await api.ok(REGISTER, {"Name": "edge", "Kind": "later-gateway", "Port": 1})
         of_proxy = await api.token(rule("service", SIDECAR, "write") + rule("service", "web", "read"))
         for how, status, words in (
             ({"token": ""}, 7, "permission denied"),
             ({"token": of_proxy}, 7, "permission denied"),
             ({"token": "unknown"}, 16, "ACL not found"),
-            ({"proxy": "edge"}, 12, "api-gateway is not supported"),
+            ({"proxy": "edge"}, 12, "later-gateway is not supported"),
             ({"proxy": "web"}, 3, "is not a proxy"),
             ({"proxy": ""}, 3, "node.id"),
             ({"proxy": "nobody"}, 5, 'no proxy "nobody"'),

@@ -10,6 +10,7 @@ from pyconsul_agent.api.command_calls import key_transaction
 from pyconsul_agent.cli.http_api import APIError, api_of
 from pyconsul_agent.cli.settings import keys
 from pyconsul_agent.sync import Agent
+from tests.support.api_gateway import certificate
 from tests.unit.cli.later_support import consul
 
 ROOT = "00000000-0000-4000-8000-000000000001"
@@ -267,3 +268,19 @@ def test_pruning_a_policy_that_tokens_have_is_announced(site):
     site.write({"policies/other.hcl": RULES})
     code, _, err = site.apply("-prune", "-dry-run")
     assert code == 2 and "takes it from 1 of the tokens" in err
+
+
+def test_a_token_that_may_not_read_a_private_key_sees_no_drift_and_exports_no_placeholder(site):
+    site.write({"config/shop.json": json.dumps(certificate("shop"))})
+    assert site.apply()[0] == 0
+    kinds = ("key", "service")
+    token = site.token(
+        'mesh = "read" acl = "read" ' + " ".join(f'{each}_prefix "" {{ policy = "read" }}' for each in kinds)
+    )
+    assert site.apply("-dry-run", token=token)[0] == 0
+    site.write({"config/shop.json": json.dumps(certificate("shop"))})
+    assert site.apply("-dry-run", token=token)[0] == 2
+    before = files_in(site.root)
+    code, _, err = site.run("export", site.root, token=token)
+    assert (code, "the token may not read its private key" in err) == (0, True), err
+    assert {name: data for name, data in files_in(site.root).items() if name.startswith("config/")} == before
