@@ -15,10 +15,15 @@ class Recipe:
     """docs/guides/NAME.md. A block of the kind `sh` has commands, and one after "`FILE`:" is that file.
 
     As in a terminal that stays open, a machine keeps its variables, functions and umask from one block to the next.
+    With `sections`, only the parts under these second-level headings count.
     """
 
-    def __init__(self, name: str) -> None:
-        blocks = list(BLOCK.finditer((ROOT / "docs" / "guides" / f"{name}.md").read_text()))
+    def __init__(self, name: str, *sections: str) -> None:
+        text = (ROOT / "docs" / "guides" / f"{name}.md").read_text()
+        if sections:
+            parts = {part.partition("\n")[0]: part for part in text.split("\n## ")}
+            text = "\n".join(parts[each] for each in sections)
+        blocks = list(BLOCK.finditer(text))
         self._terminal = f"/run/terminal-{Path(name).name}"
         self._scripts = [block["text"] for block in blocks if block["kind"] == "sh"]
         self._files = {block["file"]: block["text"] for block in blocks if block["file"] and block["kind"] != "sh"}
@@ -49,8 +54,8 @@ class Recipe:
 
 
 @contextmanager
-def whole(name: str) -> Iterator[Recipe]:
+def whole(name: str, *sections: str) -> Iterator[Recipe]:
     """A page of which every command must have run, and every file be written, by the end of the block."""
-    recipe = Recipe(name)
+    recipe = Recipe(name, *sections)
     yield recipe
     assert recipe.left == [], f"the test leaves out a part of {name}.md"

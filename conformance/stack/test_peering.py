@@ -1,12 +1,12 @@
 """The page on cluster peering works as it is printed, between two enrolled clusters."""
 
-import json
 import re
 
 import pytest
 
-from conformance.stack.enrolled import ADMIN_TOKEN, EnrolledCluster
+from conformance.stack.enrolled import EnrolledCluster
 from conformance.stack.recipes import whole
+from conformance.stack.second_cluster import api, start_shop
 from tests.support.processes import ROOT
 from tests.support.programs import program
 from tests.support.waiting import wait_for
@@ -24,14 +24,6 @@ def assert_shown(printed):
     assert printed.strip()
     for line in printed.splitlines():
         assert f"\n    {line}\n" in page
-
-
-def api(server, line, body=None):
-    token = server.path(ADMIN_TOKEN).read_text().strip()
-    reply = server.call(line, None if body is None else json.dumps(body).encode(), token=token)
-    if reply.status != 200:
-        raise ValueError(f"{line}: {reply.status} {reply.body[:300]!r}")
-    return reply.json()
 
 
 def register(server, service, address, status="passing"):
@@ -54,16 +46,6 @@ def state_at(server):
 
 def findings_at(server):
     return [each["Kind"] for each in api(server, "GET /v1/status/diagnosis")["Findings"]]
-
-
-def start_shop(office):
-    """Return the server and the client of a second enrolled cluster."""
-    server, client = office.lan.add("shop1", "10.0.0.21"), office.lan.add("shop2", "10.0.0.22")
-    office.production.run("install -init", server)
-    wanted = {"Subject": "client", "TTL": 3600}
-    token = wait_for(lambda: api(server, "POST /v1/operator/enrollment/tokens", wanted), "a join token")["Token"]
-    client.run(f"echo {token} | sudo pyconsul install -retry-join {server.address} -join-token-file /dev/stdin")
-    return server, client
 
 
 def connect(page, office, shop, client):

@@ -36,12 +36,12 @@ def soon(look: Callable[[], Any], what: str) -> Any:
 
 
 class Walk:
-    """The steps, in their order. `plugins` is the folder of the CNI plugins."""
+    """The steps, in their order. `plugins` is the search path of the CNI plugins."""
 
-    def __init__(self, cluster: EnrolledCluster, plugins: Path) -> None:
+    def __init__(self, cluster: EnrolledCluster, plugins: Path | str) -> None:
         self._cluster, self._plugins = cluster, plugins
         self._server, self._host = cluster.servers[0], cluster.client
-        self._vault, self._nomad = Recipe("vault"), Recipe("nomad")
+        self._vault, self._nomad = Recipe("vault"), Recipe("nomad", "Connect Nomad", "Run a job with sidecars")
         self._read: dict[Machine, int] = {}
         self._allocations: dict[str, str] = {}
 
@@ -88,28 +88,44 @@ class Walk:
 
     def start(self) -> None:
         """Vault with its data in the cluster and as the CA, and Nomad."""
-        server, host, vault, nomad = self._server, self._host, self._vault, self._nomad
+        server, host, vault = self._server, self._host, self._vault
         self.quiet("the agents have started without a warning")
-        nomad.write("nomad-policy.hcl", server)
-        nomad.run("> nomad.token", server)
-        nomad.write("nomad-consul.hcl", host)
-        role = {"server": {"enabled": True, "bootstrap_expect": 1}, "addresses": {"http": f"{LOCAL} {host.address}"}}
-        self._start_nomad("nomad", role)
+        self._start_nomad_server()
         vault.write("vault-policy.hcl", server)
         vault.run("> vault.token", server)
         vault.write("vault.hcl", host)
         host.start("vault", "vault", "server", "-config=vault.hcl", token="vault.token")
         soon(lambda: host.run(f"curl -fsS http://{host.address}:8200/v1/sys/seal-status"), "Vault listens")
         vault.run("operator init", host)
-        soon(lambda: self._ask_nomad("/.well-known/jwks.json")["keys"], "Nomad has its keys")
-        self._start_nomad("nomad-client", _nomad_client(self._plugins))  # any earlier, it would wait 15 s for them
+        self._start_nomad_client()
         soon(lambda: self._api("GET /v1/health/service/vault?passing&tag=active"), "Vault is active")
         vault.write("connect-policy.hcl", host)
         vault.run("enable approle", host)
         vault.run("-config-file ca.json", server)
         soon(lambda: "Vault" in self._root()["Name"], "Vault keeps its data here and is the CA")
+        self._let_workloads_log_in()
+
+    def start_only_nomad(self) -> None:
+        """Start Nomad without Vault."""
+        self._start_nomad_server()
+        self._start_nomad_client()
+        self._let_workloads_log_in()
+
+    def _start_nomad_server(self) -> None:
+        server, host, nomad = self._server, self._host, self._nomad
+        nomad.write("nomad-policy.hcl", server)
+        nomad.run("> nomad.token", server)
+        nomad.write("nomad-consul.hcl", host)
+        role = {"server": {"enabled": True, "bootstrap_expect": 1}, "addresses": {"http": f"{LOCAL} {host.address}"}}
+        self._start_nomad("nomad", role)
+
+    def _start_nomad_client(self) -> None:
+        soon(lambda: self._ask_nomad("/.well-known/jwks.json")["keys"], "Nomad has its keys")
+        self._start_nomad("nomad-client", _nomad_client(self._plugins))  # any earlier, it would wait 15 s for them
+
+    def _let_workloads_log_in(self) -> None:
         soon(lambda: [each["Status"] for each in self._ask_nomad("/v1/nodes")] == ["ready"], "Nomad is ready")
-        nomad.run("nomad setup", server)
+        self._nomad.run("nomad setup", self._server)
 
     def job(self) -> None:
         """Two sidecars and two gateways."""
@@ -211,7 +227,7 @@ class Walk:
         self.quiet("the end of the job and of the client agent leave no warning", but=RETURN)
 
 
-def _nomad_client(plugins: Path) -> dict[str, Any]:
+def _nomad_client(plugins: Path | str) -> dict[str, Any]:
     options = {"fingerprint.denylist": "env_aws,env_gce,env_azure,env_digitalocean", "driver.allowlist": "raw_exec"}
     client = {
         "enabled": True, "network_interface": "eth0", "cpu_total_compute": 4000, "memory_total_mb": 4000,
