@@ -56,7 +56,10 @@ def _cases(config: pytest.Config) -> list[tuple[str, str, int]]:
         for layout in config.getoption("layouts").split(",")
         for family in config.getoption("families").split(",")
         if not ((FAMILIES[family].is_local or FAMILIES[family].is_peered) and layout in LEADERS)
-        and (family not in ("api", "later", "peering", "sites", "jwt") or config.getoption("beside") == LATER)
+        and (
+            family not in ("api", "later", "peering", "sites", "jwt", "transparent")
+            or config.getoption("beside") == LATER
+        )
     ]
     cases = [(*choices[seed % len(choices)], seed) for seed in _seeds(config) if choices]
     return sorted(

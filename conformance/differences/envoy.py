@@ -99,8 +99,33 @@ def _cluster(cluster: Json, assignment: Json) -> Json:
 
 
 def _listener(listener: Json, routes: dict[str, Json]) -> Json:
-    chains = [_chain(each, routes) for each in listener.get("filter_chains", ())]
+    chains = [_chain(each, routes) | _dialed(each) for each in _distinct_chains(listener)]
+    chains.sort(key=lambda each: each.get("Dialed", ""))
+    if default := listener.get("default_filter_chain"):
+        chains.append(_chain(default, routes) | {"Dialed": "other"})
     return {"Address": _address(listener["address"]), "Chains": sorted(chains, key=lambda each: each["Names"])}
+
+
+def _dialed(chain: Json) -> Json:
+    """Return the addresses and the port that a chain of a transparent proxy matches."""
+    match = chain.get("filter_chain_match", {})
+    parts = sorted(each["address_prefix"] for each in match.get("prefix_ranges", ()))
+    parts += [f"port {match['destination_port']}"] if "destination_port" in match else []
+    return {"Dialed": " ".join(parts)} if parts else {}
+
+
+def _distinct_chains(listener: Json) -> list[Json]:
+    """Return the chains without our copies for the ports of destinations, and the one that closes 127.0.0.1."""
+    chains = listener.get("filter_chains", [])
+
+    def is_ours_only(chain: Json) -> bool:
+        match = chain.get("filter_chain_match", {})
+        if "prefix_ranges" not in match:
+            return False
+        original = chain | {"filter_chain_match": {"prefix_ranges": match["prefix_ranges"]}}
+        return not chain.get("filters") or (original != chain and original in chains)
+
+    return [each for each in chains if not is_ours_only(each)]
 
 
 def _chain(chain: Json, routes: dict[str, Json]) -> Json:
@@ -140,6 +165,8 @@ def _denied(rules: Sequence[Json]) -> str:
 
 def _host(host: Json) -> Json:
     domains = [each for each in host.get("domains", ()) if not each.startswith("*:")]  # `*` covers it
+    if host.get("name", "").startswith("destination."):  # ours also have the address with its port
+        domains = domains[:1]
     return {"Domains": sorted(domains), "Routes": [_route(each) for each in host.get("routes", ())]}
 
 

@@ -119,6 +119,14 @@ def _is_missed_by_source(found: Difference, steps: Steps) -> bool:
     )
 
 
+def _calls_a_denied_destination(found: Difference, steps: Steps) -> bool:
+    """Consul misses the intentions of a service with a `Destination` when it infers upstreams, so it has one more."""
+    external = re.findall(r'"service-defaults", "Name": "(\w+)"', _bodies(steps, r'"Destination": \{"Addresses"'))
+    denied = _bodies(steps, r'service-intentions.*"deny"')
+    is_extra = any(f'"{name}.default.' in json.dumps(found.real) and f'"{name}"' in denied for name in external)
+    return is_extra and found.ours in EMPTY
+
+
 def _intention_pairs(step: Request) -> list[tuple[str, str]]:
     """The sources and destinations that a step writes."""
     body, asked = step.body if isinstance(step.body, dict) else {}, dict(parse_qsl(step.path.partition("?")[2]))
@@ -451,6 +459,9 @@ EXCEPTIONS = [
         PAGE,
         "The same intention decides in `match`, in `check` and in Envoy",
         Case(r"^answer: ENVOY:\{p\} \.Listeners\.\*\.Chains\.Denied$", holds=_follows_a_lower_intention),
+        Case(
+            r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Chains rows)?)$", holds=_calls_a_denied_destination
+        ),
         Case(r"^answer: connect/intentions/match \.\*$", holds=lambda found, _: (found.ours, found.real) == ([], None)),
         Case(
             r"^answer: connect/intentions/(match \.\*( rows)?|check \.Allowed)$",

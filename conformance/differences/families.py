@@ -117,6 +117,13 @@ FAMILIES = {
         is_local=True,
         is_peered=True,
     ),
+    "transparent": Family(
+        "transparent_sidecar:3 transparent_instance:3 transparent_entry:4 transparent_intention:3 destination:5",
+        "agent/checks",
+        "ENVOY:{p}",
+        length=25,
+        is_local=True,
+    ),
     "peering": Family(
         "register:8 deregister:3 txn:2 export:2",
         f"config/exported-services {CATALOG_ROWS}",

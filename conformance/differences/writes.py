@@ -12,6 +12,7 @@ from conformance.differences.families import FAMILIES, GATEWAYS, NODES, SERVICES
 from conformance.differences.messages import JUST_BEFORE, PEER, SECRETS, SNAPSHOT, Json, Request
 from conformance.differences.shrink import smaller
 from conformance.differences.site_writes import SiteWriter
+from conformance.differences.transparent_writes import TransparentWriter
 
 LATER_MEMBERS = {"Locality", "MaxInboundConnections", "Targets", "IdleTimeout"}
 """What `StateWriter` draws and 1.10.11 lacks."""
@@ -21,7 +22,7 @@ NEVER = "9000h"
 """An interval after which no check is due while a seed runs."""
 
 
-class Writer(APIGatewayWriter, SiteWriter):
+class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
     """Makes the requests of one seed."""
 
     def sequence(self, *, later: bool = True) -> list[Request]:
@@ -104,9 +105,9 @@ class Writer(APIGatewayWriter, SiteWriter):
         return Request("PUT", "/v1/agent/service/register" + self.one("", "", "?replace-existing-checks"), body)
 
     def entry(self) -> Request:
-        """Without three members at which proxies differ as docs/guides/envoy.md says.
+        """Without three members at which proxies differ as the manual says.
 
-        Ours also apply a resolver's timeout to a router's routes, and have neither transparent mode nor `Destination`.
+        Ours also apply a resolver's timeout to a router's routes. The family `transparent` draws the other two.
         """
         step = super().entry()
         if self.family == "envoy" and step.body:

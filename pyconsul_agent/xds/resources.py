@@ -110,7 +110,7 @@ class ProxyResources:
                     forwarded.append((inferred, forward))
         builder = transparent.OutboundListener(snapshot, self._add, self.problems.append)
         builder.add_upstreams(forwarded)
-        builder.add_direct([*(each.resolved for each in found.upstreams), *snapshot.upstreams])
+        builder.add_direct()
         for each in found.egresses:
             with self._part(f"destination {each.name}"):
                 builder.add_egress(each)

@@ -13,13 +13,14 @@ from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.central_config import OUTBOUND_PORT, TRANSPARENT
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY
 from pyconsul_agent.structs.discovery_chain import DiscoveryTarget
+from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
 from pyconsul_agent.structs.virtual_ip import VIRTUAL_TAG
 from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.xds import CLUSTERS, ENDPOINTS, ROUTES, Document
 from pyconsul_agent.xds import egress, elements, listeners, outbound, tls
 from pyconsul_agent.xds.settings import HTTP, Settings
-from pyconsul_agent.xds.snapshot import Egress, InferredUpstream, ProxySnapshot, ResolvedUpstream
+from pyconsul_agent.xds.snapshot import Egress, InferredUpstream, ProxySnapshot
 
 OUTBOUND, PASS_THROUGH = "outbound_listener", "original-destination"
 PERMISSIVE = "permissive_public_listener"
@@ -69,17 +70,18 @@ class OutboundListener:
                     "and present_version must not be 1.10.11"
                 )
 
-    def add_direct(self, upstreams: Iterable[ResolvedUpstream]) -> None:
+    def add_direct(self) -> None:
         """Match the instances that may be dialed directly. The newest registration gets an address that two have."""
         newest: dict[str, tuple[int, DiscoveryTarget]] = {}
-        for address, index, target in _direct_instances(upstreams, self._snapshot.datacenter):
+        for address, index, target in _direct_instances(self._snapshot):
             if address not in newest or index > newest[address][0]:
                 newest[address] = index, target
-        targets = {target.service: target for _, target in newest.values()}
-        for service, target in sorted(targets.items()):
-            own = [address for address, (_, each) in newest.items() if each.service == service]
+        by_service: dict[str, list[str]] = {}
+        for address, (_, target) in newest.items():
+            by_service.setdefault(target.service, []).append(address)
+        for service, own in sorted(by_service.items()):
             if addresses := self._claim(service, own):
-                cluster = self._direct_cluster(target)
+                cluster = self._direct_cluster(newest[own[0]][1])
                 self._add(CLUSTERS, cluster)
                 prefix = f"upstream.{service}.default.{self._snapshot.datacenter}"
                 forward = listeners.tcp_filter(self._service, prefix, cluster["name"])
@@ -225,20 +227,30 @@ def _needs_virtual_ip(inferred: InferredUpstream) -> bool:
     )
 
 
-def _direct_instances(
-    upstreams: Iterable[ResolvedUpstream], datacenter: str
-) -> Iterator[tuple[str, int, DiscoveryTarget]]:
-    """Yield the address, the ModifyIndex and the target of each instance in this datacenter with `DialedDirectly`."""
-    for resolved in upstreams:
+def _local_targets(snapshot: ProxySnapshot) -> Iterator[tuple[DiscoveryTarget, Sequence[CheckServiceNode]]]:
+    """Yield the targets of all upstreams in this datacenter with their instances.
+
+    An inferred upstream also counts as a target itself, because its chain may lead to another service or to a subset.
+    """
+    inferred = snapshot.transparent.upstreams if snapshot.transparent else ()
+    for resolved in (*(each.resolved for each in inferred), *snapshot.upstreams):
         for target in (resolved.chain.targets or {}).values():
-            if target.peer or target.external or target.datacenter != datacenter:
+            if not (target.peer or target.external) and target.datacenter == snapshot.datacenter:
+                yield target, resolved.instances.get(target.id, ())
+    for each in inferred:
+        if not each.resolved.upstream.destination_peer:
+            yield DiscoveryTarget(service=each.resolved.upstream.destination_name), each.instances
+
+
+def _direct_instances(snapshot: ProxySnapshot) -> Iterator[tuple[str, int, DiscoveryTarget]]:
+    """Yield the address, the ModifyIndex and the target of each instance with `DialedDirectly`."""
+    for target, instances in _local_targets(snapshot):
+        is_central = target.transparent_proxy is not None and target.transparent_proxy.dialed_directly
+        for row in instances:
+            if row.node is None or row.service is None or row.service.kind == TERMINATING_GATEWAY:
                 continue
-            is_central = target.transparent_proxy is not None and target.transparent_proxy.dialed_directly
-            for row in resolved.instances.get(target.id, ()):
-                if row.node is None or row.service is None or row.service.kind == TERMINATING_GATEWAY:
-                    continue
-                if is_central or row.service.proxy.transparent_proxy.dialed_directly:
-                    yield row.service.address or row.node.address, row.service.modify_index, target
+            if is_central or row.service.proxy.transparent_proxy.dialed_directly:
+                yield row.service.address or row.node.address, row.service.modify_index, target
 
 
 # --- permissive mutual TLS ------------------------------------------------------------------------------------

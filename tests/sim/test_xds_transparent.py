@@ -219,6 +219,8 @@ def test_an_instance_is_dialed_directly_only_if_it_says_so_and_with_its_identity
             assert await proxy.target("10.1.0.1") == "original-destination"
             assert await proxy.target("10.1.0.2") == "passthrough~db"
             assert "/svc/db'" in str(proxy.cluster("passthrough~db")["transport_socket"])
+            await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", "Redirect": {"Service": "gone"}})
+            assert await proxy.target("10.1.0.2") == "passthrough~db", "routing does not apply"
             await meshed(api, "new", "10.1.0.2", direct)
             assert await proxy.target("10.1.0.2") == "passthrough~new", "the address was reused"
 
