@@ -25,6 +25,9 @@ WAIT = duration(30.0)
 """Of a wait in the cache."""
 QUERY_POLL_S = 10.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
+SMALL_ROUND_READS = 50
+"""After a round of at most so many reads, the next change is reported at once."""
+REST_PER_READ_S, REST_MAX_S = 0.0015, 2.0
 FAILURES_MAX = 3
 """So often a first answer may fail before the snapshot does without it."""
 FORWARDED = "rpc error making call: "
@@ -51,12 +54,18 @@ class Answer(MutableRecord, Generic[T]):
 
 
 class ProxyReads:
-    """Calls `changed` when an answer is another one."""
+    """Calls `changed` when an answer is another one.
+
+    A round takes time in proportion to its reads, and a transparent proxy may have thousands. If each answer started a
+    round, the agent would do nothing else. So after a large round, the changes are collected for a while.
+    """
 
     def __init__(self, cache: Cache, proxy_id: str, changed: Callable[[], None], log: Log) -> None:
         self._cache = cache
         self._proxy_id = proxy_id
-        self._changed = changed
+        self._notify = changed
+        self._rest: asyncio.TimerHandle | None = None
+        self._has_news = False
         self._log = log
         self._watches: dict[Hashable, tuple[Answer[Any], asyncio.Task[None]]] = {}
         self._tasks = TaskOwner(log)
@@ -65,6 +74,8 @@ class ProxyReads:
 
     async def close(self) -> None:
         """End every watch."""
+        if self._rest is not None:
+            self._rest.cancel()
         await self._tasks.close()
 
     @contextmanager
@@ -74,6 +85,21 @@ class ProxyReads:
         yield
         for key in [key for key in self._watches if key not in self._asked]:
             self._watches.pop(key)[1].cancel()
+        if len(self._asked) > SMALL_ROUND_READS and self._rest is None:
+            rest_s = min(len(self._asked) * REST_PER_READ_S, REST_MAX_S)
+            self._rest = asyncio.get_running_loop().call_later(rest_s, self._end_rest)
+
+    def _changed(self) -> None:
+        if self._rest is None:
+            self._notify()
+        else:
+            self._has_news = True
+
+    def _end_rest(self) -> None:
+        self._rest = None
+        if self._has_news:
+            self._has_news = False
+            self._notify()
 
     @property
     def is_complete(self) -> bool:

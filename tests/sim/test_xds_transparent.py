@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 
 from conformance.differences.envoy import allows
 from conformance.differences.xds_stream import Stream
+from pyconsul_agent.agent.proxy_watch import ProxyWatch
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.serf import consul
 from pyconsul_agent.wire import xds
@@ -283,5 +284,31 @@ def test_plain_connections_are_admitted_only_in_permissive_and_transparent_mode(
             assert (await plain_ports(), await proxy.listener()) == ([], None)
             await api.ok(CONFIG, {**permissive, "MutualTLSMode": "strict"})
             assert await plain_ports() == []
+
+    simulate(scenario)
+
+
+def test_a_proxy_with_many_upstreams_is_not_rebuilt_for_each_change(monkeypatch):
+    rounds = []
+    snapshot = ProxyWatch.snapshot
+    monkeypatch.setattr(ProxyWatch, "snapshot", lambda *given: rounds.append(None) or snapshot(*given))
+
+    async def scenario(site):
+        async def register(number, port):
+            proxy = {"DestinationServiceName": f"s{number}"}
+            service = {"Kind": "connect-proxy", "Service": f"p{number}", "Port": port, "Proxy": proxy}
+            await api.ok("PUT /v1/catalog/register", {"Node": "far", "Address": "10.1.0.1", "Service": service})
+
+        api = await site.server(**ON, default_intention_policy="allow")
+        await api.ok(REGISTER, web(Mode="transparent"))
+        for number in range(40):
+            await register(number, 1000)
+        async with connected(site, api) as proxy:
+            rounds.clear()
+            for number in range(40):
+                await register(number, 2345)
+            await asyncio.sleep(SETTLE_S)
+            assert len(rounds) < 15
+            assert str(proxy.held[xds.ENDPOINTS]).count("'port_value': 2345") == 40
 
     simulate(scenario)
