@@ -35,15 +35,17 @@ def test_an_unenforceable_requirement_and_a_rejection_are_findings_until_they_ar
         await api.ok(REGISTER, web())
         async with subscribed(site, api, kind=xds.FILTERS, more=bytes_field(3, FILTER.encode())) as stream:
             assert "intentions that require a JWT deny" in (await findings(api))["proxy-config-incomplete"]
-            stream.rejects = "first-key"
             await api.ok(CONFIG, {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
+            assert await findings(api) == {} and "first-key" in stream.held[FILTER]
+            stream.rejects = "keys.json"
+            await api.ok(CONFIG, PROVIDER | {"JSONWebKeySet": {"Local": {"Filename": "keys.json"}}})
             rejected = {"proxy-config-rejected": f"The Envoy of {SIDECAR} rejects {FILTER}: cannot use that"}
             for _ in range(4):  # also across the agent's retry
                 assert await findings(api) == rejected
             assert "login" not in stream.held[FILTER], "the fallback verifies no token"
             assert SIDECAR not in (await findings(server, 40))["proxy-config-rejected"], "gossip names no service"
             stream.rejects = None
-            assert await findings(api, 35) == {} and "first-key" in stream.held[FILTER]
+            assert await findings(api, 35) == {} and "keys.json" in stream.held[FILTER]
 
     simulate(scenario)
 

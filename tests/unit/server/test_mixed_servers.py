@@ -276,6 +276,16 @@ def test_the_locality_of_a_node_is_named_beside_a_server_of_consul():
     assert findings(state, servers=()) == ()
 
 
+def test_a_server_that_joins_and_drops_header_fields_is_named():
+    state = Follower()
+    state.entry("service-defaults", "web", Protocol="http")
+    denial = {"Action": "deny", "HTTP": {"Header": [{"Name": "x-role", "Contains": "admin"}]}}
+    state.entry("service-intentions", "web", Sources=[{"Name": "a", "Permissions": [denial]}])
+    for build, count in (((1, 16, 4), 1), ((1, 20, 1), 0)):
+        lines = findings(state, [SimpleNamespace(name="c", build=build, is_ours=False)])
+        assert sum("drops Contains and IgnoreCase, which the intentions of web use" in line for line in lines) == count
+
+
 def test_the_wildcard_of_an_ingress_gateway_is_named_beside_either_version():
     state = Follower()
     state.entry("ingress-gateway", "in", Listeners=[{"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}])
