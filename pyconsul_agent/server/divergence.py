@@ -58,7 +58,7 @@ def divergence(servers: Iterable[ServerInfo], store: Store, presented: Presented
     """What has happened, then what may."""
     theirs = [each for each in servers if not each.is_ours]
     ahead = sorted(line for each in theirs for line in divergence_risks(each, store, presented))
-    return (*dropped_data.findings(store), *_peer_upstreams(store), *(_splits(store) if theirs else ()), *ahead)
+    return (*dropped_data.findings(store), *(_splits(store) if theirs else ()), *ahead)
 
 
 class DivergenceWatch:
@@ -117,10 +117,3 @@ def _splits(store: Store) -> Iterator[str]:
                     "the order of writes, and so may its virtual IPs"
                 )
                 break
-
-
-def _peer_upstreams(store: Store) -> list[str]:
-    proxies = (row.service.proxy for row in store.tables.services.lookup("kind", b"connect-proxy"))
-    if any(upstream.destination_peer for proxy in proxies for upstream in proxy.upstreams or ()):
-        return ["stored, without effect here: upstreams at a cluster peer: they have no endpoints"]
-    return []

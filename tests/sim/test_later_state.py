@@ -79,14 +79,11 @@ def test_in_later_versions_the_index_of_a_node_moves_only_with_the_node(version,
     with_agents(scenario, version, connect={"enabled": False})
 
 
-def test_diagnosis_names_an_upstream_at_a_peer_while_it_is_registered():
+def test_an_upstream_at_a_peer_is_no_divergence():
     async def scenario(run):
         upstream = {"DestinationName": "db", "DestinationPeer": "east", "LocalBindPort": 1}
         proxy = {"DestinationServiceName": "web", "Upstreams": [upstream]}
         await register(run, Service={"Service": "proxy", "Kind": "connect-proxy", "Port": 2, "Proxy": proxy})
-        [line] = (await run.json("server1", "/v1/status/diagnosis"))["Divergence"]
-        assert "upstreams at a cluster peer" in line
-        await send(run, "/v1/catalog/deregister", {"Node": "ext", "ServiceID": "proxy"})
         assert "Divergence" not in await run.json("server1", "/v1/status/diagnosis")
 
     with_agents(scenario, "1.16.4", **MESH)
