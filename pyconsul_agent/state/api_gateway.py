@@ -94,6 +94,12 @@ def _reference(route: Route) -> ResourceReference:
 # --- routes -----------------------------------------------------------------------------------------------------
 
 
+def is_newly_refused(route: Route, tables: Tables) -> bool:
+    """Return whether the stored status accepts a route that our leader would not accept."""
+    stored = any(each.type == "Accepted" and each.status == "True" for each in route.status.conditions or ())
+    return stored and _acceptance(route, tables, {}).status != "True"
+
+
 def _acceptance(route: Route, tables: Tables, protocols: dict[str, str]) -> Condition:
     """Return whether a route is valid, whatever its gateways are. `protocols` caches those of the services."""
     names = [service.name for service in services_of(route)]

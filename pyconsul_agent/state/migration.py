@@ -7,21 +7,26 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
-from pyconsul_agent.state import dropped_data
+from pyconsul_agent.state import api_gateway, dropped_data
 from pyconsul_agent.state.config_entry import protocol_of
 from pyconsul_agent.state.discovery_chain import is_http_like
 from pyconsul_agent.state.store import Store, Tables, is_template
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import unsupported
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, ServiceDefinition
+from pyconsul_agent.structs.config_api_gateway import Route
 from pyconsul_agent.structs.config_effect import unserved
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry, ServiceConfigEntry
 from pyconsul_agent.structs.config_jwt import JWKSCluster, JWTProviderConfigEntry
-from pyconsul_agent.structs.config_kinds import JWT_PROVIDER, WILDCARD, ConfigEntry, kind_of, name_of
+from pyconsul_agent.structs.config_kinds import API_GATEWAY, JWT_PROVIDER, WILDCARD, ConfigEntry, kind_of, name_of
 from pyconsul_agent.structs.connect_ca import CAConfiguration
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, jwt_providers
 from pyconsul_agent.structs.unsupported import Unsupported, folded_keys
 
+REFUSED_ROUTES = "routes with a service of another protocol, or with a rule that Envoy rejects: they are not served"
+GATEWAY_ROUTING = (
+    "API gateways apply a service's own router and the TLS versions of their listeners, which Consul 1.16 skips."
+)
 RIGHTS = (
     "Tokens need more for some writes: session:write for a prepared query without a name, node:write for registering a "
     "node alone, service:read for a local alias check, service:write on a proxy's DestinationServiceID, and mesh:write "
@@ -36,6 +41,8 @@ def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()
     for entry in tables.config_entries.scan():
         for line in unserved(entry):
             found.setdefault(line, {})[_name(entry)] = None
+        if isinstance(entry, Route) and api_gateway.is_newly_refused(entry, tables):
+            found.setdefault(REFUSED_ROUTES, {})[_name(entry)] = None
     for row, name in chain(_of_rows(tables), *map(_of_definition, defined)):
         if row is not Unsupported.ENVOY_JSON or len(tables.acl_tokens):
             found.setdefault(row.effect, {})[name] = None
@@ -49,6 +56,7 @@ def unknowns(store: Store) -> list[str]:
         Unsupported.OLD_ENVOY.effect: any(row.service.kind for row in tables.services.scan()),
         Unsupported.TEMPLATE.effect: any(map(is_template, tables.prepared_queries.scan())),
         Unsupported.JWT_STRICTER.effect: any(kind_of(each) == JWT_PROVIDER for each in tables.config_entries.scan()),
+        GATEWAY_ROUTING: any(kind_of(each) == API_GATEWAY for each in tables.config_entries.scan()),
         RIGHTS: len(tables.acl_tokens) > 0,
     }
     return [line for line, applies in is_possible.items() if applies]

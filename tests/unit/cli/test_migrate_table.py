@@ -8,10 +8,11 @@ import pytest
 
 import pyconsul_agent
 from pyconsul_agent.server.ca.vault_login import REQUIRED
-from pyconsul_agent.state.migration import unknowns, unsupported_features
+from pyconsul_agent.state.migration import REFUSED_ROUTES, unknowns, unsupported_features
 from pyconsul_agent.state.store import ServiceRow, Store
 from pyconsul_agent.structs.acl import ACLAuthMethod, ACLToken
 from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.structs.config_api_gateway import HTTPRouteConfigEntry
 from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
 from pyconsul_agent.structs.connect_ca import CAConfiguration
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry
@@ -105,6 +106,13 @@ def test_what_is_served_is_no_obstacle():
     assert unsupported_features(state_with(TOKEN, *served)) == {}
     assert unsupported_features(state_with(EXAMPLES["ENVOY_JSON"])) == {}, "without ACLs no right is missing"
     assert sorted(REQUIRED) == sorted(VAULT_LOGINS)
+
+
+@pytest.mark.parametrize(("accepted", "expected"), [("True", {REFUSED_ROUTES: ["http-route/r"]}), ("False", {})])
+def test_a_route_is_named_if_only_consul_accepts_it(accepted, expected):
+    status = {"Conditions": [{"Type": "Accepted", "Status": accepted}]}
+    route = decode(HTTPRouteConfigEntry, {"Name": "r", "Rules": [{"Services": [{"Name": "tcp"}]}], "Status": status})
+    assert unsupported_features(state_with(("config_entries", route))) == expected
 
 
 def test_every_row_gives_a_refusal_its_words():
