@@ -51,6 +51,10 @@ class SwimConfig(GoStruct):
     packet_overhead: int = 0
     """Bytes that label and encryption add to a packet; the driver sets 29 when keys are in use (plus 2 + label)."""
     compression: bool = True
+    compresses_packets: bool = False
+    """Whether `compression` also applies to packets. It saves bytes but no packets, and in Python it is most of the
+    work of a busy pool.
+    """
     names_follow_the_living: bool = True
     """A name goes to another address as soon as the old one shows no life, not after the reclaim time."""
 
@@ -77,6 +81,7 @@ WAN = SwimConfig(
     probe_timeout_s=3.0,
     probe_interval_s=5.0,
     extra_pings_max=0,
+    compresses_packets=True,
     gossip_interval_s=0.5,
     gossip_nodes=3,  # memberlist says 4; Consul's own WAN pool uses 3
     gossip_to_the_dead_s=60.0,

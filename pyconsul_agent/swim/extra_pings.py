@@ -1,12 +1,17 @@
 """Extra pings between the probes, which find dead members sooner.
 
-A probe a second and member leaves a dead one unseen for seconds when chance sends everybody elsewhere. So each probe
-goes with a few pings to random others; who does not answer one is probed at once (`Prober`), but not suspected yet.
-memberlist sends none; its members see ordinary pings.
+With one probe a second from each member, chance can leave a dead member unprobed for many seconds. So each probe goes
+with a few pings to random others. A member that does not respond is probed at once (`Prober`), but not suspected yet.
+memberlist sends no such pings, and its members see ordinary ones.
+
+In a large pool, random pings would be most of the traffic. While it has no suspect, each member instead sends one ping
+to one of the three members that follow it by name, in turn. So each member has three watchers, and is pinged within
+three intervals even if two of them are dead or run Consul.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Callable, Iterator
 
 from pyconsul_agent.record import Record
@@ -14,7 +19,9 @@ from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.config import SwimConfig
 from pyconsul_agent.swim.effects import Node
 from pyconsul_agent.swim.members import Membership
-from pyconsul_agent.swim.timing import extra_pings
+from pyconsul_agent.swim.timing import LOOKED_AT_INTERVALS, extra_pings
+
+LARGE_POOL = 16
 
 
 class _Waiting(Record):
@@ -42,6 +49,8 @@ class ExtraPings:
         self._awareness = awareness
         self._ping = ping
         self._waiting: dict[int, _Waiting] = {}
+        self._watched: list[str] = []
+        """The members that have not had their turn in this round."""
 
     def next_deadline(self) -> float | None:
         """When `unanswered` has something to tell."""
@@ -53,8 +62,21 @@ class ExtraPings:
         if not count:
             return
         ends_at = now + self._awareness.scaled(self._config.probe_timeout_s)
-        for node in self._members.choose(count, lambda node: not node.is_gone and node.name != but):
+        if len(self._members) >= LARGE_POOL and not self._members.suspicions:
+            targets = self._next_watched(but)
+        else:
+            targets = self._members.choose(count, lambda node: not node.is_gone and node.name != but)
+        for node in targets:
             self._waiting[self._ping(node)] = _Waiting(node, now, ends_at)
+
+    def _next_watched(self, but: str) -> list[Node]:
+        """Return the watched member whose turn it is, unless it is `but` or has gone."""
+        own, nodes = self._members.name, self._members.nodes
+        if not self._watched:
+            others = [(name < own, name) for name, node in nodes.items() if name != own and not node.is_gone]
+            self._watched = [name for _, name in heapq.nsmallest(LOOKED_AT_INTERVALS, others)]
+        node = nodes.get(self._watched.pop()) if self._watched else None
+        return [] if node is None or node.is_gone or node.name == but else [node]
 
     def acknowledged(self, sequence_number: int, now: float) -> bool:
         """Whether an ack was for one of these."""

@@ -86,6 +86,6 @@ class Sender:
 
     def _wrap_and_emit(self, messages: Sequence[bytes], to: Address, *, crc: bool) -> None:
         for packet in messages if len(messages) == 1 else pack_compounds(messages):
-            if self._config.compression and len(packet) >= COMPRESS_FROM:
+            if self._config.compression and self._config.compresses_packets and len(packet) >= COMPRESS_FROM:
                 packet = min(packet, compress_message(packet), key=len)
             self._emit(SendPacket(to, add_crc(packet) if crc else packet))

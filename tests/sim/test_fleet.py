@@ -1,13 +1,11 @@
 """An autoscaling group is replaced again and again with one token, through crashes and partitions, with no operator."""
 
 import asyncio
-import math
 
 import pytest
 
 from pyconsul_agent.raft import replication
 from pyconsul_agent.sim.cluster import DATA_DIR
-from pyconsul_agent.swim import send
 from tests.sim.enrollment_support import simulate
 from tests.sim.fleet_support import disk_of, machines, retirements, what_works
 from tests.sim.oracle_support import HEARTBEAT_S
@@ -26,9 +24,8 @@ FAULTS = ("none", "leader crashes", "leader is cut off", "client is cut off")
 
 @pytest.fixture(autouse=True)
 def cheap_packets(monkeypatch):
-    """Send fewer Raft heartbeats, and compress no datagram. Gossip keeps its timing, on which retirement depends."""
+    """Send fewer Raft heartbeats. Gossip keeps its timing, on which retirement depends."""
     monkeypatch.setattr(replication, "HEARTBEAT_S", HEARTBEAT_S)
-    monkeypatch.setattr(send, "COMPRESS_FROM", math.inf)
 
 
 class Group:

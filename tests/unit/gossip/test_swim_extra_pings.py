@@ -61,6 +61,27 @@ def test_an_answer_measures_nothing_and_makes_nobody_healthier():
     assert rig.swim.health_score == score
 
 
+def extra_targets(rig):
+    """Respond to the pings of the next interval, and return the targets of the extra ones."""
+    pings = [ping for _, ping in rig.until(Ping)[0]]
+    for ping in pings:
+        rig.tell(Ack(ping.sequence_number))
+    return pings[0].node, [ping.node for ping in pings[1:]]
+
+
+def test_in_a_large_pool_at_rest_each_member_pings_the_next_three_in_turn():
+    rig = Rig(others=30, config=LAN)
+    for watched in ["n10", "n1", "n0"] * 4:
+        probed, extra = extra_targets(rig)
+        assert extra == ([] if probed == watched else [watched])
+
+
+def test_a_suspicion_brings_back_the_random_pings_of_a_large_pool():
+    rig = Rig(others=30, config=LAN)
+    rig.tell(Suspect(1, "n20", "x"))
+    assert len(extra_targets(rig)[1]) == LAN.extra_pings_max
+
+
 def answer_all_but(rig, pings, silent):
     for ping in pings.values():
         if ping.node != silent:
