@@ -45,7 +45,7 @@ class Reads(Protocol):
     def forwards(self, stale: bool) -> bool:
         """Whether such a read is for `forward` now."""
 
-    def forward(self, name: str, body: bytes, answered: Answered) -> None:
+    def forward(self, name: str, body: bytes, stale: bool, answered: Answered) -> None:
         """Call a server; `answered` is told once, in a later callback of the loop."""
 
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:
@@ -115,7 +115,7 @@ class PlainRead(Generic[ResultT]):
         """Send the call, unless it is none to be forwarded now."""
         if not reads.forwards(self.request.allow_stale):
             return False
-        reads.forward(self.method.name, self._body or self.encoded(), answered)
+        reads.forward(self.method.name, self._body or self.encoded(), self.request.allow_stale, answered)
         return True
 
     def decoded(self, outcome: bytes | RPCError) -> tuple[Any, KeptReply | None]:

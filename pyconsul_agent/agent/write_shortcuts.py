@@ -1,37 +1,38 @@
-"""The contract of the fast path for simple KV writes ("plain writes"), which skips their handler, and why it is safe.
+"""The contract of the shortcut for simple KV writes ("plain writes"), which skips their handler, and why it is safe.
 
-A *plain write* sets one key in this datacenter without a condition, and is asked of the leader over HTTP. The general
-path (a job that calls `Caller.call`) defines every answer and every entry of the log.
+A *plain write* changes one key in this datacenter, with or without a lock or check-and-set. A client agent relays it
+to a server (if it is a PUT), and the leader proposes it. Each of them may take the shortcut or not, independently. The
+general path (a job that calls `Caller.call`) defines every response and every log entry.
 
-1. Leadership and the caller's rights are checked for each request, in the callback of the loop that proposes it.
-2. Raft is given the bytes that the general path would give it. The answer follows the end of the same kind of ticket:
-   the entry is durable on a quorum and applied here, or it has failed.
-3. The fast path refuses nothing. What is not allowed, needs a token to be fetched or must wait for room in the log, and
-   all writes while a rate limit is set, take the general path before anything is proposed.
-4. What has been proposed never takes the general path: a write whose outcome is unknown must not be repeated.
+1. The leader checks its leadership and the caller's rights for each request, in the callback that proposes it.
+2. The RPC and the log entry have the bytes that the general path would give them. The response follows when the entry
+   is durable on a quorum and applied at the leader, or has failed.
+3. The shortcut refuses nothing. A write takes the general path, before anything is proposed, if it is not allowed,
+   needs a token lookup, waits for room in the log, or may have to wait for a lock. So do all writes under a rate limit.
+4. A write whose outcome is unknown is never repeated. A relayed write returns to the general path only after an error
+   which proves that nothing was done, such as "No cluster leader".
 
-One difference: a write whose client has gone is counted by its outcome, not as a failed call.
-`tests/sim/test_write_shortcuts.py` asks both paths and compares.
+One difference: a write whose client has disconnected is counted by its outcome, not as a failed call.
+`tests/sim/test_write_shortcuts.py` compares the two paths.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Protocol
+
+from pyconsul_agent.wire.read_shortcuts import Answered
 
 
 class Writes(Protocol):
-    """The fast path of a server node."""
+    """The shortcut of a server node or a client node."""
 
     datacenter: str
 
     def is_open(self) -> bool:
-        """Whether plain writes are taken now."""
+        """Return whether plain writes are accepted now."""
 
-    def propose(
-        self, key: bytes, secret: str, command: bytes, ended: Callable[[Exception | None, float], None]
-    ) -> bool:
-        """Commit a command that sets `key`, right after `is_open`. False: nothing was done.
+    def write(self, body: bytes, answered: Answered) -> bool:
+        """Start the call `KVS.Apply` with this encoded request, right after `is_open`. False: nothing was done.
 
-        `ended` is told once, in a later callback of the loop: what `Caller.call` would raise, and the seconds it took.
+        `answered` is called once, in a later callback of the event loop.
         """

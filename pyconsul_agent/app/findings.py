@@ -233,11 +233,12 @@ class Findings:
     # --- observations that take time --------------------------------------------------------------------------------
 
     async def _with_leader(self, seen: Observations) -> Observations:
-        """Call the first server and those that a client doubts, and the others unless one names a leader."""
+        """Call the servers in use and those that a client doubts, and the others unless one names a leader."""
         node = self._node
         servers = node.servers_to_call()
         doubted = self._doubted_servers()
-        at_once = [server for server in servers if server == servers[0] or server.name in doubted]
+        in_use = (*servers[:1], node.hinted_leader() if isinstance(node, ClientNode) else None)
+        at_once = [server for server in servers if server in in_use or server.name in doubted]
         leaders: dict[str, str] = {}
         errors: dict[str, str] = {}
 

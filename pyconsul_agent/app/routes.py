@@ -114,12 +114,10 @@ def routes(
 
 
 def shortcuts(options: Options, delegate: ServerNode | ClientNode, cache: Cache, tokens: OwnTokens) -> ShortcutParts:
-    """What the shortcuts of HTTP need: the handlers of plain reads, and at a server the path of plain writes."""
+    """What the shortcuts of HTTP need: the handlers of plain reads, and the path of plain writes."""
     defaults = http_defaults(options, tokens, lambda: servers_among(delegate.lan_members()))
     families = (KV(SUSPENDING, defaults), Catalog(SUSPENDING, defaults, cache), Health(SUSPENDING, defaults, cache))
     reads = {route.pattern: dict(route.methods)["GET"] for each in families for route in each.routes() if route.state}
-    if isinstance(delegate, ClientNode):
-        return ShortcutParts(delegate.reads, reads, None)
     return ShortcutParts(delegate.reads, reads, WritePath(delegate.writes, lambda caller: KV(caller, defaults).put))
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Hashable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import TokenResolver, Unrestricted
 from pyconsul_agent.client.fail_fast_calls import FailFastCalls
 from pyconsul_agent.client.router import Router
+from pyconsul_agent.client.shortcuts import ClientReads, ClientWrites
 from pyconsul_agent.client.streaming import Streams
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
@@ -21,7 +22,6 @@ from pyconsul_agent.runtime.gossip.pool import PoolEvent
 from pyconsul_agent.runtime.rate import TokenBucket
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import IDLE_ON_CLIENT_S, IDLE_STREAMS_ON_CLIENT, RPCPool, ServerAddress
-from pyconsul_agent.runtime.rpc.shared_reads import SharedReads
 from pyconsul_agent.runtime.rpc.shared_waits import SharedWaits
 from pyconsul_agent.runtime.rpc.snapshots import call as call_snapshot
 from pyconsul_agent.serf.consul import ACLS_OFF, ACLS_ON, AgentTags, client_tags, parse_server
@@ -33,7 +33,6 @@ from pyconsul_agent.structs.requests import SnapshotRequest, TransferLeaderReque
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 from pyconsul_agent.structs.subscribe import SubscribeRequest
 from pyconsul_agent.telemetry.instruments import Instruments
-from pyconsul_agent.telemetry.meters import RPCMeter
 from pyconsul_agent.version import VERSION
 from pyconsul_agent.wire.go.gotypes import format_duration
 
@@ -42,33 +41,6 @@ if TYPE_CHECKING:
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
-
-
-class ClientReads(SharedReads):
-    """Implements `agent.read_shortcuts.Reads` by forwarding every read. `bucket` is `limits.rpc_rate`."""
-
-    def __init__(
-        self, pool: RPCPool, router: Router, bucket: TokenBucket, meter: RPCMeter, log: Log, datacenter: str
-    ) -> None:
-        super().__init__(pool, log, server=router.first, retries=router.retries, count=meter.own_calls)
-        self.datacenter = datacenter
-        self._bucket = bucket
-        self._router = router
-
-    def forwards(self, stale: bool) -> bool:
-        return self._bucket.unlimited and (stale or not self._router.lacks_leader)
-
-    def key(self, key: bytes, secret: str, stale: bool) -> None:
-        return None
-
-    def answer(self, method: Method[Any, Any], request: Any) -> None:
-        return None
-
-    def stale_stamp(self, part: str) -> None:
-        return None
-
-    def last_contact(self) -> int:
-        return 0
 
 
 class ClientConfig(MemberConfig, kw_only=True):
@@ -138,6 +110,7 @@ class ClientNode(LanMember):
         )
         self._waits = SharedWaits(self._router.call, env.random)
         self.reads = ClientReads(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
+        self.writes = ClientWrites(self._pool, self._router, self._bucket, meters.rpc, log, config.datacenter)
         self.unheld = FailFastCalls(self._router, self._meter, config.datacenter)
         self._acls = self._make_acls(env, tokens or OwnTokens())
         self.tokens: TokenResolver = self._acls or Unrestricted()
@@ -195,7 +168,9 @@ class ClientNode(LanMember):
     def _event(self, event: PoolEvent) -> None:
         if isinstance(event, UserEvent):
             if event.name == NEW_LEADER:
-                self._log.event("leader_elected", node=event.payload.decode("utf-8", "replace"))
+                name = event.payload.decode("utf-8", "replace")
+                self._log.event("leader_elected", node=name)
+                self._router.leader_elected(name)
             elif event.name.startswith(USER_EVENT_PREFIX):
                 self._listeners.user_event(event)
         elif isinstance(event, MemberEvent):
@@ -307,6 +282,10 @@ class ClientNode(LanMember):
     def servers_to_call(self) -> Sequence[ServerAddress]:
         """Whom this agent depends on, the one in use first."""
         return self._router.servers
+
+    def hinted_leader(self) -> ServerAddress | None:
+        """Return the server that receives calls for the leader, if it is known."""
+        return self._router.hinted_leader
 
     def unreachable_servers(self) -> Sequence[ServerAddress]:
         """Return the servers that were last passed to `avoid_servers`, and are still known."""

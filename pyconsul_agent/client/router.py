@@ -1,6 +1,7 @@
-"""Routes a client agent's RPCs to the first server of its list, retries where that is safe, and rebalances.
+"""Routes a client agent's RPCs to a server, retries where that is safe, and rebalances.
 
-Implements `agent.delegate.Caller`. The order of servers is `server_list`'s, the connections are the pool's.
+Calls that only the leader can serve go to the server of `leader_hint`, and all others to the first of `server_list`.
+Implements `agent.delegate.Caller`.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import random
 from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
 
+from pyconsul_agent.client.leader_hint import LeaderHint
 from pyconsul_agent.client.server_list import REBALANCE_MIN_S, ServerList
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
@@ -16,9 +18,11 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import (
     ConsulError,
+    Disconnected,
     NetError,
     NoLeader,
     NoServers,
+    Refused,
     RPCError,
     RPCRateExceeded,
     UnknownMethod,
@@ -26,8 +30,8 @@ from pyconsul_agent.errors import (
 )
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
-from pyconsul_agent.structs.methods import STATUS_PING, Empty, Method
-from pyconsul_agent.structs.requests import QueryOptions, SnapshotRequest
+from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PING, Empty, Method, Where
+from pyconsul_agent.structs.requests import DCSpecificRequest, QueryOptions, SnapshotRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 from pyconsul_agent.telemetry.log_limits import LimitLog
 
@@ -66,6 +70,9 @@ class Router:
         self._hold_timeout_s = hold_timeout_s
         self.limit_log = LimitLog(clock.monotonic, log.warn, "RPC rate limit exceeded")
         self._list = ServerList(random)
+        self._hint = LeaderHint(self._list, self._ask_leader, log)
+        self.probable_leader = self._hint.server
+        """Returns the server for a call that only the leader can serve."""
         self._tasks = TaskOwner(log)
         self.lacks_leader = False
         """Whether a call has waited for a leader in vain, and no reply has told of one since."""
@@ -74,6 +81,11 @@ class Router:
     def servers(self) -> tuple[ServerAddress, ...]:
         """Known servers, the one in use first."""
         return self._list.servers
+
+    @property
+    def hinted_leader(self) -> ServerAddress | None:
+        """The server that receives calls for the leader, if it is known."""
+        return self._hint.leader
 
     @property
     def unreachable(self) -> tuple[ServerAddress, ...]:
@@ -91,9 +103,28 @@ class Router:
             if server in unreachable:
                 self._pool.abort_if_silent(endpoint(server.host, server.port))
         self._list.avoid(unreachable)
+        for server in unreachable:
+            self._hint.drop(server)
+
+    def leader_elected(self, name: str) -> None:
+        """Stop calling the previous leader when gossip reports a new one.
+
+        The previous leader may be frozen, and gossip needs longer to notice that than Raft. So it is avoided until it
+        responds to a probe, and the calls that wait there fail unless it responds to a ping. A follower does the same
+        with the calls that it has forwarded.
+        """
+        previous = self._hint.last_known
+        if previous is not None and previous.name != name:
+            self._hint.drop(previous)
+            self._list.doubt(previous)
+            self._pool.abort_if_silent(endpoint(previous.host, previous.port))
+
+    async def _ask_leader(self, server: ServerAddress) -> str:
+        return await self._pool.call(server, STATUS_LEADER, DCSpecificRequest(datacenter=server.datacenter))
 
     def start(self) -> None:
-        """Begin to rebalance."""
+        """Begin to rebalance, and to track the leader."""
+        self._tasks.start(self._hint.run(), "leader hint")
         self._tasks.start(self._rebalance_forever(), "rebalance servers")
 
     async def close(self) -> None:
@@ -104,6 +135,7 @@ class Router:
         """Gossip says that a server is alive (at this address)."""
         for known in self._list.servers:
             if known.name == server.name and known != server:
+                self._hint.drop(known)
                 self._pool.forget(known)
         self._list.add(server)
 
@@ -111,6 +143,7 @@ class Router:
         """Gossip says that a server failed or left."""
         server = self._list.remove(name)
         if server is not None:
+            self._hint.drop(server)
             self._pool.forget(server)
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT, *, holds: bool = True) -> ReplyT:
@@ -119,11 +152,12 @@ class Router:
         Without `holds` it does not wait for a leader: each server is asked once.
         """
         is_read = isinstance(request, QueryOptions)
+        choose = self.probable_leader if _goes_to_leader(method, request) else self.first
         first_attempt = self._clock.monotonic()
         unreached: tuple[ServerAddress, ...] = ()
         lacking: tuple[ServerAddress, ...] = ()
         while True:
-            server = (self._first_but(lacking) if lacking else None) or self._list.first
+            server = (self._first_but(lacking) if lacking else None) or choose()
             if server is None:
                 raise NoServers
             self._count_call()
@@ -168,6 +202,10 @@ class Router:
     def retries(self, server: ServerAddress, error: RPCError, held_s: float, *, is_read: bool = True) -> bool:
         """Turn to another server after a failure; whether a call that began `held_s` ago is to be made again."""
         self._list.failed(server)
+        if isinstance(error, Disconnected):
+            self._list.doubt(server)
+        if not isinstance(error, Refused):  # a refused token says nothing about the server
+            self._hint.drop(server)
         if isinstance(error, NoLeader) and held_s >= self._hold_timeout_s:
             self.lacks_leader = True
         return error.may_retry(is_read=is_read) and held_s < self._hold_timeout_s
@@ -207,3 +245,13 @@ class Router:
             else:
                 return self._list.adopt(order)
         return False
+
+
+def _goes_to_leader(method: Method[RequestT, ReplyT], request: RequestT) -> bool:
+    """Return whether a call is best sent to the leader.
+
+    A blocking query is not, because a follower repeats it after an election, and its caller notices nothing.
+    """
+    if method.where is not Where.FORWARD and method.where is not Where.PRIMARY:
+        return False
+    return not (isinstance(request, QueryOptions) and (request.allow_stale or request.min_query_index))

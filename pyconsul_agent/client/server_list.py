@@ -49,6 +49,14 @@ class ServerList:
         self._unreachable = frozenset(unreachable)
         self._keep_unreachable_last()
 
+    def doubt(self, server: ServerAddress) -> None:
+        """Also keep this server behind the others, until the next call of `avoid`.
+
+        Any error rotates the list, so two harmless ones could otherwise bring a frozen server back to the front.
+        """
+        if any(other != server and other not in self._unreachable for other in self._servers):
+            self.avoid(self._unreachable | {server})
+
     def _keep_unreachable_last(self) -> None:
         if self._unreachable:
             self._servers = tuple(sorted(self._servers, key=lambda server: server in self._unreachable))
@@ -71,9 +79,9 @@ class ServerList:
         return None
 
     def failed(self, server: ServerAddress) -> None:
-        """A call to `server` failed: rotate it to the end, unless another call has done so already."""
-        if len(self._servers) > 1 and self._servers[0] == server:
-            self._servers = (*self._servers[1:], server)
+        """Move a server to the end after a call to it has failed."""
+        if len(self._servers) > 1 and server in self._servers:
+            self._servers = (*(other for other in self._servers if other != server), server)
             if any(other not in self._unreachable for other in self._servers[:-1]):
                 self._keep_unreachable_last()
 

@@ -166,7 +166,12 @@ def _prepared_query(txn: Txn, body: bytes) -> None:
 
 
 def _txn(txn: Txn, body: bytes) -> transactions.Outcome | None:
-    ops = read(txn, TxnRequest, body).ops or ()
+    return decoded_txn(read(txn, TxnRequest, body), txn, body)
+
+
+def decoded_txn(request: TxnRequest, txn: Txn, body: bytes) -> transactions.Outcome | None:
+    """Apply a transaction whose body has been decoded."""
+    ops = request.ops or ()
     if not any(map(peer_of_op, ops)):
         return transactions.run(txn, ops)
     # The only transaction on imported rows is the one by which Consul's leader clears a peering that has ended.

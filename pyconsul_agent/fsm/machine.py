@@ -15,6 +15,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm import apply as commands
 from pyconsul_agent.fsm import snapshot as stream
 from pyconsul_agent.fsm.chunking import Assembler
+from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.record import fields
 from pyconsul_agent.state import dropped_data, kv
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, MESH_TOPOLOGY
@@ -22,7 +23,7 @@ from pyconsul_agent.state.recorder import Recorder
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.raft import EntryType, LogEntry
-from pyconsul_agent.structs.requests import KVSRequest
+from pyconsul_agent.structs.requests import KVSRequest, TxnRequest
 from pyconsul_agent.wire.msgpack import decode, encode, pack, unpack
 from pyconsul_agent.wire.raft import NOTES_CACHED, ChunkInfo, decode_chunk_info, decode_note
 
@@ -69,6 +70,7 @@ class StateMachine:
         measure: Measure | None = None,
     ) -> None:
         self.store = store
+        self.proposed = ProposedRequests()
         self._now = now
         self._warn = warn
         self._measure = measure
@@ -116,9 +118,13 @@ class StateMachine:
                 self._warn(f"command type {kind} is not implemented and is passed over")
             return None
         began = self._now()
-        if kind == CommandType.KVS:
+        body, proposed = data[1:], self.proposed.requests
+        known = proposed.pop(body, None) if proposed else None
+        if kind == CommandType.TXN and type(known) is TxnRequest:
+            handler = partial(commands.decoded_txn, known)
+        elif kind == CommandType.KVS:
             try:
-                request = decode(KVSRequest, data[1:])
+                request = known if type(known) is KVSRequest else decode(KVSRequest, body)
             except DecodeError as error:
                 return error
             if request.op == "set" and not (
@@ -130,7 +136,7 @@ class StateMachine:
                 return None
             handler = partial(commands.decoded_kvs, request)
         txn = self.store.begin(index, began)
-        result = commands.run(txn, handler, data[1:])
+        result = commands.run(txn, handler, body)
         if self._measure is not None:
             self._measure(kind & ~IGNORE_UNKNOWN, txn.op, txn.of, self._now() - began)
         if isinstance(result, commands.Defect):  # who proposed it hears of it; whoever follows must, too

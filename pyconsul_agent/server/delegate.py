@@ -67,8 +67,8 @@ class ServerDelegate(LanMember):
         super().__init__(core.config, core.lan, core.env, core.log, lambda: bool(core.raft.leader_address))
         self.tokens = tokens
         self.reads = ServerReads(core, dispatcher, service.limiter, tokens)
-        self.writes = ServerWrites(core, dispatcher, service.limiter, tokens)
         self.rows = CatalogRows(core, dispatcher, service.limiter, tokens, self.reads)
+        self.writes = ServerWrites(core, dispatcher, service.limiter, tokens, self.rows.serve)
         self.unheld = FailFastCalls(dispatcher, service)
         self._config = core.config
         self._store = core.store

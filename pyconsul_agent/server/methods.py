@@ -90,7 +90,8 @@ def offered(
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
     connect = ConnectSwitch(config, store, lambda: _ca_duty(core, blocking, remote, http))
     catalog = Catalog(store, raft, blocking, near, datacenters.names, gate)
-    keys = KeyValues(store, raft, blocking, now, ready=consistency.ready)
+    proposed = core.machine.proposed
+    keys = KeyValues(store, raft, blocking, now, ready=consistency.ready, proposed=proposed)
     lists = config.acl is not None and config.acl.key_list_policy
     history = _history(core, blocking, consistency, lists=lists)
     families: Sequence[Family] = (
@@ -106,7 +107,7 @@ def offered(
             store, raft, blocking, timers,
             now=now, uuid=env.uuid, ttl_min_s=config.session_ttl_min_s, introduce=introduce, prove=consistency.prove,
         ),
-        Txn(store, raft, blocking, now, ready=consistency.ready, prove=consistency.prove, gate=gate),
+        Txn(store, raft, blocking, now, ready=consistency.ready, prove=consistency.prove, gate=gate, proposed=proposed),
         Internal(
             store, blocking, lambda name, payload: core.lan.user_event(name, payload),
             later_errors=config.presented.later_errors,

@@ -196,7 +196,7 @@ class ServerNode(ServerDelegate):
         anonymous: RPCService = AnonymousService(connect_enabled=config.connect_enabled, certificates=certificates)
         rpc = RPCServer(
             env.net, env.clock, log.named("rpc"), self._service,
-            plain=self.rows.serve if has_shortcuts(env.environ) else None,
+            plain=self.writes.serve if has_shortcuts(env.environ) else None,
             raft_accept=self._accept_raft,
             snapshot=SnapshotPort(self._snapshots.answer, log.named("snapshot")).serve,
             grpc=streaming.serve if config.enable_streaming else None,

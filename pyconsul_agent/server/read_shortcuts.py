@@ -16,7 +16,7 @@ from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env import inline
 from pyconsul_agent.errors import DecodeError, RPCError
-from pyconsul_agent.runtime.rpc.shared_reads import SharedReads
+from pyconsul_agent.runtime.rpc.relay import Relay
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.later_requests import decode_call
@@ -100,7 +100,7 @@ class ServerReads:
         self._unproven: list[tuple[bytes, str, Answered]] = []
         """Consistent reads of this turn of the loop: key and token."""
         to_leader = partial(
-            SharedReads, core.pool, self._log,
+            Relay, core.pool, self._log, shared=True,
             server=lambda: core.directory.server_at(raft.leader_address),
             retries=lambda server, error, took_s: error.may_retry(is_read=True),
         )  # fmt: skip
@@ -112,7 +112,7 @@ class ServerReads:
     def forwards(self, stale: bool) -> bool:
         return not stale and not self._limiter.limits_reads and self._dispatcher.forwards_reads()
 
-    def forward(self, name: str, body: bytes, answered: Answered) -> None:
+    def forward(self, name: str, body: bytes, stale: bool, answered: Answered) -> None:
         self._own.forward(name, body, answered)
 
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:

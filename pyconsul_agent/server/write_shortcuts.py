@@ -1,57 +1,112 @@
-"""The fast path for simple KV writes at a server. Implements `agent.write_shortcuts.Writes`."""
+"""The shortcut for simple KV writes at the leader, for its own agent and for others.
+
+Implements `agent.write_shortcuts.Writes`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
+from pyconsul_agent.acl.access import CALL_BYTES_FREE
 from pyconsul_agent.acl.methods import may_set_key
 from pyconsul_agent.acl.resolved import TokenResolver
-from pyconsul_agent.errors import RPCError
+from pyconsul_agent.errors import DecodeError, RPCError
+from pyconsul_agent.runtime.rpc.served_streams import ServePlain
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
-from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED
+from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED, held_by_another
 from pyconsul_agent.server.read_shortcuts import known_caller
 from pyconsul_agent.server.request_limits import RequestLimiter
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_APPLY
+from pyconsul_agent.structs.requests import KVSRequest
+from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.raft import one_piece
+from pyconsul_agent.wire.read_shortcuts import Answered
+from pyconsul_agent.wire.write_shortcuts import FALSE, TRUE
 
-Ended = Callable[[Exception | None, float], None]
+OPERATIONS = frozenset({"set", "cas", "lock", "unlock", "delete", "delete-cas"})
+_COMMAND = bytes((CommandType.KVS,))
 
 
 class ServerWrites:
-    """Proposes as `KVS.Apply` does, and counts as `server.metered` does."""
+    """Proposes as `KVS.Apply` does, and counts as `server.metered` does. `others` serves all other methods."""
 
-    def __init__(self, core: Core, dispatcher: Dispatcher, limiter: RequestLimiter, tokens: TokenResolver) -> None:
+    def __init__(
+        self, core: Core, dispatcher: Dispatcher, limiter: RequestLimiter, tokens: TokenResolver, others: ServePlain
+    ) -> None:
         self.datacenter = core.config.datacenter
         self._raft = core.raft
+        self._store = core.store
+        self._proposed = core.machine.proposed
+        self._now = core.env.clock.monotonic
         self._log = core.log.named("rpc")
         self._meter = core.meters.rpc
         self._samples = core.meters.rpc.method(KVS_APPLY.metric)
         self._dispatcher = dispatcher
         self._limiter = limiter
         self._tokens = tokens
+        self._others = others
         self._has_acls = core.config.acl is not None
 
     def is_open(self) -> bool:
         return not self._limiter.limits_writes and self._dispatcher.takes_writes()
 
-    def propose(self, key: bytes, secret: str, command: bytes, ended: Ended) -> bool:
+    def write(self, body: bytes, answered: Answered) -> bool:
+        return self._propose(msgpack.decode(KVSRequest, body), body, partial(self._ended, answered, True))
+
+    def serve(self, name: str, body: bytes, answered: Answered) -> None:
+        """Serve a call that came over the network: a `runtime.rpc.served_streams.ServePlain`."""
+        if name != KVS_APPLY.name:
+            self._others(name, body, answered)
+        elif len(body) <= CALL_BYTES_FREE and self.is_open() and self._serve_write(body, answered):
+            self._meter.network_call()
+        else:
+            answered(None)
+
+    def _serve_write(self, body: bytes, answered: Answered) -> bool:
+        # The request is encoded anew for the log. The caller's bytes could hold a field twice, or in a form that only
+        # our decoder accepts, and a Consul server would then apply something else than was authorized here.
+        try:
+            request = msgpack.decode(KVSRequest, body)
+        except DecodeError:  # the general path reports it, or reads the rest of the request
+            return False
+        return self._propose(request, msgpack.encode(request), partial(self._ended, answered, False))
+
+    def _propose(self, request: KVSRequest, body: bytes, ended: partial[None]) -> bool:
+        """Propose a request that is encoded in `body`. Return False if it needs the general path."""
+        entry = request.dir_ent
+        if request.op not in OPERATIONS or request.datacenter != self.datacenter or request.expire_after:
+            return False
+        if not entry.key or (request.op == "lock" and not self._is_free(entry)):
+            return False
         extensions = None
         if self._has_acls:
-            if (who := known_caller(self._tokens, secret)) is None or not may_set_key(who.authorizer, key):
+            who = known_caller(self._tokens, request.token)
+            if who is None or not may_set_key(who.authorizer, entry.key):
                 return False
             extensions = one_piece(actor) if (actor := who.actor) else None
-        return self._raft.propose(command, partial(self._ended, ended), extensions)
+        self._proposed.remember(body, request)
+        return self._raft.propose(_COMMAND + body, ended, extensions)
 
-    def _ended(self, ended: Ended, outcome: object, seconds: float) -> None:
-        """`outcome` is None for a key that was set."""
-        failed = outcome is not None
+    def _is_free(self, entry: DirEntry) -> bool:
+        """Return whether `KeyValues.write` would propose this lock at once."""
+        if not self._dispatcher.answers_reads(False) or held_by_another(self._store, entry):
+            return False
+        return self._store.lock_delays.remaining_s(entry.key, self._now()) <= 0
+
+    def _ended(self, answered: Answered, is_own: bool, result: object, seconds: float) -> None:
+        """Report what the state machine returned, or the error that ended the proposal."""
+        failed = isinstance(result, Exception)
         self._samples.add(seconds * 1000)
-        self._meter.own_call(failed=failed)
-        if failed:
-            self._meter.answered(seconds, read=False, consistent=False, failed=True)
+        if is_own:
+            self._meter.own_call(failed=failed)
         try:
-            ended(RPCError(f"{APPLY_FAILED}{outcome}") if failed else None, seconds)
-        except Exception as error:  # this runs in raft's task, which one client's connection must not end
+            if failed:
+                self._meter.answered(seconds, read=False, consistent=False, failed=True)
+                answered(RPCError(f"{APPLY_FAILED}{result}"))
+            else:
+                answered(TRUE if result is True else FALSE)
+        except Exception as error:  # this runs in Raft's task, which one client's connection must not end
             self._log.error("Write not answered", method=KVS_APPLY.name, error=f"{type(error).__name__}: {error}")

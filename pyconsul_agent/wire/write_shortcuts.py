@@ -1,32 +1,48 @@
-"""Commands of the log that set one key, written without building structs.
+"""Encodes `KVS.Apply` requests that differ only in key and value, without building structs.
 
-All of it gives the bytes that `wire.msgpack` would give, or None.
+The result is always the bytes that `wire.msgpack` would give.
 """
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.requests import KVSRequest
 from pyconsul_agent.wire import msgpack
 
-_BETWEEN = b"\xa9LockIndex\x00\xabModifyIndex\x00\xa7Session\xa0\xa5Value"
-"""Between the key and the value."""
-_NIL = b"\xc0"
+TRUE, FALSE = b"\xc3", b"\xc2"
+"""The encoded responses of `KVS.Apply`."""
+
+_KEY, _VALUE = b"\xa3Key", b"\xa5Value"
+_EMPTY, _NIL = b"\xa0", b"\xc0"
 
 
-def around_set(request: KVSRequest) -> tuple[bytes, bytes] | None:
-    """What stands before the key and after the value in the command of an unconditional write."""
-    empty = replace(request, dir_ent=replace(request.dir_ent, key=b"", value=None))
-    parts = msgpack.encode(empty).split(b"\xa0" + _BETWEEN + _NIL)
-    return (bytes((CommandType.KVS,)) + parts[0], parts[1]) if request.op == "set" and len(parts) == 2 else None
+class WriteTemplate(NamedTuple):
+    """An encoded request with gaps for its key and its value."""
+
+    before_key: bytes
+    before_value: bytes
+    after_value: bytes
 
 
-def set_command(around: tuple[bytes, bytes], key: bytes, value: bytes) -> bytes:
-    """For keys and values below 64 KiB. An empty value is nil."""
-    return b"".join((around[0], _length(key), key, _BETWEEN, _length(value) if value else _NIL, value, around[1]))
+def template_of(request: KVSRequest) -> WriteTemplate | None:
+    """Return the template of a request, or None if another field contains bytes that look like a gap."""
+    blank = msgpack.encode(replace(request, dir_ent=replace(request.dir_ent, key=b"", value=None)))
+    if blank.count(_KEY + _EMPTY) != 1 or blank.count(_VALUE + _NIL) != 1:
+        return None
+    before_key, _, rest = blank.partition(_KEY + _EMPTY)
+    before_value, _, after_value = rest.partition(_VALUE + _NIL)
+    return WriteTemplate(before_key + _KEY, before_value + _VALUE, after_value)
 
 
-def _length(text: bytes) -> bytes:
+def encode_write(template: WriteTemplate, key: bytes, value: bytes) -> bytes:
+    """Fill in a key and a value, each shorter than 64 KiB. An empty value is nil."""
+    before_key, before_value, after_value = template
+    value_header = _header(value) if value else _NIL
+    return b"".join((before_key, _header(key), key, before_value, value_header, value, after_value))
+
+
+def _header(text: bytes) -> bytes:
     size = len(text)
     return (0xA0 + size).to_bytes(1) if size < 32 else (0xDA0000 + size).to_bytes(3)

@@ -18,9 +18,10 @@ from tests.support.example_cluster import WARM, example
 
 ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
 PLAIN = ["a", "a/b.c/", "a" * 31, "a" * 32, "a" * 300, "a+@:,=~", "a?flags=18446744073709551615", "a?dc=dc1&flags=1"]
+PLAIN += ["a?cas=0", "a?cas=1&flags=2"]
 UNUSUAL = [
-    "", "a//b", "a/../b", "a/..", "a%20", "a/%252e%252e/b", "a%2Fb", "a%00", "ä", "a" * 1100, "a?cas=0", "a?acquire=x",
-    "a?release=x", "a?flags=x", "a?flags=-1", "a?flags=18446744073709551616", "a?dc=dc9", "a?ns=x", "a?pretty",
+    "", "a//b", "a/../b", "a/..", "a%20", "a/%252e%252e/b", "a%2Fb", "a%00", "ä", "a" * 1100, "a?cas=x",
+    "a?cas=0&release=x", "a?flags=x", "a?flags=-1", "a?flags=18446744073709551616", "a?dc=dc9", "a?ns=x", "a?pretty",
 ]  # fmt: skip
 VALUES = [b"", b"x" * 31, b"\xff" * 32, b"%b\r\n\r\nGET / HTTP/1.1\r\n\r\n", b"x" * 600]
 
@@ -28,14 +29,14 @@ VALUES = [b"", b"x" * 31, b"\xff" * 32, b"%b\r\n\r\nGET / HTTP/1.1\r\n\r\n", b"x
 @pytest.fixture(autouse=True)
 def fast(monkeypatch):
     """The keys that the fast path has proposed."""
-    keys, real = [], ServerWrites.propose
+    keys, real = [], ServerWrites._propose
 
-    def propose(self, key, *more):
-        taken = real(self, key, *more)
-        keys.extend([key] * taken)
+    def propose(self, request, *more):
+        taken = real(self, request, *more)
+        keys.extend([request.dir_ent.key] * taken)
         return taken
 
-    monkeypatch.setattr(ServerWrites, "propose", propose)
+    monkeypatch.setattr(ServerWrites, "_propose", propose)
     return keys
 
 
@@ -198,8 +199,8 @@ def test_without_a_quorum_a_write_is_neither_acknowledged_nor_repeated(general, 
         cluster.heal()
         await asyncio.sleep(15)
         assert {stored(node) for node in cluster.servers} == {b"0"}
-        assert (await put(line, "a", b"2")).status == 200
         assert len(fast) == (not general)
+        assert (await put(line, "a", b"2")).status == 200
 
     example(scenario)
 

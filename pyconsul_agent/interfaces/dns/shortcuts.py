@@ -176,7 +176,8 @@ class DNSShortcuts:
             return False
         self._asked_once.put(key, None)
         answered = partial(self._address_answered, asked, data, from_, send, self._clock.monotonic())
-        self._reads.forward(CATALOG_NODE_SERVICES.name, node_call(self._node_options, asked[0]), answered)
+        call = node_call(self._node_options, asked[0])
+        self._reads.forward(CATALOG_NODE_SERVICES.name, call, self._config.allow_stale, answered)
         self.in_work += 1
         return True
 
@@ -256,7 +257,7 @@ class DNSShortcuts:
 
     def _forward(self, question: _Question, data: bytes, from_: Address, send: Send) -> None:
         answered = partial(self._answered, question, data, from_, send, self._clock.monotonic())
-        self._reads.forward(question.method, question.body, answered)
+        self._reads.forward(question.method, question.body, self._config.allow_stale, answered)
         self.in_work += 1
 
     def _answered(

@@ -1,4 +1,7 @@
-"""Forwards the reads of the shortcuts (`agent.read_shortcuts`), whose askers are callbacks and not coroutines."""
+"""Sends the calls of the shortcuts, whose callers are callbacks and not coroutines.
+
+See `agent.read_shortcuts` and `agent.write_shortcuts`.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,12 @@ from pyconsul_agent.runtime.rpc.session import ServerSession
 from pyconsul_agent.wire.read_shortcuts import Answered
 
 
-class SharedReads:
-    """`server` says whom to ask. `retries` hears of each failure, with the seconds that the call took, and says whether
-    the general path is to ask again. `count` hears how many askers got their outcome, and whether it was an error.
+class Relay:
+    """Sends each call once, on a connection that is already open.
+
+    `server` returns the server to call. `retries` receives each failure with the seconds that the call took, and
+    returns whether the general path may repeat the call. `count` receives the number of finished calls, and whether
+    they failed. With `shared`, equal calls in one turn of the loop are sent as one. That is only right for reads.
     """
 
     def __init__(
@@ -25,17 +31,19 @@ class SharedReads:
         server: Callable[[], ServerAddress | None],
         retries: Callable[[ServerAddress, RPCError, float], bool],
         count: Callable[[int, bool], None],
+        shared: bool,
     ) -> None:
         self._pool = pool
         self._log = log
         self._server = server
         self._retries = retries
         self._count = count
+        self._shared = shared
         self._turn: tuple[ServerAddress, ServerSession, float] | None = None
-        """Whom to ask in this turn of the loop, and its time."""
+        """The server to call in this turn of the event loop, its session, and the time."""
 
     def forward(self, name: str, body: bytes, answered: Answered) -> None:
-        """See `agent.read_shortcuts.Reads`."""
+        """Send a call. In a later callback, `answered` receives the outcome, or None to take the general path."""
         pool = self._pool
         if self._turn is None:
             server = self._server()
@@ -46,7 +54,7 @@ class SharedReads:
             pool.loop.call_soon(self._turn_over)
         server, session, now = self._turn
         done = partial(self._answered, server, now, answered)
-        session.call(name, body, pool.prompt_timeout_s or pool.call_timeout_s, done, shared=True)
+        session.call(name, body, pool.prompt_timeout_s or pool.call_timeout_s, done, shared=self._shared)
 
     def _turn_over(self) -> None:
         self._turn = None
@@ -61,5 +69,5 @@ class SharedReads:
             else:
                 self._count(1, True)
             answered(outcome)
-        except Exception as error:  # a fault in one answer must not take the others and the session with it
+        except Exception as error:  # a fault in one response must not end the other calls and the session
             self._log.error("Request failed", error=f"{type(error).__name__}: {error}")

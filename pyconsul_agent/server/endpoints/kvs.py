@@ -8,6 +8,7 @@ from pyconsul_agent.acl.authorizer import MANAGE
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.server.acl.view import on_frozen_view
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.endpoints.shared import propose
@@ -53,6 +54,7 @@ class KeyValues:
         now: Callable[[], float],
         *,
         ready: Callable[[], bool],
+        proposed: ProposedRequests | None = None,
     ) -> None:
         """`ready` says whether this leader has applied what its predecessors committed."""
         self._store = store
@@ -60,6 +62,7 @@ class KeyValues:
         self._blocking = blocking
         self._now = now
         self._ready = ready
+        self._proposed = proposed
 
     def endpoints(self) -> list[Endpoint]:
         """The methods of this service."""
@@ -82,15 +85,17 @@ class KeyValues:
         check_entry(request.op, request.dir_ent)
         if request.op == "lock" and await self._refuses(request.dir_ent):
             return False  # without an entry of its own in the log
-        return await propose(self._proposer, CommandType.KVS, request, prefix=APPLY_FAILED) is True
+        result = await propose(self._proposer, CommandType.KVS, request, prefix=APPLY_FAILED, proposed=self._proposed)
+        return result is True
 
     async def _refuses(self, entry: DirEntry) -> bool:
-        """Whether the lock cannot be had now. True is final; the proposal follows a False at once, if the log has room.
+        """Return True if the lock must be refused without writing to the log.
 
-        While another holds it, the end of the holder's session, and so the delay, may be on its way to the log or not
-        applied yet: who was still behind it at the barrier is refused, who is not has the delay before him.
-        compat: 1.10 asks for the delay at once; an acquisition that meets the end of the session gets the lock.
+        compat: Consul 1.10 checks the lock delay at once, so a request that races with the session's end gets the lock.
         """
+        # The holder's session may be ending right now, with its destruction proposed but not applied. An entry that is
+        # proposed now would follow that one, and take the lock without the lock delay. After a barrier, either the
+        # session still holds the lock, or it is gone and the delay has started. Both refuse the request.
         if not self._ready() or held_by_another(self._store, entry):
             await self._proposer.barrier()
         if self._store.lock_delays.remaining_s(entry.key, self._now()) > 0:

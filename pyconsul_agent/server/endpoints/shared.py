@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.errors import ConsulError, RaftError, RPCError
+from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.query.near import CoordinateSet, sort_near
 from pyconsul_agent.server.acl.view import view_of
 from pyconsul_agent.server.protocols import Proposer
@@ -20,10 +21,18 @@ from pyconsul_agent.wire.msgpack import encode
 RowT = TypeVar("RowT")
 
 
-async def propose(proposer: Proposer, kind: int, request: object, *, prefix: str = "") -> Any:
-    """Commit `request` as command `kind`; returns the result. Every failure becomes an RPCError with `prefix`."""
+async def propose(
+    proposer: Proposer, kind: int, request: Any, *, prefix: str = "", proposed: ProposedRequests | None = None
+) -> Any:
+    """Commit `request` as command `kind`, and return the result. Every failure becomes an RPCError with `prefix`.
+
+    With `proposed`, this server's state machine applies the request itself, and does not decode the command.
+    """
+    body = encode(request)
+    if proposed is not None:
+        proposed.remember(body, request)
     try:
-        result = await proposer.apply(kind, encode(request))
+        result = await proposer.apply(kind, body)
     except RaftError as error:
         raise RPCError(f"{prefix}{error}") from error
     if isinstance(result, ConsulError):

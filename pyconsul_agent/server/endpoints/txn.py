@@ -9,6 +9,7 @@ from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.errors import RPCError, bounded
+from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.acl.txn import DELETES, TxnJudge
 from pyconsul_agent.server.blocking import Blocking
@@ -71,6 +72,7 @@ class Txn:
         ready: Callable[[], bool],
         prove: Callable[[], Awaitable[None]] | None = None,
         gate: VersionGate = REFERENCE_GATE,
+        proposed: ProposedRequests | None = None,
     ) -> None:
         """`ready` says whether this leader has applied what its predecessors committed; `prove` waits for that."""
         self._prove = prove
@@ -80,6 +82,7 @@ class Txn:
         self._now = now
         self._ready = ready
         self._gate = gate
+        self._proposed = proposed
 
     def endpoints(self) -> list[Endpoint]:
         """The methods of this service."""
@@ -101,7 +104,9 @@ class Txn:
         if errors:
             return TxnResponse(results=None, errors=errors)
         body = replace(request, ops=tuple(asked.ops))
-        result = await propose(self._proposer, CommandType.TXN, body, prefix="raft apply failed: ")
+        # Catalog rows have fields that change in encoding, such as floats, so every server must decode those.
+        proposed = self._proposed if all(op == TxnOp(kv=op.kv) for op in asked.ops) else None
+        result = await propose(self._proposer, CommandType.TXN, body, prefix="raft apply failed: ", proposed=proposed)
         if not isinstance(result, transactions.Outcome):
             raise RPCError(f"unexpected return type {type(result).__name__}")
         return await asked.reply(TxnResponse, result)

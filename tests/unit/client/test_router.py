@@ -48,6 +48,12 @@ def test_failure_rotates_the_first_server_once():
     assert servers.servers == (TWO, THREE, ONE)
 
 
+def test_a_failed_server_goes_to_the_end_from_any_place():
+    servers = listing(ONE, TWO, THREE)
+    servers.failed(TWO)
+    assert servers.servers == (ONE, THREE, TWO)
+
+
 def test_an_unreachable_server_stays_last_unless_no_other_is_left_to_try():
     servers = listing(ONE, TWO, THREE)
     servers.avoid([ONE])

@@ -15,7 +15,7 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import KVSRequest
 from pyconsul_agent.wire import msgpack
-from pyconsul_agent.wire.write_shortcuts import around_set, set_command
+from pyconsul_agent.wire.write_shortcuts import encode_write, template_of
 
 UUID = "11111111-2222-3333-4444-555555555555"
 
@@ -25,14 +25,17 @@ def command(op="set", token="", **entry):
 
 
 @pytest.mark.parametrize("token", ["", UUID])
-def test_commands_are_written_as_by_the_general_codec(token):
-    around = around_set(KVSRequest(datacenter="dc1", op="set", token=token))
+@pytest.mark.parametrize(("op", "more"), [("set", {}), ("cas", {"modify_index": 2**40}), ("lock", {"session": UUID})])
+def test_requests_are_written_as_by_the_general_codec(token, op, more):
+    template = template_of(KVSRequest(datacenter="dc1", op=op, token=token, dir_ent=DirEntry(**more)))
     for key in (b"k" * size for size in (1, 31, 32, 255, 256)):
         for value in (command(key=b"inner"), *(b"\n" * size for size in (0, 1, 31, 32, 255, 256, 60_000))):
-            data = command(token=token, key=key, value=value or None)
-            assert set_command(around, key, value) == data
-    assert around_set(KVSRequest(op="cas")) is None
-    assert around_set(KVSRequest(op="set", dir_ent=DirEntry(session=UUID))) is None
+            assert encode_write(template, key, value) == command(op, token, key=key, value=value or None, **more)[1:]
+
+
+@pytest.mark.parametrize("gap", [b"\xa3Key\xa0", b"\xa5Value\xc0"])
+def test_a_field_that_looks_like_a_gap_gives_no_template(gap):
+    assert template_of(KVSRequest(datacenter=gap.decode("utf-8", "surrogateescape"))) is None
 
 
 def by_transaction(store, index, key, value):

@@ -118,7 +118,7 @@ class KeyReads:
             if not reads.forwards(form.stale):
                 return False
             call = key_call(form.before_key, read.key, form.after_key)
-            reads.forward(KVS_GET.name, call, partial(self._answered, data, read, pipeline.now(), done))
+            reads.forward(KVS_GET.name, call, form.stale, partial(self._answered, data, read, pipeline.now(), done))
             return True
         answer = self._answer(data, read, found, reads.last_contact() if form.stale else 0)
         if answer is None:

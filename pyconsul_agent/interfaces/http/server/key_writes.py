@@ -1,20 +1,22 @@
-"""`PUT /v1/kv/KEY` as a plain write (`agent.write_shortcuts`): from the request's bytes to those of the command.
+"""`PUT /v1/kv/KEY` as a plain write (`agent.write_shortcuts`): from the request's bytes to those of the RPC.
 
 As in `key_reads`, requests come in few *forms*: what stands between key and value (parameters and headers, with the
-length). For each form that `RequestCache` can parse, the real handler is run once with a caller that does nothing; that
-gives the command and the answer as templates. Only keys are taken that no rule of paths or keys changes or refuses.
+length). For each form that `RequestCache` can parse, the real handler runs with a caller that does nothing. That gives
+templates of the RPC and of the responses. The shortcut only accepts keys that no path or key rule changes or refuses.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.write_shortcuts import Writes
 from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.interfaces.http.server.forwarded import Done
 from pyconsul_agent.interfaces.http.server.head import Head, taken_whole
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
@@ -23,13 +25,14 @@ from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.methods import Method
-from pyconsul_agent.wire.write_shortcuts import around_set, set_command
+from pyconsul_agent.wire import netrpc
+from pyconsul_agent.wire.write_shortcuts import FALSE, TRUE, WriteTemplate, encode_write, template_of
 
 ROUTE = "/v1/kv/"
 FORMS_MAX = 512
 
 _SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
-_PARAMETER = rb"(?:flags|dc|token)=[\w-]*+"
+_PARAMETER = rb"(?:flags|dc|token|cas|acquire|release)=[\w-]*+"
 _HEAD = re.compile(
     rb"PUT /v1/kv/(%b(?:/%b)*+/?)((?:\?%b(?:&%b)*+)? (?:[^\r]++\r\n)++\r\n)"
     % (_SEGMENT, _SEGMENT, _PARAMETER, _PARAMETER)
@@ -37,34 +40,35 @@ _HEAD = re.compile(
 
 
 class WritePath(Record):
-    """A server's fast path, and what makes the handler of PUT for a caller."""
+    """A node's shortcut, and the function that makes the PUT handler for a caller."""
 
     writes: Writes
     handler: Callable[[Caller], Handler]
 
 
 class _Form(Record):
-    """`answer` is before and after its date."""
+    """`responses` has the bytes before and after the date, for each encoded result of the RPC."""
 
     sample: Request
     length: int
-    secret: str
-    around: tuple[bytes, bytes]
-    answer: tuple[bytes, bytes]
+    template: WriteTemplate
+    responses: Mapping[bytes, tuple[bytes, bytes]]
 
 
 class _DryRun:
-    """A `Caller` that keeps the request, and replies as `KVS.Apply` does when it has set a key."""
+    """A `Caller` that keeps the request, and returns `result`."""
 
-    request: Any = None
+    def __init__(self, result: bool) -> None:
+        self.request: Any = None
+        self._result = result
 
     async def call(self, method: Method[Any, Any], request: Any) -> Any:
         self.request = request
-        return False
+        return self._result
 
 
 class KeyWrites:
-    """Proposes one HTTP server's writes of single keys without running their handler."""
+    """Performs one HTTP server's writes of single keys without running their handler."""
 
     def __init__(self, path: WritePath, pipeline: Pipeline, cache: RequestCache, date: Callable[[], bytes]) -> None:
         self._writes = path.writes
@@ -76,8 +80,8 @@ class KeyWrites:
         self._forms = BoundedCache[bytes, _Form | None](FORMS_MAX)
         """None: not for this path."""
 
-    def take(self, data: bytes, done: Callable[[bytes], None]) -> bool:
-        """Whether `data` is one whole plain write and has been proposed; `done` is then told the answer."""
+    def take(self, data: bytes, done: Done) -> bool:
+        """Start the write if `data` is one whole plain write, and return whether it is. `done` is called later."""
         head = _HEAD.match(data, 0, self._cache.bytes_max)
         if head is None or not self._writes.is_open():
             return False
@@ -88,16 +92,29 @@ class KeyWrites:
         form, value = self._forms.get(rest) or self._learn(data, rest), data[head.end() :]
         if form is None or len(value) != form.length:
             return False
-        command = set_command(form.around, key, value)
-        return self._writes.propose(key, form.secret, command, partial(self._ended, form, done))
+        answered = partial(self._answered, data, form, self._pipeline.now(), done)
+        return self._writes.write(encode_write(form.template, key, value), answered)
 
-    def _ended(self, form: _Form, done: Callable[[bytes], None], error: Exception | None, seconds: float) -> None:
-        status, answer = 200, form.answer
-        if error is not None:
-            response = self._pipeline.failed(form.sample, error)
-            status, answer = response.status, self._rendered(form.sample, response)
-        self._pipeline.measure_write(ROUTE, status, seconds)
-        done(self._date().join(answer))
+    def _answered(self, data: bytes, form: _Form, began: float, done: Done, outcome: bytes | RPCError | None) -> None:
+        if outcome is None:
+            done(self._for_general_path(data, form))
+            return
+        if isinstance(outcome, bytes) and outcome in form.responses:
+            status, parts = 200, form.responses[outcome]
+        else:
+            if isinstance(outcome, bytes):
+                outcome = RPCError(netrpc.call_failed(netrpc.decoder_failed("the result is not a boolean")))
+            response = self._pipeline.failed(form.sample, outcome)
+            status, parts = response.status, self._rendered(form.sample, response)
+        self._pipeline.measure(ROUTE, status, began, "PUT")
+        done(self._date().join(parts))
+
+    def _for_general_path(self, data: bytes, form: _Form) -> Head:
+        head = Head()
+        head.method, head.hosts, head.headers, head.length = "PUT", 1, form.sample.headers, form.length
+        head.body.append(data[len(data) - form.length :])
+        head.target = self._pipeline.locate(data.split(b" ", 2)[1].decode("ascii"), "PUT")
+        return head
 
     def _learn(self, data: bytes, rest: bytes) -> _Form | None:
         parsed = None if rest in self._forms else self._cache.parse(data)
@@ -113,16 +130,18 @@ class KeyWrites:
         # A form is for every key and every client; `allow_write_http_from` refuses one without an address.
         if pipeline.blocks_any_of(ROUTE) or pipeline.refuse(target, "PUT", "") is not None:
             return None
-        sample, caller = Request("PUT", target.path, target.query, head.headers, b"", ""), _DryRun()
-        try:
-            next(self._handler(caller)(sample).__await__())
-        except HTTPError:
+        sample, responses = Request("PUT", target.path, target.query, head.headers, b"", ""), {}
+        for encoded, caller in ((TRUE, _DryRun(True)), (FALSE, _DryRun(False))):
+            try:
+                next(self._handler(caller)(sample).__await__())
+            except HTTPError:
+                return None
+            except StopIteration as returned:
+                responses[encoded] = self._rendered(sample, returned.value)
+        template = template_of(caller.request)
+        if template is None or caller.request.datacenter != self._writes.datacenter:
             return None
-        except StopIteration as returned:
-            call = caller.request
-            if call.datacenter == self._writes.datacenter and (around := around_set(call)) is not None:
-                return _Form(sample, length, call.token, around, self._rendered(sample, returned.value))
-        return None
+        return _Form(sample, length, template, responses)
 
     def _rendered(self, request: Request, response: Response) -> tuple[bytes, bytes]:
         accepts = request.headers.get("accept-encoding", "")

@@ -4,7 +4,8 @@
   finds the route.
 * `answer` defines what is answered. The order of its steps decides which refusal a client sees first, and is Consul's.
 * An answer may be cached under a `stamp`, if its route names the state that it shows (`Route.state`, `Route.shows`) and
-  the request has none but CACHED_PARAMETERS.
+  the request has none but CACHED_PARAMETERS. A response from the agent's cache (`?cached`) may be cached under a
+  `caller_stamp`, for as long as its `is_current` holds.
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ CACHED_PARAMETERS = frozenset({
     "separator", "seperator", "stale", "tag", "token", "wait",
 })  # fmt: skip
 """Parameters with which an answer is still a function of the request, the caller's rights and the state."""
+AGENT_CACHE_PARAMETERS = CACHED_PARAMETERS | {"cached"}
 DATACENTER_PARAMETERS = frozenset({"dc", "datacenter"})
 SECRET_PATHS = ("/v1/acl/info/", "/v1/acl/clone/", "/v1/acl/destroy/")
 """Routes of before 1.4, whose paths end with a secret."""
@@ -150,6 +152,13 @@ class Pipeline:
         rights = self._gate.rights_at_once(target.query, headers)
         return None if rights is None else (state, rights, self.reloads)
 
+    def caller_stamp(self, target: Target, headers: Mapping[str, str]) -> Hashable | None:
+        """Return the part of `stamp` that is not the state: the caller's rights, and the configuration."""
+        if self._gate is None or target.query is None:
+            return self.reloads
+        rights = self._gate.rights_at_once(target.query, headers)
+        return None if rights is None else (rights, self.reloads)
+
     def is_cacheable(self, target: Target, request: Request, allowed: frozenset[str] = CACHED_PARAMETERS) -> bool:
         """Whether the answer depends on nothing but the request and the state that its route names."""
         route = target.route
@@ -164,15 +173,10 @@ class Pipeline:
         """Whether `block_endpoints` bars any path that begins so."""
         return any(each.startswith(prefix) or prefix.startswith(each) for each in self._blocked)
 
-    def measure(self, pattern: str, status: int, began: float) -> None:
-        """A GET that came at `began` was answered without `answer`."""
+    def measure(self, pattern: str, status: int, began: float, method: str = "GET") -> None:
+        """Record a request that came at `began`, and that a shortcut has served."""
         if self._observe is not None:
-            self._observe(pattern, "GET", status, self.now() - began)
-
-    def measure_write(self, pattern: str, status: int, seconds: float) -> None:
-        """A PUT was answered without `answer`."""
-        if self._observe is not None:
-            self._observe(pattern, "PUT", status, seconds)
+            self._observe(pattern, method, status, self.now() - began)
 
     def locate(self, raw_target: str, method: str) -> Target | Response:
         """Decode, clean and route a raw target before its body is read; a Response ends the matter."""

@@ -21,11 +21,11 @@ from pyconsul_agent.record import Record
 
 
 class ShortcutParts(Record):
-    """What a node offers them. `handlers` are for `ForwardedReads`; a client agent has no `writes`."""
+    """What a node offers them. `handlers` are for `ForwardedReads`."""
 
     reads: Reads
     handlers: Mapping[str, Handler]
-    writes: WritePath | None
+    writes: WritePath
 
 
 class Shortcuts:
@@ -41,14 +41,14 @@ class Shortcuts:
     ) -> None:
         self._forwarded = ForwardedReads(parts.reads, parts.handlers, pipeline, cache, date)
         self._keys = KeyReads(parts.reads, self._forwarded, pipeline, cache, date, answers)
-        self._writes = None if parts.writes is None else KeyWrites(parts.writes, pipeline, cache, date)
+        self._writes = KeyWrites(parts.writes, pipeline, cache, date)
 
     def take(self, data: bytes, head: Head | None, done: Done) -> bytes | bool:
         """The answer to a request; else whether it was taken, for `done` to be told later. `head`: it is cached."""
         if head is None:
             if data.startswith(b"GET"):
                 return self._keys.take(data, done)
-            return self._writes is not None and self._writes.take(data, done)
+            return self._writes.take(data, done)
         if head.of_one_key and (answer := self._keys.take(data, done)):
             head.answer = None  # it would only be found outdated, each time
             return answer

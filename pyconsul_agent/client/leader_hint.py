@@ -1,0 +1,80 @@
+"""Tracks which server probably leads, so that a client agent need not send its calls through a follower.
+
+The hint is always safe to get wrong, because a follower forwards what only the leader can do. It is only set after the
+server itself has responded that it leads, and it is dropped at the first doubt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from pyconsul_agent.client.server_list import ServerList
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.errors import RPCError
+from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.runtime.rpc.pool import ServerAddress
+
+LOOKUP_TIMEOUT_S = 3.0
+PAUSE_MIN_S, PAUSE_MAX_S = 1.0, 30.0
+"""The pause before a lookup. It doubles with each lookup that finds no leader."""
+
+AskLeader = Callable[[ServerAddress], Awaitable[str]]
+"""Asks a server for the leader's `ip:port`. Raises RPCError."""
+
+
+class LeaderHint:
+    """Looks the leader up in the background, and only when a call could have used it."""
+
+    def __init__(self, servers: ServerList, ask_leader: AskLeader, log: Log) -> None:
+        self._servers = servers
+        self._ask_leader = ask_leader
+        self._log = log
+        self._wanted = asyncio.Event()
+        self.leader: ServerAddress | None = None
+        self.last_known: ServerAddress | None = None
+        """The latest hint, even if it has been dropped."""
+
+    def server(self) -> ServerAddress | None:
+        """Return the server for a call that needs the leader: the hint, or else the first of the list."""
+        if self.leader is not None:
+            return self.leader
+        self._wanted.set()
+        return self._servers.first
+
+    def drop(self, server: ServerAddress) -> None:
+        """Stop using the hint if it names this server."""
+        if server == self.leader:
+            self.leader = None
+
+    async def run(self) -> None:
+        """Look the leader up whenever it is wanted, until cancelled."""
+        pause_s = PAUSE_MIN_S
+        while True:
+            await self._wanted.wait()
+            await sleep(pause_s)
+            self.leader = await self._look_up()
+            self.last_known = self.leader or self.last_known
+            self._wanted.clear()
+            pause_s = PAUSE_MIN_S if self.leader is not None else min(2 * pause_s, PAUSE_MAX_S)
+
+    async def _look_up(self) -> ServerAddress | None:
+        # Followers name a frozen leader until their election timeout, and may name one that a firewall hides from this
+        # agent. If their word were enough, calls would return to a server at which they have just hung.
+        if (first := self._servers.first) is None:
+            return None
+        try:
+            async with timeout(LOOKUP_TIMEOUT_S):
+                address = await self._ask_leader(first)
+                leader = next((each for each in self._usable() if endpoint(each.host, each.port) == address), None)
+                if leader is None or (leader != first and await self._ask_leader(leader) != address):
+                    return None
+        except (RPCError, TimeoutError) as error:
+            self._log.debug("cannot look up the leader", error=str(error) or "timeout")
+            return None
+        return leader if leader in self._usable() else None  # it may have left during the calls
+
+    def _usable(self) -> list[ServerAddress]:
+        unreachable = self._servers.unreachable
+        return [server for server in self._servers.servers if server not in unreachable]

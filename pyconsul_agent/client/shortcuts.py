@@ -1,0 +1,69 @@
+"""A client agent's side of the shortcuts: it relays plain reads and plain writes to a server."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from pyconsul_agent.client.router import Router
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.runtime.rate import TokenBucket
+from pyconsul_agent.runtime.rpc.pool import RPCPool
+from pyconsul_agent.runtime.rpc.relay import Relay
+from pyconsul_agent.structs.methods import KVS_APPLY, Method
+from pyconsul_agent.telemetry.meters import RPCMeter
+from pyconsul_agent.wire.read_shortcuts import Answered
+
+
+class ClientReads:
+    """Implements `agent.read_shortcuts.Reads` by forwarding every read. `bucket` is `limits.rpc_rate`."""
+
+    def __init__(
+        self, pool: RPCPool, router: Router, bucket: TokenBucket, meter: RPCMeter, log: Log, datacenter: str
+    ) -> None:
+        relay = partial(Relay, pool, log, retries=router.retries, count=meter.own_calls, shared=True)
+        self.datacenter = datacenter
+        self._to_leader = relay(server=router.probable_leader)
+        self._to_any = relay(server=router.first)
+        self._bucket = bucket
+        self._router = router
+
+    def forwards(self, stale: bool) -> bool:
+        return self._bucket.unlimited and (stale or not self._router.lacks_leader)
+
+    def forward(self, name: str, body: bytes, stale: bool, answered: Answered) -> None:
+        relay = self._to_any if stale else self._to_leader
+        relay.forward(name, body, answered)
+
+    def key(self, key: bytes, secret: str, stale: bool) -> None:
+        return None
+
+    def answer(self, method: Method[Any, Any], request: Any) -> None:
+        return None
+
+    def stale_stamp(self, part: str) -> None:
+        return None
+
+    def last_contact(self) -> int:
+        return 0
+
+
+class ClientWrites:
+    """Implements `agent.write_shortcuts.Writes` by relaying every write. `bucket` is `limits.rpc_rate`."""
+
+    def __init__(
+        self, pool: RPCPool, router: Router, bucket: TokenBucket, meter: RPCMeter, log: Log, datacenter: str
+    ) -> None:
+        self.datacenter = datacenter
+        retries = partial(router.retries, is_read=False)
+        self._relay = Relay(
+            pool, log, server=router.probable_leader, retries=retries, count=meter.own_calls, shared=False
+        )
+        self._bucket = bucket
+
+    def is_open(self) -> bool:
+        return self._bucket.unlimited
+
+    def write(self, body: bytes, answered: Answered) -> bool:
+        self._relay.forward(KVS_APPLY.name, body, answered)
+        return True

@@ -1,0 +1,27 @@
+"""Remembers the requests that this server has proposed, so that it need not decode its own commands."""
+
+from __future__ import annotations
+
+from pyconsul_agent.structs.requests import KVSRequest, TxnRequest
+
+REQUESTS_MAX = 1024
+BODY_BYTES_MAX = 16 * 1024
+"""A longer command is mostly a value, which is only copied when it is decoded."""
+
+
+class ProposedRequests:
+    """Maps the body of a command to the request that it decodes to.
+
+    The key is the bytes themselves, so a remembered request is right for any entry with these bytes, whoever proposed
+    it. A request whose proposal failed stays until the table is full. One that is missing is decoded.
+    """
+
+    def __init__(self) -> None:
+        self.requests: dict[bytes, KVSRequest | TxnRequest] = {}
+
+    def remember(self, body: bytes, request: KVSRequest | TxnRequest) -> None:
+        """Remember a request. It must equal what `body` decodes to, or this server would differ from the others."""
+        if len(body) <= BODY_BYTES_MAX:
+            if len(self.requests) >= REQUESTS_MAX:
+                self.requests.clear()
+            self.requests[body] = request

@@ -1,0 +1,119 @@
+"""A client agent sends calls straight to the leader, and a wrong guess costs nothing but a hop."""
+
+import asyncio
+from collections import Counter
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import pytest
+
+from pyconsul_agent.runtime.rpc.session import ServerSession
+from pyconsul_agent.sim.owner import OWNER
+from tests.support.example_cluster import WARM, example
+
+
+def router_of(site):
+    return site.client.agent.delegate._router
+
+
+def put_first(site, node):
+    router = router_of(site)
+    assert router._list.adopt(sorted(router.servers, key=lambda server: server.name != node.name))
+
+
+@contextmanager
+def servers_called(site, method):
+    """Count the client agent's calls of one method, by the name of the server."""
+    counts, real = Counter(), ServerSession.call
+
+    def call(session, name, *arguments, **options):
+        if name == method and OWNER.get().name.startswith(site.client.name):
+            pool = router_of(site)._pool
+            counts.update(server.name for server, other in pool._sessions.items() if other is session)
+        return real(session, name, *arguments, **options)
+
+    with patch.object(ServerSession, "call", call):
+        yield counts
+
+
+async def until_hint_is_leader(site):
+    for _ in range(40):
+        await site.at(site.client).ask("GET /v1/kv/a")
+        hint, leader = router_of(site).hinted_leader, site.site.cluster.leader
+        if hint and leader and hint.name == leader.name:
+            return leader
+        await asyncio.sleep(0.5)
+    raise AssertionError("the client agent does not find the leader")
+
+
+@pytest.mark.parametrize(
+    ("line", "method", "at_leader"),
+    [
+        ("PUT /v1/kv/a", "KVS.Apply", True),
+        ("DELETE /v1/kv/b", "KVS.Apply", True),
+        ("GET /v1/kv/a", "KVS.Get", True),
+        ("GET /v1/health/service/web", "Health.ServiceNodes", True),
+        ("GET /v1/kv/a?stale", "KVS.Get", False),
+        ("GET /v1/health/service/web?stale", "Health.ServiceNodes", False),
+        ("GET /v1/kv/a?index=1", "KVS.Get", False),
+    ],
+)
+def test_only_stale_and_blocking_reads_go_to_the_first_server(line, method, at_leader):
+    async def scenario(site):
+        await until_hint_is_leader(site)
+        put_first(site, site.follower)
+        connection = await site.line(site.client)
+        with servers_called(site, method) as called:
+            for _ in range(2 * WARM):
+                connection.writer.write(f"{line} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+                assert (await connection.answer()).status == 200
+        assert called == {(site.leader if at_leader else site.follower).name: 2 * WARM}
+
+    example(scenario)
+
+
+def test_the_hint_follows_a_transfer_and_no_write_fails():
+    async def scenario(site):
+        await until_hint_is_leader(site)
+        await site.api.ok("POST /v1/operator/raft/transfer-leader")
+        for _ in range(20):
+            await site.at(site.client).ok("PUT /v1/kv/a", "2")
+            await asyncio.sleep(0.05)
+        assert await until_hint_is_leader(site) is not site.leader
+
+    example(scenario)
+
+
+@pytest.mark.parametrize("first", ["leader", "follower"])
+def test_a_frozen_leader_costs_one_write_and_is_not_tried_again(first):
+    async def scenario(site):
+        await until_hint_is_leader(site)
+        put_first(site, getattr(site, first))
+        api, loop = site.at(site.client), asyncio.get_running_loop()
+        site.leader.process.pause()
+        began = loop.time()
+        assert (await api.ask("PUT /v1/kv/a", "2")).status == 500
+        with servers_called(site, "KVS.Apply") as called:
+            await api.ok("PUT /v1/kv/a", "3")
+            assert loop.time() - began < 4
+            for _ in range(3):  # each of these errors rotates the list
+                assert (await api.ask("PUT /v1/kv/a?dc=none")).status == 500
+                await api.ok("PUT /v1/kv/a", "4")
+        assert site.leader.name not in called
+        site.leader.process.resume()
+
+    example(scenario)
+
+
+def test_a_leader_that_only_the_client_cannot_reach_is_called_through_a_follower():
+    async def scenario(site):
+        await until_hint_is_leader(site)
+        site.site.world.network.block_port(site.client.ip, site.leader.ip, 8300)
+        await asyncio.sleep(8)
+        with servers_called(site, "KVS.Apply") as called:
+            for _ in range(20):
+                await asyncio.wait_for(site.at(site.client).ok("PUT /v1/kv/a", "2"), 0.5)
+                await asyncio.sleep(1)
+        assert site.leader.name not in called
+
+    example(scenario)
