@@ -12,7 +12,9 @@ import asyncio
 import hashlib
 import itertools
 import random
+from collections.abc import Callable
 from contextlib import aclosing
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.acl.authorizer import Authorizer
@@ -100,6 +102,8 @@ class Cached(Record, Generic[ReplyT]):
     hit: bool
     age_s: float = 0.0
     rendering: LastRendering = field(default_factory=LastRendering)
+    is_current: Callable[[], bool] | None = None
+    """Returns whether the same request would get the same value and headers now. Each call marks the entry as used."""
 
     @property
     def headers(self) -> dict[str, str]:
@@ -208,7 +212,9 @@ class Cache:
         self._forget(self._table.expire(now))
         entry = self._table.find(key, now)
         if entry is not None and entry.answers(request, now, first=True):
-            return _of_entry(entry, hit=True, age_s=entry.age_s(now))
+            is_current = partial(self._is_current, entry, entry.rendering)
+            has_age = not entry.refreshed or entry.lost_contact_at is not None
+            return Cached(entry.value, True, entry.age_s(now), entry.rendering, None if has_age else is_current)
         slot = self._fetching(kind, request, key, now, rights)
         fetched = self._next(slot, slot.fetches.version, slot.entry.index, kind, request)
         if tokens is None or not request.min_query_index:
@@ -217,6 +223,12 @@ class Cache:
             return await tokens.while_holds(request.token, lambda who: _may_keep(who, rights), fetched)
         except RightEnded:
             return await self.get(kind, replace(request, min_query_index=0))
+
+    def _is_current(self, entry: Entry, rendering: LastRendering) -> bool:
+        """Return whether an entry still has the value that `rendering` belongs to, and is still being refreshed."""
+        if entry.rendering is not rendering or entry.lost_contact_at is not None:
+            return False
+        return self._table.find(entry.key, self._clock.monotonic()) is entry
 
     async def _next(
         self, slot: _Slot, seen: int, index: int, kind: Kind[RequestT, ReplyT], request: RequestT

@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.interfaces.http.server import compression
+from pyconsul_agent.interfaces.http.server import compression, message
 from pyconsul_agent.runtime.rpc import decoded_replies
 from pyconsul_agent.sim.cluster import HTTP_PORT
 from pyconsul_agent.sim.http_client import read_answer
@@ -99,7 +99,10 @@ def test_a_large_key_is_decoded_rendered_and_compressed_once(work, tokens):
     run_example(scenario, acl=ACL)
 
 
-def test_a_tree_that_goes_out_in_chunks_is_rendered_and_compressed_once(work):
+@pytest.mark.parametrize("rows_max", [message.ROWS_MAX, 1100])
+def test_a_tree_that_goes_out_in_chunks_is_rendered_and_compressed_once(work, monkeypatch, rows_max):
+    monkeypatch.setattr(message, "ROWS_MAX", rows_max)
+
     async def scenario(run):
         values = [await put(run, f"tree/{number}", 300_000) for number in range(4)]
 
@@ -131,8 +134,11 @@ def test_the_health_of_a_service_is_rendered_and_compressed_once(work):
     run_example(scenario, servers=1)
 
 
+@pytest.mark.parametrize("rows_max", [message.ROWS_MAX, 1])
 @pytest.mark.parametrize("node", ["server1", "client1"])
-def test_tokens_with_other_rights_get_their_own_rows_of_one_change(node):
+def test_tokens_with_other_rights_get_their_own_rows_of_one_change(node, monkeypatch, rows_max):
+    monkeypatch.setattr(message, "ROWS_MAX", rows_max)
+
     async def scenario(run):
         halves = ["a", "b"] * 2
         secrets = [await token(run, f'key_prefix "tree/{half}" {{ policy = "read" }}') for half in halves]

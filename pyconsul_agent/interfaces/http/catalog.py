@@ -179,9 +179,11 @@ class Catalog(CachingHandlers):
         asked = self._datacenter_request(request)
         if asked.filter and self._defaults.presented.filters_service_names:
             require_of_servers("filters_service_names", "filter", self._defaults)
-        reply, headers = await read_cached(self._caller, self._cache, cache.SERVICES, asked)
+        reply, headers, is_current = await read_cached(self._caller, self._cache, cache.SERVICES, asked)
         services = {name: tags or () for name, tags in (reply.services or {}).items()}
-        return self._answer(request, services, reply, asked, headers)
+        response = self._answer(request, services, reply, asked, headers)
+        response.is_current = is_current
+        return response
 
     async def service(self, request: Request) -> Response:
         """The instances of a service."""
@@ -193,7 +195,7 @@ class Catalog(CachingHandlers):
 
     async def _instances(self, request: Request, prefix: str, *, connect: bool) -> Response:
         asked = service_request(request, self._defaults, prefix, connect=connect)
-        reply, headers = await read_cached(self._caller, self._cache, cache.SERVICE_NODES, asked)
+        reply, headers, is_current = await read_cached(self._caller, self._cache, cache.SERVICE_NODES, asked)
         rows = [
             row
             if row.service_tags is not None and row.service_meta is not None
@@ -203,7 +205,9 @@ class Catalog(CachingHandlers):
         each = later_service_node if self._defaults.presented.later_members else None
         if asked.peer_name:  # servers before Consul 1.13 ignore the name, and send local rows
             rows = [row for row in rows if row.peer_name]
-        return self._answer(request, rows, reply, asked, headers, each)
+        response = self._answer(request, rows, reply, asked, headers, each)
+        response.is_current = is_current
+        return response
 
     async def node(self, request: Request) -> Response:
         """A node with its services by id; null for an unknown one."""

@@ -115,9 +115,10 @@ class Health(CachingHandlers):
         if asked.use_cache or (streamed and self._cache.streams and not asked.require_consistent):
             found = await self._cache.get(cache.HEALTH_NODES, asked)
             reply, rendering, more = found.value, found.rendering, found.headers if asked.use_cache else {}
+            is_current = found.is_current
         else:
             reply = await read(self._caller, HEALTH_SERVICE_NODES, asked, error_headers=False)
-            rendering, more = None, {}
+            rendering, more, is_current = None, {}, None
         reply = translated(reply, place_of(asked), self._defaults)
         if streamed and not self._cache.streams:
             reply = replace(reply, known_leader=False, last_contact=Duration(0), backend=STREAMING)
@@ -129,7 +130,8 @@ class Health(CachingHandlers):
             rows = await paced(only_passing(nodes)) if passing else nodes
             return json_response(rows, request, headers=headers, pretty=pretty, each=each)
         render = partial(_instances_json, nodes, passing, pretty, each)
-        return Response(200, rendering.get((bool(nodes), passing, pretty), render), JSON, headers)
+        body = rendering.get((bool(nodes), passing, pretty), render)
+        return Response(200, body, JSON, headers, is_current=is_current)
 
     def _streamed(self, asked: ServiceSpecificRequest) -> bool:
         """Whether Consul would answer this from a subscription, which knows nothing of a leader.

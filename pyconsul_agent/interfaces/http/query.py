@@ -110,7 +110,7 @@ class PreparedQueries(CachingHandlers):
         if connect := request.query.get("connect"):
             asked = replace(asked, connect=parsed(parse_bool, connect, 500, "Error parsing 'connect' value: "))
         try:
-            reply, headers = await read_cached(self._caller, self._cache, cache.QUERY_EXECUTE, asked)
+            reply, headers, _ = await read_cached(self._caller, self._cache, cache.QUERY_EXECUTE, asked)
         except HTTPError as error:
             raise self._not_found(error) from None
         nodes = translated(reply, place_of(reply), self._defaults).nodes or ()

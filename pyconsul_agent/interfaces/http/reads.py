@@ -5,6 +5,7 @@ Their options are read, and their wait is limited, by `params.read_fields`; `par
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 from pyconsul_agent.agent import cache
@@ -43,15 +44,18 @@ async def read(
 
 async def read_cached(
     caller: Caller, agent_cache: cache.Cache, kind: cache.Kind[RequestT, ReplyT], asked: RequestT
-) -> tuple[ReplyT, dict[str, str]]:
-    """As `read`, from the agent's cache if the request wants that; also the headers that say how old the answer is."""
+) -> tuple[ReplyT, dict[str, str], Callable[[], bool] | None]:
+    """Read as `read` does, or from the agent's cache if the request asks for that.
+
+    Also returns the headers that report the age of the result, and `Cached.is_current`.
+    """
     if not asked.use_cache:
-        return await read(caller, kind.method, asked), {}
+        return await read(caller, kind.method, asked), {}, None
     try:
         found = await agent_cache.get(kind, asked)
     except ConsulError as error:
         raise _failure(error) from error
-    return found.value, found.headers
+    return found.value, found.headers, found.is_current
 
 
 def translated(reply: ReplyT, datacenter: str, defaults: Defaults) -> ReplyT:

@@ -33,7 +33,7 @@ from pyconsul_agent.interfaces.http.server.forwarded import LastAnswer
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head, bad, taken_whole
 from pyconsul_agent.interfaces.http.server.key_reads import names_one_key
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response
-from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
+from pyconsul_agent.interfaces.http.server.pipeline import AGENT_CACHE_PARAMETERS, Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
 from pyconsul_agent.interfaces.http.server.rendering import (
     CONTINUE,
@@ -266,8 +266,14 @@ class Connection(TimedProtocol):
         target, server = head.target, self._server
         if head.method != "GET" or not head.keep_alive or not isinstance(target, Target) or "expect" in head.headers:
             return
-        if server.cache.came_before(data) and server.pipeline.is_cacheable(target, head.request(target, self._client)):
-            head.cacheable, head.of_one_key, head.stale = True, names_one_key(data), "stale" in (target.query or ())
+        if not server.cache.came_before(data):
+            return
+        request = head.request(target, self._client)
+        if server.pipeline.is_cacheable(target, request):
+            head.cacheable, head.of_one_key, head.stale = True, names_one_key(data), "stale" in request.query
+            server.cache.keep(data, head)
+        elif server.pipeline.is_cacheable(target, request, AGENT_CACHE_PARAMETERS):
+            head.uses_agent_cache = True
             server.cache.keep(data, head)
 
     def _cached_answer(self, head: Head) -> bytes | None:
@@ -385,13 +391,16 @@ class Connection(TimedProtocol):
                     answered = None if server.recorder is None else server.recorder(request)
                     request_log = server.request_log
                     finished = None if request_log is None else request_log.started(item.method, target, self._client)
-                    stamp = server.pipeline.stamp(target, item.headers) if item.cacheable else None
+                    stamp_of = server.pipeline.caller_stamp if item.uses_agent_cache else server.pipeline.stamp
+                    stamp = stamp_of(target, item.headers) if item.cacheable or item.uses_agent_cache else None
                     response = await server.pipeline.answer(target, request)
                     if answered is not None:
                         answered(response.status)
                     if finished is not None:
                         finished(response.status)
-                    if stamp is not None and stamp != server.pipeline.stamp(target, item.headers):
+                    if stamp is not None and stamp != stamp_of(target, item.headers):
+                        stamp = None
+                    if item.uses_agent_cache and response.is_current is None:
                         stamp = None
                     if response.stream is None and is_packed(response, item.headers.get("accept-encoding", "")):
                         response.packed = await server.compressor.packed(response.body)
@@ -466,6 +475,7 @@ class Connection(TimedProtocol):
         self._transport.write(before if response.bare else b"%s%s%s" % (before, self._server.date(), after))
         if stamp is not None and keep_alive and response.stream is None and response.status in CACHED_STATUSES:
             answer = CachedAnswer(stamp, before, after)
+            answer.is_current = response.is_current
             if isinstance(item, Head) and self._server.cache.admits(answer, item.answer):
                 item.answer = answer
         return keep_alive

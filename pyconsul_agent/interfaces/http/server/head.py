@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 
 from pyconsul_agent import patterns
 from pyconsul_agent.agent.read_shortcuts import PlainRead
@@ -42,13 +42,17 @@ def milliseconds(last_contact: int) -> int:
 
 
 class CachedAnswer:
-    """An answer's bytes before and after its date. It shows the state of `stamp`, or a server's `reply`."""
+    """A response's bytes before and after its date.
 
-    __slots__ = ("_contact_ms", "after", "before", "reply", "size", "stamp", "status")
+    It shows the state of `stamp`, a server's `reply`, or the entry of the agent's cache that `is_current` checks.
+    """
+
+    __slots__ = ("_contact_ms", "after", "before", "is_current", "reply", "size", "stamp", "status")
 
     def __init__(self, stamp: Hashable | None, before: bytes, after: bytes, *, reply: KeptReply | None = None) -> None:
         self.stamp = stamp
         self.reply = reply
+        self.is_current: Callable[[], bool] | None = None
         self.before = before
         self.after = after
         self.status = int(before[9:12] or 0)
@@ -89,6 +93,7 @@ class Head:
         "stream",
         "target",
         "url",
+        "uses_agent_cache",
     )
 
     def __init__(self) -> None:
@@ -96,7 +101,7 @@ class Head:
         self.answer: CachedAnswer | None = None
         self.read: PlainRead[Response] | None = None
         self.reloads = 0
-        self.cacheable = False
+        self.cacheable = self.uses_agent_cache = False
         self.of_one_key = self.stale = False
         """Set when it is cached: whether `key_reads` may take it, and whether it has `?stale`."""
         self.headers: Mapping[str, str] = {}

@@ -172,6 +172,8 @@ class Response(MutableRecord):
     """For a request of HTTP/1.0, which Go answers in kind."""
     packed: bytes = b""
     """The body as gzip, if that has been made."""
+    is_current: Callable[[], bool] | None = None
+    """For a response from the agent's cache: returns whether the same request would get the same response now."""
 
 
 class HTTPError(Exception):
@@ -218,11 +220,13 @@ def json_response(
     """
     pretty, headers = pretty or "pretty" in request.query, dict(headers) if headers else {}
     size, index = rows_in(shown), headers.get("X-Consul-Index")
-    if request.shared is not None and index and ROWS_MIN <= size <= ROWS_MAX and isinstance(shown, list | tuple):
-        made = request.shared.render((request.path, request.query.get("dc"), index), shown, size, pretty, each)
+    if request.shared is not None and index and size >= ROWS_MIN and isinstance(shown, list | tuple):
+        render = request.shared.render if size <= ROWS_MAX else request.shared.render_tree
+        made = render((request.path, request.query.get("dc"), index), shown, size, pretty, each)
         if isinstance(made, bytes):
             return Response(status, made, JSON, headers)
-        return Response(status, b"", JSON, headers, made, finite=True)
+        if made is not None:
+            return Response(status, b"", JSON, headers, made, finite=True)
     if size > LARGE:
         pieces = gojson.pieces(shown, pretty=pretty, each=each)
         return Response(status, b"", JSON, headers, _in_turns(pieces), finite=True)

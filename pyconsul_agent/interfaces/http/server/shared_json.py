@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Sequence
 from typing import Any
+from weakref import WeakValueDictionary
 
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.env.short_lived_cache import ShortLivedCache
@@ -18,7 +19,9 @@ from pyconsul_agent.wire.go import gojson
 ROWS_MIN = 8
 """Fewer are rendered faster than they are kept. Rows are counted by `structs.slices.rows_in`."""
 ROWS_MAX = 16_384
-"""Of all that is kept. A larger answer is rendered for each watcher, slice by slice."""
+"""Of all that is kept after its readers have it."""
+TREE_ROWS_MAX = 262_144
+"""Of all larger responses, which are only kept while they are being sent. Beyond it, each watcher renders its own."""
 VIEWS_MAX = 4
 """Lists of one length that are kept for a question; tokens with other rights may see other rows."""
 
@@ -46,6 +49,15 @@ class _Pieces:
         return self._made[number]
 
 
+class _Tree(_Pieces):
+    """A response above ROWS_MAX, with the rows that it shows."""
+
+    def __init__(self, source: Iterator[bytes], rows: tuple[Any, ...], size: int) -> None:
+        super().__init__(source)
+        self.rows = rows
+        self.size = size
+
+
 _View = tuple[tuple[Any, ...], bytes | _Pieces]
 
 
@@ -54,6 +66,7 @@ class SharedJSON:
 
     def __init__(self) -> None:
         self._views = ShortLivedCache[Hashable, tuple[_View, ...]](ROWS_MAX)
+        self._trees = WeakValueDictionary[Hashable, _Tree]()
         self._pacer = Pacer()
 
     def render(
@@ -71,6 +84,16 @@ class SharedJSON:
             views = ((rows, made), *views)[: min(VIEWS_MAX, ROWS_MAX // size)]
             self._views.put(key, views, size * len(views))
         return made if isinstance(made, bytes) else self._stream(made)
+
+    def render_tree(
+        self, question: Hashable, rows: Sequence[Any], size: int, pretty: bool, each: Callable[[Any], object] | None
+    ) -> AsyncIterator[bytes] | None:
+        """Return a stream of the JSON of more than ROWS_MAX rows, or None if it cannot be shared."""
+        key, rows = (question, size, pretty, each), tuple(rows)
+        tree = self._trees.get(key)
+        if tree is None and size + sum(other.size for other in self._trees.values()) <= TREE_ROWS_MAX:
+            tree = self._trees[key] = _Tree(gojson.pieces(rows, pretty=pretty, each=each), rows, size)
+        return self._stream(tree) if tree is not None and tree.rows == rows else None
 
     def clear(self) -> None:
         """Keep nothing."""

@@ -163,7 +163,11 @@ class HTTPServer:
         answer, target = head.answer, head.target
         if answer is None or answer.stamp is None or not isinstance(target, Target):
             return None
-        if target.route is None or self.pipeline.stamp(target, head.headers) != answer.stamp:
+        if answer.is_current is None:
+            is_valid = self.pipeline.stamp(target, head.headers) == answer.stamp
+        else:
+            is_valid = self.pipeline.caller_stamp(target, head.headers) == answer.stamp and answer.is_current()
+        if target.route is None or not is_valid:
             return None
         hits, pattern = self.pipeline.cache_hits, target.route.pattern
         hits[pattern] = hits.get(pattern, 0) + 1

@@ -1,0 +1,94 @@
+"""A repeated `?cached` request gets stored bytes, but only while its handler would give the same."""
+
+import asyncio
+import json
+from unittest.mock import patch
+
+import pytest
+
+from pyconsul_agent.agent import cache
+from tests.support.acl_cluster import ROOT, rule
+from tests.support.example_cluster import example
+
+ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
+HEALTH = "/v1/health/service/web?cached"
+
+
+def counted_lookups():
+    return patch.object(cache.Cache, "get", autospec=True, side_effect=cache.Cache.get)
+
+
+def without_date(response):
+    return response.status, {**response.headers, "date": ""}, response.body
+
+
+@pytest.mark.parametrize("place", ["client", "follower"])
+@pytest.mark.parametrize("path", [HEALTH, "/v1/catalog/service/web?cached", "/v1/catalog/services?cached"])
+def test_stored_bytes_equal_the_handlers_response_and_follow_changes(path, place):
+    async def scenario(site):
+        line = await site.line(getattr(site, place))
+        for number, name in ((3, "web"), (4, "db"), (5, "web")):
+            await line.warm(path)
+            with counted_lookups() as lookups:
+                stored = await line.get(path)
+                assert not lookups.called
+            assert stored.headers["x-cache"] == "HIT"
+            assert without_date(stored) == without_date(await line.get(path, f"X-Unique: {number}\r\n"))
+            await site.register(number, name=name)
+            await asyncio.sleep(1.5)
+            assert without_date(await line.get(path)) == without_date(await line.get(path, f"X-Other: {number}\r\n"))
+
+    example(scenario)
+
+
+def test_the_age_grows_while_no_server_responds():
+    async def scenario(site):
+        line = await site.line(site.client)
+        assert (await line.warm(HEALTH)).headers["age"] == "0"
+        for server in site.site.cluster.servers:
+            server.kill()
+        await asyncio.sleep(5)
+        before = int((await line.warm(HEALTH)).headers["age"])
+        await asyncio.sleep(10)
+        assert int((await line.get(HEALTH)).headers["age"]) == before + 10
+
+    example(scenario)
+
+
+def test_a_caller_who_loses_its_rights_loses_the_stored_bytes():
+    async def scenario(site):
+        secret = await site.api.token(rule("service", "web", "read") + rule("node_prefix", "", "read"))
+        line, header = await site.line(site.follower), f"X-Consul-Token: {secret}\r\n"
+        await asyncio.sleep(1)
+        assert len(json.loads((await line.warm(HEALTH, header)).body)) == 2
+        await site.api.change(secret, rule("node_prefix", "", "read"))
+        await asyncio.sleep(0.5)
+        assert json.loads((await line.warm(HEALTH, header)).body) == []
+        await site.api.revoke(secret)
+        await asyncio.sleep(0.5)
+        assert (await line.get(HEALTH, header)).status == 403
+
+    example(scenario, acl=ACLS)
+
+
+def test_nothing_is_stored_when_the_agent_cache_is_off():
+    async def scenario(site):
+        line = await site.line(site.client)
+        assert "x-cache" not in (await line.warm(HEALTH)).headers
+        await site.register(3)
+        assert len(json.loads((await line.get(HEALTH)).body)) == 3
+
+    example(scenario, http_config={"use_cache": False})
+
+
+def test_an_entry_that_is_only_served_from_stored_bytes_does_not_expire(monkeypatch):
+    monkeypatch.setattr(cache, "STREAM_IDLE_S", 5.0)
+
+    async def scenario(site):
+        line = await site.line(site.client)
+        await line.warm(HEALTH)
+        for _ in range(8):
+            await asyncio.sleep(2)
+            assert (await line.get(HEALTH)).headers["x-cache"] == "HIT"
+
+    example(scenario)
