@@ -1,0 +1,128 @@
+"""Counts the Python calls that simulated agents make for a kind of request.
+
+A request costs about the same processor time for each Python call, so the count stands in for a benchmark. It needs no
+clock, and is the same on every machine.
+"""
+
+import asyncio
+import itertools
+import json
+import sys
+from collections import Counter
+from contextlib import contextmanager
+from pathlib import Path
+
+import dnslib
+
+import pyconsul_agent
+from pyconsul_agent.sim.owner import OWNER
+from tests.support.acl_cluster import ROOT, USER_ADDRESS, rule
+
+CONNECTIONS = 32
+WARM_ROUNDS, ROUNDS, TRIES = 6, 6, 3
+KEYS, INSTANCES = 640, 20
+LATENCY_S = 0.0001
+SETTLE_S = 0.1
+"""Long enough for every follower to apply what was committed."""
+ACLS = {
+    "enabled": True,
+    "default_policy": "deny",
+    "tokens": dict.fromkeys(("initial_management", "agent", "default"), ROOT),
+}
+RULES = rule("key_prefix", "app/", "write") + "".join(
+    rule(f"{kind}_prefix", "", "write") for kind in ("service", "node", "session")
+)
+PACKAGE = str(Path(pyconsul_agent.__file__).parent)
+INLINED = ("<listcomp>", "<dictcomp>", "<setcomp>")
+"""These are calls only before Python 3.12."""
+
+
+def is_counted(code):
+    """Return whether a function is part of the agent. Generated codecs are, and the simulator is not."""
+    if code.co_name in INLINED:
+        return False
+    return code.co_filename.startswith((PACKAGE, "generated:")) and not code.co_filename.startswith(f"{PACKAGE}/sim/")
+
+
+@contextmanager
+def counted_calls():
+    """Count calls by agent and code object. Each resumption of a coroutine is a call."""
+    calls = Counter()
+
+    def profile(frame, event, _):
+        if event == "call" and (owner := OWNER.get(None)) is not None and is_counted(frame.f_code):
+            calls[owner.name.partition("#")[0], frame.f_code] += 1
+
+    before = sys.getprofile()
+    sys.setprofile(profile)
+    try:
+        yield calls
+    finally:
+        sys.setprofile(before)
+
+
+class Workload:
+    """Sends the requests of `scripts/bench workload` to the client agent of an `Example`, from 32 connections."""
+
+    async def start(self, site):
+        self._site, self._numbers = site, itertools.count(10_000)
+        self._token = await site.api.token(RULES)
+        self._session = (await site.api.ok("PUT /v1/session/create", {"LockDelay": "0s"}))["ID"]
+        for first in range(0, KEYS, 64):
+            keys = [f"app/k/{number}" for number in range(first, first + 64)]
+            await site.api.ok("PUT /v1/txn", [{"KV": {"Verb": "set", "Key": key, "Value": "eHh4"}} for key in keys])
+        for number in range(INSTANCES):
+            await site.register(number)
+        addresses = [USER_ADDRESS, *(node.ip for node in site.site.cluster.nodes.values())]
+        for source, target in itertools.permutations(addresses, 2):
+            site.site.world.network.set_link(source, target, latency_s=LATENCY_S, latency_sigma=0)
+        self._lines = [await site.line(site.client) for _ in range(CONNECTIONS)]
+        return self
+
+    async def measure(self, kind):
+        """Return the calls for one request of this kind, by agent and code object."""
+        for _ in range(WARM_ROUNDS):
+            await self._round(kind)
+        await asyncio.sleep(SETTLE_S)
+        # The least of several tries is without the agents' periodic work.
+        return min([await self._count(kind) for _ in range(TRIES)], key=lambda calls: sum(calls.values()))
+
+    async def _count(self, kind):
+        with counted_calls() as calls:
+            for _ in range(ROUNDS):
+                await self._round(kind)
+            await asyncio.sleep(SETTLE_S)
+        return {place: count / (ROUNDS * CONNECTIONS) for place, count in calls.items()}
+
+    async def _round(self, kind):
+        if kind == "dns":
+            question = dnslib.DNSRecord.question("web.service.consul", "SRV").pack()
+            agent = self._site.at(self._site.client)
+            replies = await asyncio.gather(*(agent.resolve(bytes(question)) for _ in range(CONNECTIONS)))
+            assert all(reply.answers for reply in replies)
+            return
+        for line in self._lines:
+            line.writer.write(self._request(kind, next(self._numbers)))
+        for line in self._lines:
+            answer = await line.answer()
+            assert answer.status == 200 and answer.body != b"false", (kind, answer)
+
+    def _request(self, kind, number):
+        key = number % KEYS
+        operations = [
+            {"KV": {"Verb": "set", "Key": f"app/t/{key:03}", "Value": "eHh4", "Flags": number}},
+            {"KV": {"Verb": "get", "Key": "app/k/1"}},
+        ]
+        line, body = {
+            "put": (f"PUT /v1/kv/app/w/{key}", str(number)),
+            "lock": (f"PUT /v1/kv/app/l/{key}?acquire={self._session}", str(number)),
+            "check-and-set": (f"PUT /v1/kv/app/c/{number}?cas=0", str(number)),
+            "transaction": ("PUT /v1/txn", json.dumps(operations)),
+            "renewal": (f"PUT /v1/session/renew/{self._session}", ""),
+            "key": (f"GET /v1/kv/app/k/{key}", None),
+            "consistent key": (f"GET /v1/kv/app/k/{key}?consistent", None),
+            "health": ("GET /v1/health/service/web?passing", None),
+            "cached health": ("GET /v1/health/service/web?passing&cached", None),
+        }[kind]
+        length = "" if body is None else f"Content-Length: {len(body)}\r\n"
+        return f"{line} HTTP/1.1\r\nHost: x\r\nX-Consul-Token: {self._token}\r\n{length}\r\n{body or ''}".encode()
