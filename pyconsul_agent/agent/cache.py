@@ -212,9 +212,10 @@ class Cache:
         self._forget(self._table.expire(now))
         entry = self._table.find(key, now)
         if entry is not None and entry.answers(request, now, first=True):
-            is_current = partial(self._is_current, entry, entry.rendering)
-            has_age = not entry.refreshed or entry.lost_contact_at is not None
-            return Cached(entry.value, True, entry.age_s(now), entry.rendering, None if has_age else is_current)
+            found = _of_entry(entry, hit=True, age_s=entry.age_s(now))
+            if not entry.refreshed or entry.lost_contact_at is not None:  # its age grows
+                return found
+            return replace(found, is_current=partial(self._is_current, entry, entry.rendering))
         slot = self._fetching(kind, request, key, now, rights)
         fetched = self._next(slot, slot.fetches.version, slot.entry.index, kind, request)
         if tokens is None or not request.min_query_index:
