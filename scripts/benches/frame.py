@@ -319,6 +319,8 @@ class Load:
     others: float
     generator_s: float = 0.0
     """Processor time of the load generator."""
+    cpu_by_process_s: tuple[float, ...] = ()
+    """The parts of `cpu_s`, in the order of the agents."""
     way: str = ""
     """The agents that the requests went to, where that was looked at."""
     astray: bool = False
@@ -376,14 +378,14 @@ class Meter:
         self._servers = servers
         self._began, self._busy = self._used(), Busy()
 
-    def _used(self) -> tuple[float, float]:
+    def _used(self) -> list[float]:
         times = os.times()
-        return sum(server.cpu_s() for server in self._servers), times.children_user + times.children_system
+        return [times.children_user + times.children_system, *(server.cpu_s() for server in self._servers)]
 
-    def read(self) -> tuple[float, float, float]:
-        """`cpu_s`, `others` and `generator_s` of a Load."""
-        servers, generator = (now - began for now, began in zip(self._used(), self._began, strict=True))
-        return servers, self._busy.others(servers + generator), generator
+    def read(self) -> tuple[float, float, float, tuple[float, ...]]:
+        """Return `cpu_s`, `others`, `generator_s` and `cpu_by_process_s` of a Load."""
+        generator, *servers = (now - began for now, began in zip(self._used(), self._began, strict=True))
+        return sum(servers), self._busy.others(sum(servers) + generator), generator, tuple(servers)
 
 
 class Busy:

@@ -2,8 +2,8 @@
 
     scripts/bench leave [--rounds 10] [--multipliers 5 1] [--consul]
 
-The leave is `PUT /v1/agent/leave`; writes go through the other two. The leaver is started again and votes before the
-next round.
+The leave is `PUT /v1/agent/leave`; writes go through the other two, and through a client agent. The leaver is started
+again and votes before the next round.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import http.client
 import time
 
 from scripts.benches.frame import Make, Server
-from scripts.benches.outage import Figure, Limit, Writers, options_of, run, settle, three
+from scripts.benches.outage import HINT_S, Figure, Limit, Writers, options_of, run, settle, three
 from tests.support.processes import HTTP_PORT, STOP_TIMEOUT_S
 
 GAP, CALL = Limit(0.2, 0.2), Limit(8.0, 8.0)
@@ -36,18 +36,23 @@ def leave(server: Server) -> None:
 def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Figure]:
     """The gaps and the calls."""
     gaps, calls = Figure("leave of the leader, longest time without a write", GAP), Figure("leave of the leader", CALL)
+    at_client = Figure("the same gap through a client agent", GAP)
     with three(options, make, multiplier) as (agents, servers):
+        client = agents.client(make, servers)
         for _ in range(options.rounds):
             leader = settle(servers)
-            with Writers([server for server in servers if server is not leader]) as writers:
+            followers = [server for server in servers if server is not leader]
+            with Writers(followers) as writers, Writers([client]) as client_writers:
+                time.sleep(HINT_S)
                 since = time.monotonic()
                 leave(leader)
                 calls.times.append(time.monotonic() - since)
                 time.sleep(AFTERWARDS_S)
                 gaps.times.append(writers.longest_gap(since, time.monotonic()))
+                at_client.times.append(client_writers.longest_gap(since, time.monotonic()))
             leader.wait(STOP_TIMEOUT_S)
             servers[servers.index(leader)] = agents.again(leader)
-    return [gaps, calls]
+    return [gaps, at_client, calls]
 
 
 def main(arguments: list[str]) -> int:

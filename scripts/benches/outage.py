@@ -36,6 +36,8 @@ SETTLE_TIMEOUT_S = 120.0
 SETTLED_FOR_S = 1.5
 """Between two faults, so that nothing of the first is left."""
 OUTAGE_MAX_S = 60.0
+HINT_S = 2.0
+"""Long enough for a client agent to find the leader, which is its worst case here."""
 GIVE_UP_S = 1.0
 """A writer does not wait longer: one that hangs at a stopped leader would keep its connection, of which a server takes
 200 from one address, so that later ones could not come in.
@@ -192,12 +194,12 @@ class Writers:
         self._over.set()
         self._thread.join()
 
-    def outage(self, since: float) -> float:
-        """Seconds from `since` until a write that leaves from now on is acknowledged; waits for it.
+    def outage(self, since: float, fault: float | None = None) -> float:
+        """Wait for the first acknowledged write that left after `fault` (default: now). Return the time from `since`.
 
-        The fault must have happened by now: a write that left before may have had its answer from the leader.
+        The fault must have happened by then, since a write that left earlier may have had the leader's response.
         """
-        fault = time.monotonic()
+        fault = fault or time.monotonic()
         end = time.monotonic() + OUTAGE_MAX_S
         while True:
             answers = [answered for left, answered in self.acknowledged if left > fault]

@@ -1,4 +1,4 @@
-"""SIGSTOP of the leader of three servers: seconds until a write through one of the others succeeds.
+"""SIGSTOP of the leader of three servers: seconds until a write succeeds, at a server and at a client agent.
 
     scripts/bench pause [--rounds 10] [--multipliers 5 1] [--consul]
 
@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from scripts.benches.frame import Make, Server, until
-from scripts.benches.outage import Figure, Limit, Writers, options_of, run, settle, three
+from scripts.benches.outage import HINT_S, Figure, Limit, Writers, options_of, run, settle, three
 from tests.support.processes import STOP_TIMEOUT_S
 
 LIMITS = {1: Limit(2.0, 4.0), 5: Limit(8.0, 12.0)}
@@ -24,18 +24,24 @@ LIMITS = {1: Limit(2.0, 4.0), 5: Limit(8.0, 12.0)}
 def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Figure]:
     """The outages."""
     figure = Figure("SIGSTOP of the leader until the next write", LIMITS.get(multiplier))
-    with three(options, make, multiplier) as (_, servers):
+    at_client = Figure("the same through a client agent", LIMITS.get(multiplier))
+    with three(options, make, multiplier) as (agents, servers):
+        client = agents.client(make, servers)
         for _ in range(options.rounds):
             leader = settle(servers)
-            with Writers([server for server in servers if server is not leader]) as writers:
+            followers = [server for server in servers if server is not leader]
+            with Writers(followers) as writers, Writers([client]) as client_writers:
+                time.sleep(HINT_S)
                 since = time.monotonic()
                 leader.signal(signal.SIGSTOP)
                 until(partial(_stopped, leader), STOP_TIMEOUT_S, "it does not stop")
                 try:
+                    stopped_at = time.monotonic()
                     figure.times.append(writers.outage(since))
+                    at_client.times.append(client_writers.outage(since, stopped_at))
                 finally:
                     leader.signal(signal.SIGCONT)
-    return [figure]
+    return [figure, at_client]
 
 
 def _stopped(server: Server) -> bool:

@@ -61,14 +61,23 @@ class Rounds:
         for label in (OURS, CONSUL):
             if label in self.loads:
                 cells[f"p99 ms, {label}"] = f"{median(load.p99_s for load in self.loads[label]) * 1e3:.1f}"
+        cells |= {f"cpu us, {label}": _cpu_us(loads) for label, loads in self.loads.items()}
         return cells | {"missed": "; ".join(self.faults())}
+
+
+def _cpu_us(loads: list[Load]) -> str:
+    """Return the processor time of a request, and its parts if several processes share it."""
+    total = f"{median(load.cpu_us for load in loads):.0f}"
+    rounds = [[part / max(load.requests, 1) * 1e6 for part in load.cpu_by_process_s] for load in loads]
+    parts = [f"{median(process):.0f}" for process in zip(*rounds, strict=True)]
+    return f"{total} ({' + '.join(parts)})" if len(parts) > 1 else total
 
 
 def _line(loads: list[Load]) -> str:
     errors = sum(load.errors for load in loads)
     return (
         f"{median(load.rate for load in loads):,.0f}/s p50 {median(load.p50_s for load in loads) * 1e3:.2f} ms "
-        f"p99 {median(load.p99_s for load in loads) * 1e3:.2f} ms cpu {median(load.cpu_us for load in loads):.0f} us, "
+        f"p99 {median(load.p99_s for load in loads) * 1e3:.2f} ms cpu {_cpu_us(loads)} us, "
         f"generator {median(load.generator_s / load.duration_s for load in loads):.0%} of a processor, "
         f"others {median(load.others for load in loads):.0%} of the machine" + (f", {errors} ERRORS" if errors else "")
     )

@@ -2,6 +2,7 @@
 
 A client agent asks a server of its own choice, and a follower that asks on costs a third more. Which one it asks is
 read from the kernel's byte counts of its connections, so every make is judged alike and none has to tell.
+A client agent that follows the leader cannot be made to ask a follower, and is measured as it is.
 """
 
 from __future__ import annotations
@@ -10,9 +11,11 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 from scripts.benches.frame import START_TIMEOUT_S, Fleet, Load, Make, Server, leader_of, side_by_side, until
 from tests.support.processes import SERVER_PORT
@@ -22,6 +25,8 @@ LEADER, FOLLOWER, CLIENT, RELAYED = "leader", "follower", "client > leader", "cl
 CACHE = "client"
 """The client agent answers from its cache, so it does not matter which server keeps that current."""
 STEER_TRIES = 12
+FOLLOW_S = 3.0
+"""A client agent that follows the leader has found it by then."""
 STRAY_SHARE = 0.05
 """A server that got less of a client's bytes was only pinged, or told a coordinate."""
 FILLED = "/v1/kv/bench-filled"
@@ -61,13 +66,40 @@ class Datacenter:
         if way in (LEADER, FOLLOWER):
             return next(server for server in self.servers if (server is leader) == (way == LEADER))
         assert self.client is not None
-        for _ in range(0 if way == CACHE else STEER_TRIES):
-            before = sent_by(self.client)
-            self.client.request("GET", "/v1/status/peers")
-            if roles([self.client, *self._asked(before)], leader, self.client) == way:
-                break
-            self.client.request("GET", f"{FILLED}?dc=none")  # after any error a client turns to its next server
+        if way != CACHE:
+            follows_leader = self.follows_leader
+            self._steer(way)
+            if follows_leader and not self._reaches_leader():
+                raise TimeoutError("the client agent does not find the leader")
         return self.client
+
+    @cached_property
+    def follows_leader(self) -> bool:
+        """Whether the client agent sends default reads to the leader while its first server is a follower."""
+        return len(self.servers) > 1 and self._steer(RELAYED) and self._reaches_leader()
+
+    def _steer(self, way: str) -> bool:
+        """Rotate the client agent's list of servers until its first one gives this way."""
+        assert self.client is not None
+        for _ in range(STEER_TRIES):
+            if self._way_of("/v1/status/peers") == way:
+                return True
+            self.client.request("GET", f"{FILLED}?dc=none")  # after any error a client turns to its next server
+        return False
+
+    def _reaches_leader(self) -> bool:
+        deadline = time.monotonic() + FOLLOW_S
+        while self._way_of(FILLED) != CLIENT:
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(0.2)
+        return True
+
+    def _way_of(self, path: str) -> str:
+        assert self.client is not None
+        leader, before = self.leader(), sent_by(self.client)
+        self.client.request("GET", path)
+        return roles([self.client, *self._asked(before)], leader, self.client)
 
     def _asked(self, before: Counter[str]) -> list[Server]:
         """The servers that the client has asked since."""
@@ -86,7 +118,8 @@ class Datacenter:
         text = f"{taken} ({' > '.join(agent.name for agent in passed)}); {last.name} leads at the end"
         if last is not leader:
             text += f", {leader.name} did at the start"
-        return replace(load, way=text, astray=taken != way or last is not leader)
+        is_expected = taken == way or (way == RELAYED and taken == CLIENT and self.follows_leader)
+        return replace(load, way=text, astray=not is_expected or last is not leader)
 
 
 def roles(agents: Sequence[Server], leader: Server, client: Server | None) -> str:

@@ -2,7 +2,9 @@
 
 Of each make three servers and a client agent run, with ACLs that deny by default, verified TLS between them and a
 gossip key. All requests go to the client agent, with an application's token. It is made to ask the leader, or with
-`--via follower` a follower. `*-alone` has one connection, and the others have 32. `watch-*` is 1000 blocked reads,
+`--via follower` a follower, unless it follows the leader automatically. Each write changes its value. The processor
+time of a request is given for the client agent, the leader and the two followers, in this order.
+`*-alone` has one connection, and the others have 32. `watch-*` is 1000 blocked reads,
 counted from the change until the last has the first bytes of its answer. The goal is 1.5 times Consul's rate.
 With `--enrolled`, ours is founded by `-init` and compared with ours as it is set up by hand too.
 """
@@ -164,14 +166,14 @@ CASES: dict[str, Callable[[Site, float], Load]] = {
     "health-cached": get('"/v1/health/service/web?passing&cached"'),
     "health-filter": get('"/v1/health/service/web?stale&filter=Service.Meta.v%3D%3D1"'),
     "agent-services": get('"/v1/agent/services"'),
-    "put": put('"/v1/kv/app/w/" .. n % 2000', '"value " .. n'),
+    "put": put('"/v1/kv/app/w/" .. n % 2000', "run .. n"),
     "key-alone": get(KEY, alone=True),
-    "put-alone": partial(http, "PUT", '"/v1/kv/app/w/" .. n % 2000', '"value " .. n', alone=True),
-    "put-lock": put('"/v1/kv/app/l/" .. n % 2000 .. "?acquire=" .. session', '"value " .. n'),
+    "put-alone": partial(http, "PUT", '"/v1/kv/app/w/" .. n % 2000', "run .. n", alone=True),
+    "put-lock": put('"/v1/kv/app/l/" .. n % 2000 .. "?acquire=" .. session', "run .. n"),
     "transaction": put(
         '"/v1/txn"',
-        """'[{"KV":{"Verb":"set","Key":"app/t/' .. n % 2000 .. '","Value":"eHh4"}},"""
-        """{"KV":{"Verb":"get","Key":"app/k/1"}}]'""",
+        """'[{"KV":{"Verb":"set","Key":"app/t/' .. n % 2000 .. '","Value":"eHh4","Flags":1' .. run:sub(-6) .. n"""
+        """ .. '}},{"KV":{"Verb":"get","Key":"app/k/1"}}]'""",
     ),
     "session-renew": put('"/v1/session/renew/" .. session'),
     "ttl-pass": put('"/v1/agent/check/pass/beat"'),
@@ -212,6 +214,8 @@ def main(arguments: list[str]) -> int:
         def measure(name: str, label: str, seconds: float) -> Load:
             site = sites[label]
             site.datacenter.entry(CLIENT if chosen.via == "leader" else RELAYED)
+            leader = site.datacenter.leader()
+            site.agents = [site.client, *sorted(site.datacenter.servers, key=lambda server: server is not leader)]
             return CASES[name](site, seconds)
 
         names = chosen.cases or CASES
