@@ -14,7 +14,7 @@ from pyconsul_agent.server.write_shortcuts import ServerWrites
 from pyconsul_agent.sim.owner import OWNER
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire import msgpack
-from tests.sim.test_write_shortcuts import ACLS, put, request, slow_followers
+from tests.sim.writes_support import ACLS, put, request, slow_followers
 from tests.support.acl_cluster import ROOT, rule
 from tests.support.example_cluster import WARM, example
 

@@ -13,10 +13,10 @@ from pyconsul_agent.server.request_limits import RequestRates
 from pyconsul_agent.server.write_shortcuts import ServerWrites
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.telemetry.registry import Series
+from tests.sim.writes_support import ACLS, put, request, slow_followers
 from tests.support.acl_cluster import ROOT, rule
 from tests.support.example_cluster import WARM, example
 
-ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
 PLAIN = ["a", "a/b.c/", "a" * 31, "a" * 32, "a" * 300, "a+@:,=~", "a?flags=18446744073709551615", "a?dc=dc1&flags=1"]
 PLAIN += ["a?cas=0", "a?cas=1&flags=2"]
 UNUSUAL = [
@@ -47,15 +47,6 @@ def path(site, general):
     return patch.object(site.leader.agent._http, "shortcuts", None) if general else contextlib.nullcontext()
 
 
-def request(key="a", value=b"0", headers=""):
-    return f"PUT /v1/kv/{key} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(value)}\r\n{headers}\r\n".encode() + value
-
-
-async def put(line, *parts):
-    line.writer.write(request(*parts))
-    return await line.answer()
-
-
 async def warm_line(site, fast):
     line = await site.line(site.leader)
     for _ in range(WARM):
@@ -67,11 +58,6 @@ async def warm_line(site, fast):
 
 def stored(node):
     return node.server.machine.store.tables.kvs.rows[b"a"].value
-
-
-def slow_followers(site):
-    for node in site.site.cluster.servers:
-        site.site.world.network.set_link(site.leader.ip, node.ip, latency_s=0.04, latency_sigma=0)
 
 
 async def effects(site, *parts):
