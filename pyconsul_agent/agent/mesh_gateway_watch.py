@@ -83,9 +83,11 @@ class MeshGatewayWatch:
         if needing_leaf := [each for each in exports if each.resolved.chain.protocol in HTTP]:
             answer = self._leaf()
             leaf = None if answer.is_denied else answer.value
+            names = ", ".join(each.resolved.chain.service_name for each in needing_leaf)
             if answer.is_denied:
-                names = ", ".join(each.resolved.chain.service_name for each in needing_leaf)
                 self._report(f'peers cannot call {names}: for HTTP, the gateway\'s token needs mesh = "write"')
+            elif leaf is None and not answer.is_pending:
+                self._report(f"peers cannot call {names}: the CA has not signed the gateway's certificate")
             if leaf is None:
                 exports = [each for each in exports if each.resolved.chain.protocol not in HTTP]
         if services is None or known is None:
@@ -118,7 +120,7 @@ class MeshGatewayWatch:
         }
         services = []
         for name in names:
-            if not (whole := self._instances(name)):
+            if name.endswith(SIDECAR_SUFFIX) or not (whole := self._instances(name)):
                 continue
             resolver = resolvers.get(name.lower(), ServiceResolverConfigEntry())
             subsets = {key: self._instances(name, rule.filter) for key, rule in (resolver.subsets or {}).items()}

@@ -103,9 +103,8 @@ class SiteReads:
                     return method.reply()
                 await sleep(NO_PEERING_POLL_S)
                 return last
-            if last is not None and reply.index == last.index:
+            if reply.index == index:
                 await sleep(REREAD_S)
-                return last
             return reply
 
         return self._reads.follow(what, what, after)

@@ -30,14 +30,17 @@ Configs = dict[Peered, dict[str, Any]]
 
 
 def request_for(service: NodeService) -> ServiceConfigRequest:
-    """What to ask the servers. Those of 1.10 read one list of upstreams, those of 1.16 the other."""
+    """What to ask the servers. Those of 1.10 read one list of upstreams, those of 1.16 the other.
+
+    Only the form of 1.16 can name a peer. Our servers use it if the first list is absent.
+    """
     own = service.proxy
     keys = [_key(each) for each in own.upstreams or () if _is_service(each)]
     return ServiceConfigRequest(
         name=own.destination_service_name or service.service,
         mesh_gateway=own.mesh_gateway,
         mode=own.mode,
-        upstreams=tuple(name for peer, name in keys if not peer),
+        upstreams=None if any(peer for peer, _ in keys) else tuple(name for _, name in keys),
         upstream_service_names=tuple(
             PeeredServiceName(service_name=ServiceName(name=name), peer=peer) for peer, name in keys
         ),
@@ -109,7 +112,7 @@ def _upstreams(proxy: ConnectProxyConfig, central: Configs, *, later: bool) -> t
     for place, own in enumerate(rows):
         if _is_service(own) and not own.destination_peer:
             rows[place] = _filled(own, central.get(_key(own), {}), proxy.mesh_gateway.mode if later else "")
-        elif _is_service(own) and later:  # an answer in the form of 1.10 has no peers, and a peer has its own protocol
+        elif _is_service(own) and (later or _key(own) in central):  # a peer has its own protocol
             config = central.get(_key(own), central.get(ANY, {}))
             rows[place] = _filled(own, {key: item for key, item in config.items() if key != "protocol"})
     if proxy.mode == TRANSPARENT:

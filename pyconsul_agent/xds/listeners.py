@@ -77,8 +77,10 @@ def routes_by_ads(service: NodeService, name: str) -> Document:
 
 
 def gateway_addresses(service: NodeService) -> list[tuple[str, str, int]]:
-    """Name, host and port of each place where a gateway listens."""
-    settings, named = Settings(service.proxy.config), []
+    """Name, host and port of each place where a gateway listens. Its keys may have their earlier names."""
+    config = service.proxy.config or {}
+    earlier = {key.replace("envoy_mesh_gateway_", "envoy_gateway_"): item for key, item in config.items()}
+    settings, named = Settings({**earlier, **config}), []
     if not settings.flag("envoy_gateway_no_default_bind"):
         named.append(("default", service.address or EVERYWHERE, service.port))
     if settings.flag("envoy_gateway_bind_tagged_addresses"):

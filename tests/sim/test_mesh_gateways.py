@@ -5,8 +5,10 @@ import contextlib
 
 from conformance.differences.xds_stream import Stream
 from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService
 from pyconsul_agent.wire import peering as wire
 from pyconsul_agent.wire import xds
+from pyconsul_agent.xds.listeners import gateway_addresses
 from tests.sim.peering_support import PeerSite, peer, simulate
 from tests.sim.xds_support import ON, REGISTER
 
@@ -153,6 +155,36 @@ def test_a_mesh_service_is_exported_at_the_gateways_and_called_with_the_roots_of
         assert {row[0] for row in west.imports()[1].values()} == {"plain"}
 
     simulate(scenario, **ON)
+
+
+def test_the_central_settings_of_an_upstream_at_a_peer_choose_its_path():
+    async def scenario(east, west):
+        await peer(east, west)
+        await add_gateway(east, "192.0.2.1")
+        await add_gateway(west, "192.0.2.2")
+        for name in ("db", "api"):
+            await add_service(east, name)
+        await east.export("west", "*")
+        override = {"Name": "api", "Peer": "east", "MeshGateway": {"Mode": "remote"}}
+        config = {"Defaults": {"MeshGateway": {"Mode": "local"}}, "Overrides": [override]}
+        await west.ok(CONFIG, {"Kind": "service-defaults", "Name": "web", "UpstreamConfig": config})
+        at_peer = ({"DestinationName": name, "DestinationPeer": "east"} for name in ("db", "api"))
+        await add_service(west, "web", *at_peer, {"DestinationName": "db"})
+        domain, _ = await roots(east)
+        caller = await held(west, "web-sidecar-proxy")
+        assert endpoints(caller, f"db.default.east.external.{domain}") == [f"{west.leader.ip}:8443"]
+        assert endpoints(caller, f"api.default.east.external.{domain}") == ["192.0.2.1:443"]
+        assert endpoints(await held(west, "gw"), f"db.default.default.west.external.{domain}") == ["192.0.2.1:443"]
+
+    simulate(scenario, **ON)
+
+
+def test_a_gateway_listens_where_the_earlier_names_of_its_keys_say():
+    config = {
+        "envoy_mesh_gateway_no_default_bind": True,
+        "envoy_mesh_gateway_bind_addresses": {"own": {"Address": "10.0.0.9", "Port": 1}},
+    }
+    assert gateway_addresses(NodeService(port=2, proxy=ConnectProxyConfig(config=config))) == [("own", "10.0.0.9", 1)]
 
 
 def test_an_intention_for_a_peer_admits_no_local_caller_and_counts_only_while_the_service_is_exported():
