@@ -230,7 +230,7 @@ class Walk:
         """A key file that is missing denies, also for the previous keys, and is a finding until it is fixed."""
         self.provide(local(KEY))
         self.expect("local keys", ("/", bearer(), PASSES))
-        assert self.findings() == ""
+        wait_for(lambda: self.findings() == "", "no finding so far", detail=self.findings)
         self.provide({"Local": {"Filename": f"{self.mesh.certs}/absent.json"}})
         self.expect("a missing file", ("/", bearer(), DENIED))
         wait_for(lambda: "absent.json" in self.findings(), "the finding", detail=self.findings)
