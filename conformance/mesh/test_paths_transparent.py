@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import ssl
 import threading
 from collections.abc import Iterator
@@ -229,6 +230,20 @@ def test_a_failed_redirection_changes_no_rule(tmp_path):
         after = machine.run("iptables -t nat -S")
         assert f"-d {UNUSED}/32 -j RETURN" in after, "other rules stay"
         assert "--dport 53" not in after, "the rules of an earlier run go"
+
+
+def test_a_redirection_leaves_open_connections_alone(tmp_path):
+    """One of them is Envoy's stream from the agent, whose next packet may be an inbound one."""
+    with lan_in(tmp_path) as lan, ExitStack() as stack:
+        hub, web = lan.add("hub", HUB), lan.add("web", WEB)
+        with hub.inside():
+            listener = stack.enter_context(socket.create_server((HUB, 8502)))
+        with web.inside():
+            client = stack.enter_context(socket.create_connection((HUB, 8502), timeout=10))
+        accepted = stack.enter_context(listener.accept()[0])
+        web.run("pyconsul connect redirect-traffic -proxy-uid=0 -proxy-inbound-port=21000")
+        accepted.sendall(b"update")
+        assert client.recv(10) == b"update"
 
 
 @pytest.mark.long

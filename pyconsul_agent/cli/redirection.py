@@ -18,6 +18,9 @@ OUTBOUND, OUTBOUND_REDIRECT = "CONSUL_PROXY_OUTPUT", "CONSUL_PROXY_REDIRECT"
 DNS = "CONSUL_DNS_REDIRECT"
 CHAINS = (INBOUND, INBOUND_REDIRECT, OUTBOUND, OUTBOUND_REDIRECT, DNS)
 LOOPBACK = "127.0.0.1"
+SKIP_OPEN_CONNECTIONS = "-p tcp ! --syn -j RETURN"
+"""The kernel starts to track connections with a namespace's first NAT rule, and takes the next packet of an open one
+for a new connection. Redirecting that packet would cut Envoy's stream from the agent without Envoy noticing."""
 SYSTEM_DIRECTORIES = ("/usr/sbin", "/sbin")
 """Where iptables is, which the PATH of an ordinary user often lacks."""
 LOCK_WAIT_S, TIMEOUT_S = 10, 30
@@ -63,6 +66,7 @@ def _dns(wanted: Redirection) -> Iterator[str]:
 
 def _outbound(wanted: Redirection) -> Iterator[str]:
     yield f"-A OUTPUT -p tcp -j {OUTBOUND}"
+    yield f"-A {OUTBOUND} {SKIP_OPEN_CONNECTIONS}"
     yield from (f"-A {OUTBOUND} -m owner --uid-owner {user} -j RETURN" for user in wanted.excluded_users)
     yield from (f"-A {OUTBOUND} -d {network} -j RETURN" for network in (f"{LOOPBACK}/32", *wanted.excluded_networks))
     yield from (f"-A {OUTBOUND} -p tcp --dport {port} -j RETURN" for port in wanted.excluded_outbound_ports)
@@ -72,6 +76,7 @@ def _outbound(wanted: Redirection) -> Iterator[str]:
 
 def _inbound(wanted: Redirection) -> Iterator[str]:
     yield f"-A PREROUTING -p tcp -j {INBOUND}"
+    yield f"-A {INBOUND} {SKIP_OPEN_CONNECTIONS}"
     yield from (f"-A {INBOUND} -p tcp --dport {port} -j RETURN" for port in wanted.excluded_inbound_ports)
     yield f"-A {INBOUND} -p tcp -j {INBOUND_REDIRECT}"
     yield f"-A {INBOUND_REDIRECT} -p tcp -j REDIRECT --to-ports {wanted.inbound_port}"
