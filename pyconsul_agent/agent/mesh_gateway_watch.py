@@ -42,6 +42,7 @@ ENTRY_LIST = Kind("config-entries", methods.CONFIG_ENTRY_LIST)
 EXPORTS = Kind("exported-peered-services", methods.INTERNAL_EXPORTED_PEERED_SERVICES)
 REMOTE_WAIT_S = 5.0
 """How long the first configuration waits for the gateways of a datacenter that does not respond."""
+IS_PROXY = 'Service.Kind == "connect-proxy"'
 FOREVER_S = 365 * 86_400.0
 
 
@@ -119,13 +120,24 @@ class MeshGatewayWatch:
             each.name.lower(): each for each in entries.entries or () if isinstance(each, ServiceResolverConfigEntry)
         }
         services = []
-        for name in names:
-            if name.endswith(SIDECAR_SUFFIX) or not (whole := self._instances(name)):
+        for name in self._destinations(names):
+            if not (whole := self._instances(name)):
                 continue
             resolver = resolvers.get(name.lower(), ServiceResolverConfigEntry())
             subsets = {key: self._instances(name, rule.filter) for key, rule in (resolver.subsets or {}).items()}
             services.append(RoutedService(name, resolver, {"": whole, **subsets}))
         return services
+
+    def _destinations(self, names: list[str]) -> list[str]:
+        """Return the services that may be in the mesh. Some have only a proxy, and so no name in the catalog."""
+        found = set(names)
+        for name in names:
+            if name.endswith(SIDECAR_SUFFIX) and name.removesuffix(SIDECAR_SUFFIX) in found:
+                found.remove(name)  # the usual sidecar, which needs no watch of its own
+            elif not self._instances(name):
+                proxies = (row.service for row in self._instances(name, IS_PROXY, connect=False))
+                found.update(each.proxy.destination_service_name for each in proxies if each is not None)
+        return sorted(found)
 
     def _datacenters(self) -> Instances:
         asked = DatacentersRequest(token=self._asked.token, max_age=duration(QUERY_POLL_S / 2))

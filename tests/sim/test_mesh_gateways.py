@@ -179,6 +179,17 @@ def test_the_central_settings_of_an_upstream_at_a_peer_choose_its_path():
     simulate(scenario, **ON)
 
 
+def test_a_gateway_leads_to_a_service_that_has_only_a_proxy_in_any_letter_case():
+    async def scenario(east, _):
+        await add_gateway(east, "192.0.2.1")
+        proxy = {"Kind": "connect-proxy", "Name": "front", "Port": 7, "Proxy": {"DestinationServiceName": "Shop"}}
+        await east.ok(REGISTER, proxy)
+        domain, _ = await roots(east)
+        assert endpoints(await held(east, "gw"), f"shop.default.dc1.internal.{domain}") == [f"{east.leader.ip}:7"]
+
+    simulate(scenario, **ON)
+
+
 def test_a_gateway_listens_where_the_earlier_names_of_its_keys_say():
     config = {
         "envoy_mesh_gateway_no_default_bind": True,
