@@ -158,6 +158,17 @@ class Site:
         self.api("PUT /v1/agent/service/register", {**service, "Connect": {"SidecarService": sidecar}})
         self._run_envoy(identity, {"ServiceIdentities": [{"ServiceName": name}]}, f"-sidecar-for={identity}")
 
+    def add_external(self, name: str) -> None:
+        """Run an instance without a sidecar, and a terminating gateway for it."""
+        host = self.hosts["egress"] = self.lab.host()
+        self._serve(host, f"{name}@{self.name}")
+        self.api("PUT /v1/agent/service/register", {"Name": name, "Address": host, "Port": APP_PORT})
+        gateway = {"Kind": "terminating-gateway", "Name": "egress", "Address": host, "Port": LAN_PORT}
+        self.api("PUT /v1/agent/service/register", {**gateway, "Check": {"CheckID": "egress", **PASSING}})
+        self.entry("terminating-gateway", "egress", Services=[{"Name": name}])
+        rights = {"ServiceIdentities": [{"ServiceName": each} for each in (name, "egress")]}
+        self._run_envoy("egress", rights, "-gateway=terminating")
+
     def _run_envoy(self, identity: str, rights: dict[str, Any], flag: str) -> None:
         lab, host, agent = self.lab, self.hosts[identity], self.agent
         self.api(f"PUT /v1/agent/check/pass/{identity}")  # only a reported status outlives a restart of the agent

@@ -141,6 +141,17 @@ class Peers:
             "the route", lambda: (self.shop.call(API, "/admin"), self.shop.call(API)), ("admin@office", "api@office")
         )
 
+    def external(self):
+        """An HTTP service behind a terminating gateway is exported, and the shop reaches it by a redirect."""
+        office, shop = self.office, self.shop
+        office.entry("service-defaults", "legacy", Protocol="http")
+        office.add_external("legacy")
+        office.export(["db", "api", "legacy"], "shop", "rival")
+        shop.entry("service-resolver", "spare", Redirect={"Service": "legacy", "Peer": "office"})
+        for peer, wanted in (("shop", "legacy@office"), ("rival", "403")):
+            office.intend("legacy", {"Name": "web", "Peer": peer, **ALLOW})
+            settles(f"an external service that {peer} may call", lambda: shop.call(SPARE), wanted)
+
     def certificate(self, uris, organization="web", dns_names=()):
         """Return a file with a certificate that the rival's CA has signed, and with its key."""
         root = x509.load_pem_x509_certificate(self.rival.roots["Roots"][0]["RootCert"].encode())
@@ -244,6 +255,7 @@ def test_only_the_peer_that_an_intention_names_gets_through(short, site_of):
     peers.failover()
     if not short:
         peers.exported_chain()
+        peers.external()
         peers.rotation()
         peers.restart()
         peers.sanitized()
