@@ -128,6 +128,7 @@ class Pair:
         self._agents: list[Agent] = []
         self._folder: Path | None = None
         self._marks = 0
+        self._has_played = False
         self.deadlocks = 0
         """How often Consul was started again because it hung in a restore."""
         self._before: dict[Request, Reply] = {}
@@ -156,6 +157,10 @@ class Pair:
         # The proxies of a 1.16.4 server learn that an entry is gone from its deletion, but not from a restore.
         if self.setup.grpc and not all(side.delete_entries() for side in self._writers):
             self.close()
+        # After earlier sequences, Consul has left a central gateway mode out of an upstream. A new agent does not.
+        if self.setup.grpc and self.setup.peered and self._has_played:
+            self.close()
+        self._has_played = False
         if not self.sides:
             self._start()
         for side in self.sides:
@@ -233,6 +238,7 @@ class Pair:
         """
         try:
             self.reset()
+            self._has_played = True
             seen: list[Difference] = []
             for at, step in enumerate(steps):
                 if at == begin:
