@@ -17,7 +17,12 @@ from typing import Any, NamedTuple
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.server.history.rows import Keeps, Row, is_of_first_format, size_of, upgraded, without_values
+from pyconsul_agent.server.history.row_types import (
+    FORM,
+    INDEX,
+    Row,
+)
+from pyconsul_agent.server.history.rows import Keeps, is_of_first_format, size_of, upgraded, without_values
 
 BLOCK_BYTES = 256 * 1024
 """By `size_of`. A block is packed and unpacked in one piece, which holds the interpreter's lock."""
@@ -74,19 +79,19 @@ def of_write(rows: Sequence[Row], size: int, through: int) -> list[tuple[Block, 
     large = runs(rows) if size > 2 * BLOCK_BYTES else (rows,)
     *first, last = [run[at : at + BLOCK_ROWS] for run in large for at in range(0, len(run), BLOCK_ROWS)] or [rows]
     return [
-        *((_block(run, run[-1][0], closes=False), run) for run in first),
+        *((_block(run, run[-1][INDEX], closes=False), run) for run in first),
         (_block(last, through, closes=True), last),
     ]
 
 
 def _block(rows: Sequence[Row], last: int, *, closes: bool) -> Block:
     packed = msgpack.packb(rows, unicode_errors="surrogateescape")
-    return Block(last, sum(set(map(itemgetter(2), rows))), closes, packed)
+    return Block(last, sum(set(map(itemgetter(FORM), rows))), closes, packed)
 
 
 def encode(blocks: Iterable[Block]) -> bytes:
     """As they are in a file."""
-    return b"".join(_framed(_HEAD.pack(*block[:3]) + block.packed) for block in blocks)
+    return b"".join(_framed(_HEAD.pack(block.last, block.forms, block.closes) + block.packed) for block in blocks)
 
 
 def _framed(body: bytes) -> bytes:

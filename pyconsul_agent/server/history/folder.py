@@ -24,7 +24,11 @@ from pyconsul_agent.server.history import blocks
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block
 from pyconsul_agent.server.history.lookup import GrowingIndex, SegmentIndex, StoredIndex, Wanted, exact_blocks, index_of
 from pyconsul_agent.server.history.metadata import Term, is_forgotten
-from pyconsul_agent.server.history.rows import Keeps, Row
+from pyconsul_agent.server.history.row_types import (
+    TIME_NS,
+    Row,
+)
+from pyconsul_agent.server.history.rows import Keeps
 
 T = TypeVar("T")
 
@@ -336,7 +340,7 @@ class Folder:
         def newest_ns() -> int:
             try:
                 read = blocks.decode(self._read_if_there(segment.name) or b"")
-                return max((row[1] for block in read for row in block.rows()), default=0)
+                return max((row[TIME_NS] for block in read for row in block.rows()), default=0)
             except DecodeError:
                 return 0
 

@@ -23,12 +23,16 @@ from pyconsul_agent.server.history.blocks import BLOCK_BYTES
 from pyconsul_agent.server.history.folder import Folder, Found, Segment, SegmentLost
 from pyconsul_agent.server.history.lookup import Wanted
 from pyconsul_agent.server.history.metadata import UNKNOWN, KeptValues, Terms
+from pyconsul_agent.server.history.row_types import (
+    INDEX,
+    TIME_NS,
+    Row,
+)
 from pyconsul_agent.server.history.rows import (
     FORGET_TREE_NOTE,
     RESTORE_NOTE,
     ROW_BYTES,
     Commit,
-    Row,
     forgot,
     key_set,
     read_forget_tree_note,
@@ -77,7 +81,7 @@ UNWRITTEN = "the server could not write its journal"
 DEFECT = "the server could not record a commit"
 EARLIER = "they were dropped before the server's last start"
 
-_INDEX = itemgetter(0)
+_INDEX = itemgetter(INDEX)
 
 
 def _row_bytes(segment: Segment) -> int:
@@ -167,8 +171,9 @@ class Journal:
             self._segments, terms, floors = await self._folder.load()
             self.terms = Terms(terms)
             if saved := await self._folder.load_setting():
-                self.setting = setting.decode(saved[1])
-                self.values.change(self.setting.effective(self._config).prefixes, saved[0])
+                changed_at, text = saved
+                self.setting = setting.decode(text)
+                self.values.change(self.setting.effective(self._config).prefixes, changed_at)
             self.values.take_up(floors)
         except OSError as error:
             self._log.warn("the journal cannot be read, and begins anew", error=str(error))
@@ -210,7 +215,7 @@ class Journal:
         """The commits that follow are those of this entry."""
         self._entry, self._actor = entry, actor
         if self._replays:
-            self._judge_replayed(entry.index)
+            self._prepare_replayed(entry.index)
         if forgets:
             self._forget(forgets, entry.index)
             self._add_row(forgot(entry.index, self._time_ns(), forgets, actor, is_prefix=False))
@@ -230,7 +235,7 @@ class Journal:
         self._write_now()
 
     def _add_row(self, row: Row) -> None:
-        if row[0] > self._known:
+        if row[INDEX] > self._known:
             self._tail.append(row)
             self._grew(size_of(row))
 
@@ -243,7 +248,7 @@ class Journal:
         self._replays = True  # the next entry works out which prefixes are recorded
         self._write_now()
 
-    def _judge_replayed(self, index: int) -> None:
+    def _prepare_replayed(self, index: int) -> None:
         """Raft's log has values that no journal kept, or that all have forgotten."""
         if (met_at := self._met_at()) is not None:
             self.values.begin_behind(met_at)
@@ -324,7 +329,7 @@ class Journal:
 
     def _leave_gap(self, index: int, missed_entries: bool) -> None:
         """Keep the earlier rows, unless the log goes back, as it does when a restore was never committed."""
-        reached = max(self._known, self._claimed, self._tail[-1][0] if self._tail else 0)
+        reached = max(self._known, self._claimed, self._tail[-1][INDEX] if self._tail else 0)
         if index <= reached or not self._has_rows() or len(self._unwritten_gaps) >= UNWRITTEN_GAPS_MAX:
             self._begin_anew(index, REPLACED)
             return
@@ -385,7 +390,7 @@ class Journal:
         """The time from which on it has rows."""
         if self._segments:
             return self._segments[0].began_ns
-        return min(self._since_ns, self._tail[0][1]) if self._tail else self._since_ns
+        return min(self._since_ns, self._tail[0][TIME_NS]) if self._tail else self._since_ns
 
     @property
     def oldest_ns(self) -> int:
@@ -412,7 +417,7 @@ class Journal:
     @property
     def tail_after(self) -> int:
         """The changes behind this index are read from memory."""
-        near = min(self._tail[-NEAR_ROWS][0], self._written) if len(self._tail) > NEAR_ROWS else 0
+        near = min(self._tail[-NEAR_ROWS][INDEX], self._written) if len(self._tail) > NEAR_ROWS else 0
         return max(self._tail_after, self.since, near)
 
     def has_erased(self, index: int) -> bool:

@@ -13,15 +13,18 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.server.history import blocks
+from pyconsul_agent.server.history import blocks, row_types
 from pyconsul_agent.server.history.blocks import Block
-from pyconsul_agent.server.history.rows import (
+from pyconsul_agent.server.history.row_types import (
     CATALOG,
     KEY_SET,
     KEYS_DELETED,
     Row,
-    value_bytes_of,
+    as_catalog,
+    as_keys_deleted,
+    as_named,
 )
+from pyconsul_agent.server.history.rows import value_bytes_of
 from pyconsul_agent.state.store import raw
 from pyconsul_agent.state.table import fold, prefix_end
 
@@ -60,19 +63,32 @@ def moment(time_ns: int) -> bytes:
 
 def subjects_of(rows: Sequence[Row]) -> set[bytes]:
     """All that these rows are about."""
-    found = {KEY + row[3] for row in rows if row[2] == KEY_SET}
-    forms, times = {row[2] for row in rows}, {row[1] >> TIME_BITS for row in rows}
+    forms = {row[row_types.FORM] for row in rows}
+    times = {row[row_types.TIME_NS] >> TIME_BITS for row in rows}
+    actors = {row[row_types.ACTOR] for row in rows}
+    found = {KEY + row[row_types.KEY] for row in rows if row[row_types.FORM] == KEY_SET}
     found.update([FORM + bytes((form,)) for form in forms], [moment(time << TIME_BITS) for time in times])
-    found.update([ACTOR + raw(actor) for actor in {row[-1] for row in rows}])
-    for row in () if forms == {KEY_SET} else [row for row in rows if row[2] != KEY_SET]:
-        if row[2] == KEYS_DELETED:
-            found.update(KEY + key for key in row[3])
-        elif row[2] & CATALOG:
-            found.update((NODE_NAME + raw(row[4]), SERVICE_NAME + raw(row[6]), NODE_FOLDED + row[10]))
-            found.update(SERVICE_FOLDED + name for name in (row[11], *map(fold, row[15])))
+    found.update([ACTOR + raw(actor) for actor in actors])
+    if forms == {KEY_SET}:
+        return found
+    for row in rows:
+        form = row[row_types.FORM]
+        if form == KEY_SET:
+            continue
+        if form == KEYS_DELETED:
+            found.update(KEY + key for key in as_keys_deleted(row).keys)
+            deleted = True
+        elif form & CATALOG:
+            change = as_catalog(row)
+            found.update((NODE_NAME + raw(change.node), NODE_FOLDED + change.node_folded))
+            found.add(SERVICE_NAME + raw(change.service_name))
+            found.update(SERVICE_FOLDED + name for name in (change.service_folded, *map(fold, change.node_services)))
+            deleted = change.deleted
         else:
-            found.update((NAME_FOLDED + fold(row[5]), NAME_FOLDED + fold(row[6])))
-        if row[2] == KEYS_DELETED or row[3]:
+            named = as_named(row)
+            found.update((NAME_FOLDED + fold(named.name), NAME_FOLDED + fold(named.id)))
+            deleted = named.deleted
+        if deleted:
             found.add(DELETION)
     return found
 
@@ -161,10 +177,11 @@ class StoredIndex(SegmentIndex):
         self._read = read
         self._start = blocks.sealed_size(read([(0, blocks.FRAME_BYTES)])[0])
         head = blocks.unsealed(read([(0, self._start)])[0])
-        self.file_size: int = head[0]
-        super().__init__(*head[1:4])
-        self._firsts: Sequence[bytes] = head[4]
-        self._ends = array("Q", head[5])
+        file_size, offsets, lasts, value_bytes, firsts, ends = head[:6]
+        super().__init__(offsets, lasts, value_bytes)
+        self.file_size: int = file_size
+        self._firsts: Sequence[bytes] = firsts
+        self._ends = array("Q", ends)
         self.size = self._start + self._ends[-1]
 
     def blocks_with(self, condition: Condition) -> set[int]:

@@ -13,7 +13,13 @@ from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block, runs
 from pyconsul_agent.server.history.journal import Journal
-from pyconsul_agent.server.history.rows import KEYS_DELETED, Row
+from pyconsul_agent.server.history.row_types import (
+    FORM,
+    INDEX,
+    KEYS_DELETED,
+    Row,
+    as_keys_deleted,
+)
 from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.structs.history import LIMIT_DEFAULT, LIMIT_MAX, Change, ChangesRequest
 
@@ -54,13 +60,13 @@ class Page:
         """Of these rows those behind `after` and up to `through`, oldest first."""
         behind, changes = self.behind, self.changes
         for row in self.selection.candidates(rows):
-            if changes and row[0] != changes[-1].index and self.is_full:
+            if changes and row[INDEX] != changes[-1].index and self.is_full:
                 self.is_closed = True
                 return
-            if (not behind or row[2] == KEYS_DELETED) and after < row[0] <= through:
+            if (not behind or row[FORM] == KEYS_DELETED) and after < row[INDEX] <= through:
                 for change in self.selection.changes(row, behind):
                     self._add(change)
-                    if row[2] == KEYS_DELETED and (
+                    if row[FORM] == KEYS_DELETED and (
                         len(changes) > max(self._limit, LIMIT_DEFAULT) or self._bytes >= PAGE_BYTES
                     ):
                         self.rest, self.is_closed = change.key, True
@@ -69,7 +75,7 @@ class Page:
     def take_newest(self, rows: Sequence[Row], after: int, through: int) -> None:
         """The same, newest first, and cut anywhere."""
         for row in reversed(self.selection.candidates(rows)):
-            if after < row[0] <= through:
+            if after < row[INDEX] <= through:
                 for change in reversed(list(self.selection.changes(row))):
                     self._add(change)
                     if self.is_full:
@@ -113,12 +119,15 @@ class Reader:
     async def _of_tail(self, page: Page, after: int, through: int, *, newest: bool) -> None:
         take = page.take_newest if newest else page.take
         rows = self._journal.tail(after, through)
-        if len(rows) <= FEW_ROWS and sum(len(row[3]) for row in rows if row[2] == KEYS_DELETED) <= FEW_ROWS:
+        if (
+            len(rows) <= FEW_ROWS
+            and sum(len(as_keys_deleted(row).keys) for row in rows if row[FORM] == KEYS_DELETED) <= FEW_ROWS
+        ):
             take(rows, after, through)
             return
         await self._pacer.turn()
         if behind := page.behind:
-            rows = [row for row in rows if row[2] == KEYS_DELETED and row[3][-1] > behind]
+            rows = [row for row in rows if row[FORM] == KEYS_DELETED and as_keys_deleted(row).keys[-1] > behind]
         for run in runs(reversed(rows) if newest else rows):
             take(run[::-1] if newest else run, after, through)
             if page.is_closed:
@@ -162,4 +171,4 @@ def _goes_beyond(block: Block, index: int, key: bytes) -> bool:
     if block.last != index:
         return block.last > index
     rows = block.rows()
-    return not rows or (rows[-1][2] == KEYS_DELETED and rows[-1][3][-1] > key)
+    return not rows or (rows[-1][FORM] == KEYS_DELETED and as_keys_deleted(rows[-1]).keys[-1] > key)

@@ -41,7 +41,12 @@ class Plan:
                     previous_value=change.previous_value,
                 )  # fmt: skip
                 self._bytes += len(change.key) + len(change.previous_value or b"")
-        self.refusal = TOO_MANY if len(self._first) > KEYS_MAX else TOO_LARGE if self._bytes > BYTES_MAX else ""
+        if len(self._first) > KEYS_MAX:
+            self.refusal = TOO_MANY
+        elif self._bytes > BYTES_MAX:
+            self.refusal = TOO_LARGE
+        else:
+            self.refusal = ""
 
     @property
     def lacks_values(self) -> bool:

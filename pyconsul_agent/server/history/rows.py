@@ -1,26 +1,8 @@
-"""Rows of the journal, and how they follow from the rows of the state that a commit changed. Pure.
+"""Derives the journal's rows from the changes that a commit made to the state. Pure.
 
-A row is a plain tuple, which is cheap to make and is written to disk as it is. All begin with index, time (nanoseconds
-since 1970) and form:
+`row_types` describes the layout of the rows. They are built here as plain tuples, because every write pays for that.
 
-    KEY_SET               key, flags, session, value or None, previous version or None,
-                          previous session (None: the key is new; False: not known)
-    KEYS_DELETED          keys, their previous versions as three columns (none if no value is kept)
-    NODE, SERVICE, CHECK  deleted, node, service ID, service name, check ID, status, previous status,
-                          node and service name as they are compared,
-                          action, output, fields, and for a check of a node the services on it
-    CONFIG, ACL           deleted, type, name, ID, action, fields, entry or None, previous (index, entry) or None
-    RESTORE               as CONFIG, with the snapshot's ID as its name, so that earlier releases can index it.
-                          Also `kv forget`, with the action FORGET, the type "key" or "prefix", and that as its name
-
-and end with the actor, which is empty if it is not known. Rows of the first format lack it, and what stands on the last
-line of their form.
-
-A previous version is (index, flags, value). It is stored with the change that ends it, so that a key which was left
-alone for longer than the journal lasts can still be rolled back. The deleted keys of a commit are its last rows, in
-order: a reader can go on behind any of them.
-
-A report on external checks is written anew every minute: only its creation and deletion make rows.
+Reports on external checks are rewritten every minute, so only their creation and deletion produce rows.
 """
 
 from __future__ import annotations
@@ -31,26 +13,40 @@ from operator import attrgetter
 from typing import Any
 
 from pyconsul_agent.server.history import fields
+from pyconsul_agent.server.history.row_types import (
+    ACL,
+    CATALOG,
+    CHECK,
+    CONFIG,
+    FORGET,
+    FORM,
+    INDEX,
+    KEY,
+    KEY_SET,
+    KEYS_DELETED,
+    NODE,
+    RESTORE,
+    SERVICE,
+    CatalogRow,
+    Columns,
+    KeysDeletedRow,
+    KeySetRow,
+    NamedRow,
+    Row,
+    Version,
+    as_catalog,
+    as_key_set,
+    as_keys_deleted,
+    as_named,
+)
 from pyconsul_agent.state.recorder import Cleared, Replaced
 from pyconsul_agent.state.store import Tables, node_prefix
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.wire.external_checks import REPORTS
 
-Row = tuple[Any, ...]
-Version = tuple[int, int, bytes]
-Columns = tuple[Sequence[Any], ...]
-"""Indexes, flags, and values or None: a tuple for each of 100,000 keys would hold the loop."""
 Keeps = Callable[[int, bytes], bool]
 """Whether the values stay of the change of a key at an index."""
-
-KEY_SET, KEYS_DELETED, NODE, SERVICE, CHECK, CONFIG, ACL, RESTORE = 1, 2, 4, 8, 16, 32, 64, 128
-"""Forms are bits, so that a set of them is a number."""
-KEYS = KEY_SET | KEYS_DELETED
-CATALOG = NODE | SERVICE | CHECK
-FORMS = {"kv": KEYS, "node": NODE, "service": SERVICE, "check": CHECK, "config": CONFIG, "acl": ACL, "restore": RESTORE}
-FORGET = "forget"
-"""A kind of changes that shares the form RESTORE, because a set of forms is one byte."""
 
 KEYS_PER_ROW = 256
 ROW_BYTES = 160
@@ -65,6 +61,14 @@ _TABLES = {"kvs": KEY_SET, "nodes": NODE, "services": SERVICE, "checks": CHECK, 
 _TABLES |= dict.fromkeys(fields.ACL_TYPES, ACL)
 _FIRST_LENGTHS = {KEY_SET: 8, KEYS_DELETED: 5, NODE: 12, SERVICE: 12, CHECK: 12}
 _ALL_BUT_OUTPUT = attrgetter("status", "node", "name", "notes", "service_id", "service_tags", "definition")
+_SERVICE_NAME = 2
+"""Its position in the result of `_names`."""
+_NO_VERSION: Version = (0, 0, b"")
+_VALUE = KeySetRow._fields.index("value")
+_VERSIONS = KeysDeletedRow._fields.index("previous")
+_ENTRY = NamedRow._fields.index("entry")
+_CATALOG_TEXTS = slice(CatalogRow._fields.index("node"), CatalogRow._fields.index("node_services"))
+_NAMED_TEXTS = slice(NamedRow._fields.index("type"), _ENTRY)
 
 
 class Commit:
@@ -78,7 +82,7 @@ class Commit:
         self.rows: list[Row] = []
         self.size = 0
         """Their `size_of`, taken while each is in the processor's cache."""
-        self._head = (index, time_ns)
+        self._index, self._time_ns = index, time_ns
         self._prefixes = prefixes
         self._room = value_bytes_max
 
@@ -86,8 +90,9 @@ class Commit:
         """One row for each thing that differs from what it was before the transaction."""
         before: dict[tuple[str, bytes], Replaced] = {}
         for each in replaced:
-            if each[0].name in _TABLES:
-                before.setdefault((each[0].name, each[1]), each)
+            table, key, _ = each
+            if table.name in _TABLES:
+                before.setdefault((table.name, key), each)
         trees = [(keys, rows) for table, keys, rows, _ in cleared if table.name == "kvs"]
         keys, rows = _joined(trees, copy=bool(before))
         deleted: list[DirEntry] = []
@@ -102,7 +107,7 @@ class Commit:
             while keys and (at := bisect_left(keys, key)) < len(keys) and keys[at] == key:
                 del keys[at]
                 was = rows.pop(at)
-                old = old or (was if was.modify_index < self._head[0] else None)
+                old = old or (was if was.modify_index < self._index else None)
             if new is not None:
                 self._key_set(old, new)
             elif old is not None:
@@ -118,7 +123,7 @@ class Commit:
         if old is not None and new.key.startswith(REPORTS):
             return
         kept = self._room > 0 and new.key.startswith(self._prefixes)
-        row = key_set(self._head[1], old, new, kept, self._actor)
+        row = key_set(self._time_ns, old, new, kept, self._actor)
         size = self._add(row)
         self._room -= size if kept else 0
 
@@ -128,7 +133,16 @@ class Commit:
         return size
 
     def _keys_deleted(self, keys: Sequence[bytes], rows: Sequence[DirEntry]) -> None:
-        self._add((*self._head, KEYS_DELETED, keys, self._versions(rows) if self._prefixes else (), self._actor))
+        self._add(
+            (
+                self._index,
+                self._time_ns,
+                KEYS_DELETED,
+                keys,
+                self._versions(rows) if self._prefixes else (),
+                self._actor,
+            )
+        )
 
     def _versions(self, rows: Sequence[DirEntry]) -> Columns:
         """Those that are kept; all of these rows or none, by the room that is left."""
@@ -148,7 +162,7 @@ class Commit:
 
     def _catalog(self, form: int, old: Any, new: Any) -> None:
         was, now = _names(form, old), _names(form, new)
-        if old is not None and (new is None or was[2] != now[2]):
+        if old is not None and (new is None or was[_SERVICE_NAME] != now[_SERVICE_NAME]):
             # Also what passes to another service: who may see only one of the two learns nothing of the other.
             self._catalog_row(form, was, "delete", previous=old.status if form == CHECK else "")
             old = None
@@ -167,21 +181,25 @@ class Commit:
         self, form: int, names: tuple[str, ...], action: str,
         status: str = "", previous: str = "", output: str = "", changed: bytes = b"",
     ) -> None:  # fmt: skip
+        node, service_id, service_name, _ = names
         services: tuple[str, ...] = ()
-        if form == CHECK and not names[1]:
-            services = tuple(sorted({row.service.service for row in self._tables.services.scan(node_prefix(names[0]))}))
-        self._add(
-            (
-                *self._head, form, action == "delete", *names, status, previous, fold(names[0]), fold(names[2]),
-                action, output, changed, services, self._actor,
-            )
-        )  # fmt: skip
+        if form == CHECK and not service_id:
+            services = tuple(sorted({row.service.service for row in self._tables.services.scan(node_prefix(node))}))
+        head = self._index, self._time_ns, form, action == "delete"
+        folded = fold(node), fold(service_name)
+        self._add((*head, *names, status, previous, *folded, action, output, changed, services, self._actor))
 
     def _named(self, form: int, table: Table[Any], old: Any, new: Any) -> None:
         """A config entry or an ACL object."""
         if old is None and new is None:
             return
-        action, present = "create" if old is None else "delete" if new is None else "update", new or old
+        if old is None:
+            action = "create"
+        elif new is None:
+            action = "delete"
+        else:
+            action = "update"
+        present = new or old
         entry = previous = None
         if form == ACL:
             names, changed = fields.acl_names(table.name, present), fields.of_acl(old, new)
@@ -190,7 +208,9 @@ class Commit:
             if self._room > 0:
                 entry, was = (None if each is None else fields.config_body(each) for each in (new, old))
                 previous = None if was is None else (old.modify_index, was)
-        self._room -= self._add((*self._head, form, new is None, *names, action, changed, entry, previous, self._actor))
+        self._room -= self._add(
+            (self._index, self._time_ns, form, new is None, *names, action, changed, entry, previous, self._actor)
+        )
 
 
 def _names(form: int, row: Any) -> tuple[str, ...]:
@@ -250,80 +270,110 @@ def forgot(index: int, time_ns: int, key: bytes, actor: str, *, is_prefix: bool)
     return index, time_ns, RESTORE, False, scope, name, "", FORGET, b"", None, None, actor
 
 
-def key_action(row: Row) -> str:
-    """What a write did to its key; empty if a row of the first format does not tell."""
-    session, previous = row[5], row[8]
-    if previous is False:
+def key_action(row: KeySetRow) -> str:
+    """Return what a write did to its key, or "" if a row of the first format does not say."""
+    if row.previous_session is False:
         return ""
-    if session != (previous or ""):
-        return "lock" if session else "release"
-    return "create" if previous is None else "update"
+    if row.session != (row.previous_session or ""):
+        return "lock" if row.session else "release"
+    return "create" if row.previous_session is None else "update"
 
 
 def is_of_first_format(row: Row) -> bool:
-    """Whether a row was written by a release that knew no actors."""
-    return len(row) == _FIRST_LENGTHS.get(row[2])
+    """Return whether a row was written by a release that did not record actors."""
+    return len(row) == _FIRST_LENGTHS.get(row[FORM])
 
 
 def upgraded(row: Row) -> Row:
-    """A row of the first format in today's."""
-    if row[2] == KEY_SET:
-        return *row, None if row[6] is not None and row[7] is None else False, ""
-    if row[2] == KEYS_DELETED:
+    """Convert a row of the first format to the current format."""
+    if row[FORM] == KEY_SET:
+        written = as_key_set(row)
+        is_new = written.value is not None and written.previous is None
+        return *row, None if is_new else False, ""
+    if row[FORM] == KEYS_DELETED:
         return *row, ""
-    action = "delete" if row[3] else "" if row[2] != CHECK else "update" if row[9] else "create"
+    change = as_catalog(row)
+    if change.deleted:
+        action = "delete"
+    elif change.form == CHECK:
+        action = "update" if change.previous_status else "create"
+    else:
+        action = ""
     return *row, action, "", b"", (), ""
 
 
 def size_of(row: Row) -> int:
-    """About how many bytes a row holds."""
-    if row[2] == KEY_SET:
-        return ROW_BYTES + len(row[3]) + (0 if row[6] is None else len(row[6]) + (len(row[7][2]) if row[7] else 0))
-    if row[2] == KEYS_DELETED:
-        return ROW_BYTES + KEY_BYTES * len(row[3]) + sum(map(len, row[3])) + _bytes_of(row[4])
-    if row[2] & CATALOG:
-        return ROW_BYTES + sum(map(len, row[4:15])) + sum(map(len, row[15]))
-    return ROW_BYTES + sum(map(len, row[4:9])) + value_bytes_of((row,))
+    """Estimate how many bytes a row takes in memory."""
+    form = row[FORM]
+    if form == KEY_SET:
+        written = as_key_set(row)
+        size = ROW_BYTES + len(written.key)
+        if written.value is None:
+            return size
+        _, _, previous_value = written.previous or _NO_VERSION
+        return size + len(written.value) + len(previous_value)
+    if form == KEYS_DELETED:
+        deleted = as_keys_deleted(row)
+        return ROW_BYTES + KEY_BYTES * len(deleted.keys) + sum(map(len, deleted.keys)) + _bytes_of(deleted.previous)
+    if form & CATALOG:
+        return ROW_BYTES + sum(map(len, row[_CATALOG_TEXTS])) + sum(map(len, as_catalog(row).node_services))
+    return ROW_BYTES + sum(map(len, row[_NAMED_TEXTS])) + value_bytes_of((row,))
 
 
 def value_bytes_of(rows: Sequence[Row]) -> int:
-    """How many bytes the kept values of keys and the bodies of config entries have."""
+    """Return the total size of the key values and config entry bodies that these rows keep."""
     total = 0
     for row in rows:
-        if row[2] == KEY_SET:
-            if row[6] is not None:
-                total += len(row[6]) + (len(row[7][2]) if row[7] else 0)
-        elif row[2] == KEYS_DELETED and row[4]:
-            total += sum(map(len, filter(None, row[4][2])))
-        elif row[2] == CONFIG:
-            total += len(row[9] or b"") + (len(row[10][1]) if row[10] else 0)
+        if row[FORM] == KEY_SET:
+            if row[_VALUE] is not None:
+                _, _, previous_value = as_key_set(row).previous or _NO_VERSION
+                total += len(row[_VALUE]) + len(previous_value)
+        elif row[FORM] == KEYS_DELETED and row[_VERSIONS]:
+            _, _, values = row[_VERSIONS]
+            total += sum(map(len, filter(None, values)))
+        elif row[FORM] == CONFIG:
+            change = as_named(row)
+            _, previous_entry = change.previous or (0, b"")
+            total += len(change.entry or b"") + len(previous_entry)
     return total
 
 
 def _bytes_of(columns: Columns) -> int:
-    return VERSION_BYTES * len(columns[2]) + sum(map(len, filter(None, columns[2]))) if columns else 0
+    if not columns:
+        return 0
+    _, _, values = columns
+    return VERSION_BYTES * len(values) + sum(map(len, filter(None, values)))
 
 
-def deleted_version(row: Row, at: int) -> Version | None:
-    """The previous version of one key of a row of deleted keys, if it is kept."""
-    if not row[4] or row[4][2][at] is None:
+def deleted_version(row: KeysDeletedRow, at: int) -> Version | None:
+    """Return the previous version of the deleted key at position `at`, if it is kept."""
+    if not row.previous:
         return None
-    indexes, flags, values = row[4]
-    return indexes[at], flags[at], values[at]
+    indexes, flags, values = row.previous
+    return None if values[at] is None else (indexes[at], flags[at], values[at])
 
 
 def without_values(rows: Iterable[Row], keeps: Keeps | None) -> list[Row]:
-    """The rows, of either format, with the values that `keeps` allows; None: without any, also of config entries."""
+    """Return the rows, of either format, with only the key values that `keeps` allows.
+
+    If `keeps` is None, remove all values, including the bodies of config entries.
+    """
     kept = []
     for row in rows:
-        if row[2] == KEY_SET and not (keeps and keeps(row[0], row[3])):
-            kept.append((*row[:6], None, None, *row[8:]))
-        elif row[2] == KEYS_DELETED and row[4]:
-            pairs = zip(row[3], row[4][2], strict=True)
-            values = [value if keeps and keeps(row[0], key) else None for key, value in pairs]
-            kept.append((*row[:4], (*row[4][:2], values) if keeps else (), *row[5:]))
-        elif row[2] == CONFIG and keeps is None:
-            kept.append((*row[:9], None, None, *row[11:]))
+        if row[FORM] == KEY_SET and not (keeps and keeps(row[INDEX], row[KEY])):
+            kept.append((*row[:_VALUE], None, None, *row[_VALUE + 2 :]))  # the value and the previous version
+        elif row[FORM] == KEYS_DELETED and row[_VERSIONS]:
+            kept.append((*row[:_VERSIONS], _kept_versions(as_keys_deleted(row), keeps), *row[_VERSIONS + 1 :]))
+        elif row[FORM] == CONFIG and keeps is None:
+            kept.append((*row[:_ENTRY], None, None, *row[_ENTRY + 2 :]))  # the entry and the previous entry
         else:
             kept.append(row)
     return kept
+
+
+def _kept_versions(row: KeysDeletedRow, keeps: Keeps | None) -> Columns:
+    if keeps is None:
+        return ()
+    indexes, flags, values = row.previous
+    pairs = zip(row.keys, values, strict=True)
+    return indexes, flags, [value if keeps(row.raft_index, key) else None for key, value in pairs]

@@ -14,24 +14,35 @@ from pyconsul_agent.server.history import lookup
 from pyconsul_agent.server.history.fields import ACL_TYPES
 from pyconsul_agent.server.history.lookup import Condition, Wanted, beginning, exactly
 from pyconsul_agent.server.history.metadata import KeptValues
-from pyconsul_agent.server.history.rows import (
+from pyconsul_agent.server.history.row_types import (
     ACL,
+    ACTOR,
     CATALOG,
     CHECK,
     CONFIG,
     FORGET,
+    FORM,
     FORMS,
+    INDEX,
+    KEY,
     KEY_SET,
     KEYS,
     KEYS_DELETED,
     NODE,
     RESTORE,
     SERVICE,
+    TIME_NS,
+    CatalogRow,
+    KeySetRow,
+    NamedRow,
     Row,
     Version,
-    deleted_version,
-    key_action,
+    as_catalog,
+    as_key_set,
+    as_keys_deleted,
+    as_named,
 )
+from pyconsul_agent.server.history.rows import deleted_version, key_action
 from pyconsul_agent.state.store import node_prefix, raw
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
@@ -40,6 +51,8 @@ from pyconsul_agent.structs.history import HIDDEN, UNKNOWN, Change, ChangesReque
 RANGES_MAX = 256
 """A token with rules for more is looked up as if it could read all that lies between them."""
 _KINDS = {form: kind for kind, form in FORMS.items()}
+_OPS = {True: ("", "delete"), False: ("", "set")}
+"""The values of a request's `op` that select a row, by whether the row is a deletion."""
 
 
 class Selection:
@@ -97,8 +110,11 @@ class Selection:
                 watch.lookup(table, index, self._service)
             elif self.forms & form:
                 watch.prefix(table, node_prefix(request.node) if request.node else b"")
-        for table in ("config-entries",) * bool(self.forms & CONFIG) + (*ACL_TYPES,) * bool(self.forms & ACL):
-            watch.prefix(table, b"")
+        if self.forms & CONFIG:
+            watch.prefix("config-entries", b"")
+        if self.forms & ACL:
+            for table in ACL_TYPES:
+                watch.prefix(table, b"")
         return watch
 
     # --- blocks -------------------------------------------------------------------------------------------------------
@@ -125,8 +141,10 @@ class Selection:
             keys.append([exactly(lookup.KEY + request.key)])
         elif request.prefix or rights.keys.lowest < self._key_level:
             keys.append(_readable(lookup.KEY, rights.keys, self._key_level, request.prefix))
-        if keys and keys[0] and keys[0][-1][1].startswith(lookup.KEY):
-            self._keys = keys[0][0][0][1:], keys[0][-1][1][1:]
+        if keys and (ranges := keys[0]):
+            (low, _), (_, high) = ranges[0], ranges[-1]
+            if high.startswith(lookup.KEY):
+                self._keys = low.removeprefix(lookup.KEY), high.removeprefix(lookup.KEY)
         catalog: list[Condition] = [
             [exactly(letter + name)]
             for letter, name in ((lookup.SERVICE_FOLDED, self._service), (lookup.NODE_FOLDED, self._node))
@@ -151,51 +169,52 @@ class Selection:
         forms, means = self.forms, self._means
         if self._keys is not None:  # a key outside them needs no look at the rules
             low, high = self._keys
-            rows = [row for row in rows if row[2] != KEY_SET or low <= row[3] < high]
-        return [row for row in rows if row[2] & forms and (row[2] != KEY_SET or means(row[3]))]
+            rows = [row for row in rows if row[FORM] != KEY_SET or low <= row[KEY] < high]
+        return [row for row in rows if row[FORM] & forms and (row[FORM] != KEY_SET or means(row[KEY]))]
 
     def changes(self, row: Row, behind: bytes = b"") -> Iterator[Change]:
         """What the caller gets of a row; of deleted keys, those `behind` one."""
         request = self._request
-        if row[1] < request.since_ns or 0 < request.until_ns <= row[1]:
+        if row[TIME_NS] < request.since_ns or 0 < request.until_ns <= row[TIME_NS]:
             return
-        if self._actor not in (None, row[-1]):
-            if not row[-1] and not self.unattributed:
+        if self._actor not in (None, row[ACTOR]):
+            if not row[ACTOR] and not self.unattributed:
                 self.unattributed = any(self._visible(row, behind))
             return
         yield from self._visible(row, behind)
 
     def _visible(self, row: Row, behind: bytes) -> Iterator[Change]:
-        form = row[2]
+        form = row[FORM]
         if form == KEY_SET:
-            if self._means(row[3]):
-                yield self._key_set(row)
+            if self._means(row[KEY]):
+                yield self._key_set(as_key_set(row))
         elif form == KEYS_DELETED:
-            keys, head = row[3], self._head(row, "kv", "delete")
+            deletion, head = as_keys_deleted(row), self._head(row, "kv", "delete")
+            keys = deletion.keys
             for at in range(bisect_right(keys, behind), len(keys)):
                 if self._means(keys[at]):
-                    previous = self._previous(row, keys[at], deleted_version(row, at))
+                    previous = self._previous(row, keys[at], deleted_version(deletion, at))
                     yield Change(deleted=True, key=keys[at], **head, **previous)
-        elif self._request.op not in ("", "delete" if row[3] else "set"):
-            return
         elif form & CATALOG:
-            if self._means_catalog(row):
-                yield Change(
-                    deleted=row[3], node=row[4], service_id=row[5], service_name=row[6], check_id=row[7], status=row[8],
-                    previous_status=row[9], output=row[13], fields=row[14], **self._head(row, _KINDS[form], row[12]),
-                )  # fmt: skip
-        elif form == RESTORE and row[7] == FORGET:
-            if self._means_forget(row):
-                yield Change(type=row[4], name=row[5], **self._head(row, FORGET, FORGET))
-        elif self._means_named(row):
-            yield self._named(row)
+            registration = as_catalog(row)
+            if self._request.op in _OPS[registration.deleted] and self._means_catalog(registration):
+                yield self._catalog(registration)
+        else:
+            named = as_named(row)
+            if self._request.op not in _OPS[named.deleted]:
+                return
+            if form == RESTORE and named.action == FORGET:
+                if self._means_forget(named):
+                    yield Change(type=named.type, name=named.name, **self._head(row, FORGET, FORGET))
+            elif self._means_named(named):
+                yield self._named(named)
 
     def _head(self, row: Row, kind: str, action: str) -> dict[str, Any]:
-        actor = row[-1]
+        actor = row[ACTOR]
         is_shown = not actor or ":" in actor or self._rights.acl_read()
         return {
-            "index": row[0],
-            "time_ns": row[1],
+            "index": row[INDEX],
+            "time_ns": row[TIME_NS],
             "kind": kind,
             "action": action,
             "actor": actor if is_shown else HIDDEN,
@@ -208,62 +227,90 @@ class Selection:
     def _may_read(self, key: bytes) -> bool:
         return self._rights.keys.level(key) >= self._key_level
 
-    def _means_catalog(self, row: Row) -> bool:
-        rights, node, service = self._rights, row[4], row[6]
-        if self._node not in (b"", row[10]):
+    def _means_catalog(self, row: CatalogRow) -> bool:
+        rights, node = self._rights, row.node
+        if self._node and row.node_folded != self._node:
             return False
-        if self._service not in (b"", row[11]):
-            beside = row[15] if self._request.node_checks else ()
-            if not any(fold(name) == self._service and rights.service_read(name) for name in beside):
+        if self._service and row.service_folded != self._service:
+            on_node = row.node_services if self._request.node_checks else ()
+            if not any(fold(name) == self._service and rights.service_read(name) for name in on_node):
                 return False
-        return rights.node_read(node) and (not (service or row[2] == SERVICE) or rights.service_read(service))
+        has_service = bool(row.service_name) or row.form == SERVICE
+        return rights.node_read(node) and (not has_service or rights.service_read(row.service_name))
 
-    def _means_forget(self, row: Row) -> bool:
-        request, key = self._request, raw(row[5])
+    def _means_forget(self, row: NamedRow) -> bool:
+        request, key = self._request, raw(row.name)
         if request.kinds and FORGET not in request.kinds:
             return False
-        covers_request = row[4] == "prefix" and (request.key or request.prefix).startswith(key)
+        covers_request = row.type == "prefix" and (request.key or request.prefix).startswith(key)
         return self._means(key) or (self._may_read(key) and covers_request)
 
-    def _means_named(self, row: Row) -> bool:
-        kind, name, id_ = row[4:7]
-        if row[2] == RESTORE and not self._means_restores():
+    def _means_named(self, row: NamedRow) -> bool:
+        if row.form == RESTORE and not self._means_restores():
             return False
-        if self._request.type not in ("", kind) or self._name not in (b"", fold(name), fold(id_)):
+        if self._request.type not in ("", row.type) or self._name not in (b"", fold(row.name), fold(row.id)):
             return False
-        return row[2] != CONFIG or reads_config_entry(self._rights, kind, name)
+        return row.form != CONFIG or reads_config_entry(self._rights, row.type, row.name)
 
     def _means_restores(self) -> bool:
         request = self._request
         return "restore" in (request.kinds or ("restore",)) and not (request.key or request.prefix)
 
-    def _named(self, row: Row) -> Change:
-        entry, previous = row[9:11] if row[1] >= self.oldest_ns else (None, None)
+    def _catalog(self, row: CatalogRow) -> Change:
+        return Change(
+            deleted=row.deleted,
+            node=row.node,
+            service_id=row.service_id,
+            service_name=row.service_name,
+            check_id=row.check_id,
+            status=row.status,
+            previous_status=row.previous_status,
+            output=row.output,
+            fields=row.fields,
+            **self._head(row, _KINDS[row.form], row.action),
+        )
+
+    def _named(self, row: NamedRow) -> Change:
+        entry, previous = (row.entry, row.previous) if row.time_ns >= self.oldest_ns else (None, None)
+        previous_index, previous_entry = previous or (0, None)
         values = self._request.values
         return Change(
-            deleted=row[3], type=row[4], name=row[5], id=row[6], fields=row[8], has_value=entry is not None,
-            value=entry if values else None, previous_index=previous[0] if previous else 0,
-            previous_value=previous[1] if previous and values else None, **self._head(row, _KINDS[row[2]], row[7]),
-        )  # fmt: skip
+            deleted=row.deleted,
+            type=row.type,
+            name=row.name,
+            id=row.id,
+            fields=row.fields,
+            has_value=entry is not None,
+            value=entry if values else None,
+            previous_index=previous_index,
+            previous_value=previous_entry if values else None,
+            **self._head(row, _KINDS[row.form], row.action),
+        )
 
     def _shows_values(self, row: Row, key: bytes) -> bool:
-        return row[1] >= self.oldest_ns and self._kept.allows(row[0], key)
+        return row[TIME_NS] >= self.oldest_ns and self._kept.allows(row[INDEX], key)
 
-    def _key_set(self, row: Row) -> Change:
-        key, flags, session, value, previous, holder = row[3:9]
-        has_value = value is not None and self._shows_values(row, key)
+    def _key_set(self, row: KeySetRow) -> Change:
+        has_value = row.value is not None and self._shows_values(row, row.key)
+        holder = row.previous_session
         return Change(
-            key=key, flags=flags, session=session, has_value=has_value, is_new=holder is None,
-            value=value if has_value and self._request.values else None,
-            previous_session=holder if holder and holder != session else "",
-            **self._head(row, "kv", key_action(row)), **self._previous(row, key, previous),
-        )  # fmt: skip
+            key=row.key,
+            flags=row.flags,
+            session=row.session,
+            has_value=has_value,
+            is_new=holder is None,
+            value=row.value if has_value and self._request.values else None,
+            previous_session=holder if holder and holder != row.session else "",
+            **self._head(row, "kv", key_action(row)),
+            **self._previous(row, row.key, row.previous),
+        )
 
     def _previous(self, row: Row, key: bytes, version: Version | None) -> dict[str, Any]:
         if version is None or not self._shows_values(row, key):
             return {}
-        value = version[2] if self._request.values else None
-        return {"previous_index": version[0], "previous_flags": version[1], "previous_value": value}
+        index, flags, value = version
+        shown = value if self._request.values else None
+        return {"previous_index": index, "previous_flags": flags, "previous_value": shown}
 
 
 def _sees_restores(rights: Authorizer) -> bool:

@@ -20,7 +20,8 @@ from pyconsul_agent.server.history import journal as module
 from pyconsul_agent.server.history.folder import Folder
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.pages import Page, Reader
-from pyconsul_agent.server.history.rows import KEY_SET, KEYS_DELETED, Commit, deleted_version
+from pyconsul_agent.server.history.row_types import KEY_SET, KEYS_DELETED, as_keys_deleted
+from pyconsul_agent.server.history.rows import Commit, deleted_version
 from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.sim.disk import SimDisk, SimFiles
 from pyconsul_agent.sim.world import World
@@ -264,7 +265,8 @@ def test_a_transaction_around_a_large_deletion_gives_its_net_effect_and_bounded_
     stored = [row for block in blocks.decode(written(found, 10**6, 2)) for row in block.rows()]
     assert {row[2] for row in stored[1:]} == {KEYS_DELETED}
     assert [key for row in stored[1:] for key in row[3]] == [b"a", *(b"t/%04d" % n for n in range(3000) if n != 7)]
-    versions = [version for row in stored[1:] for at in range(len(row[3])) if (version := deleted_version(row, at))]
+    deletions = [as_keys_deleted(row) for row in stored[1:]]
+    versions = [version for row in deletions for at in range(len(row.keys)) if (version := deleted_version(row, at))]
     assert versions[2] == (1, 0, b"v" * 100) and 500 < len(versions) < 1000
 
 
