@@ -267,7 +267,7 @@ MUTANTS = (
     Mutant("journal_goes_on_after_a_restore", "server/history/journal.py", "self._leave_gap(index, missed_entries)", "pass", "journal"),
     Mutant("journal_goes_on_behind_a_lost_tail", "server/history/journal.py", "self._begin_anew(index, NOT_SEEN)", "pass", "journal"),
     Mutant("journal_of_another_log_is_believed", "server/history/journal.py", "if self._known > last_index:", "if False:", "journal"),
-    Mutant("journal_not_synced_for_a_snapshot", "server/history/journal.py", 'soon be gone."""\n        self._write_now(sync=True)', 'soon be gone."""\n        self._write_now()', "journal"),
+    Mutant("journal_not_synced_for_a_snapshot", "server/history/journal.py", 'recreate its rows."""\n        self._write_now(sync=True)', 'recreate its rows."""\n        self._write_now()', "journal"),
     Mutant("journal_passes_over_a_damaged_segment", "server/history/lookup.py", "if sum(block.size for block in found) != size:", "if False:", "journal"),
     Mutant("journal_believes_a_torn_write", "server/history/blocks.py", "while blocks and not blocks[-1].closes:", "while False:", "journal"),
     Mutant("journal_keeps_values_without_their_prefix", "server/history/folder.py", "if noted is None or not all(each.startswith(prefixes) for each in noted):", "if False:", "journal"),

@@ -17,7 +17,9 @@ from pyconsul_agent.wire.go.gotime import format_time
 
 
 class Style(NamedTuple):
-    """How changes are shown: with `values`; with the history in the IDs of events; config entries as `presented`."""
+    """How changes are rendered: whether with `values`, whether event IDs include `histories`, and for which Consul
+    version.
+    """
 
     values: bool
     histories: bool
@@ -34,7 +36,7 @@ def _text(key: bytes) -> str:
 
 
 def change_json(change: Change, style: Style) -> Ordered:
-    """One change."""
+    """Return the JSON form of one change."""
     shown = Ordered(
         Index=change.index, Time=_time(change.time_ns), Kind=change.kind, Op="delete" if change.deleted else "set",
         Action="delete" if change.deleted else change.action, Actor=change.actor or UNKNOWN,
@@ -89,7 +91,7 @@ def _add_config_entry(shown: Ordered, change: Change, style: Style) -> None:
 
 
 def plan_json(reply: RollbackReply, values: bool) -> Ordered:
-    """The answer to a rollback."""
+    """Return the JSON form of the response to a rollback."""
     steps = []
     for step in reply.steps or ():
         steps.append(shown := Ordered(Key=_text(step.key), Action=step.action))

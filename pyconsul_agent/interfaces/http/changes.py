@@ -1,4 +1,4 @@
-"""`/v1/changes`, our own routes: read the journal as pages or a stream, roll keys back, and erase past values."""
+"""The `/v1/changes` routes (not in Consul): read or stream the journal, roll back keys, and erase values."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ from pyconsul_agent.wire.go.gotypes import parse_uint, quote
 EVENT_STREAM = "text/event-stream"
 HEARTBEAT = duration(15.0)
 REST_ROWS = 1000
-"""Of a large commit, so many rows are in memory for one reader."""
+"""How many rows of a large commit are in memory for one reader."""
 FEW_ROWS = 16
-"""Are rendered without waiting for a turn."""
+"""Up to this many rows are rendered without yielding to the event loop."""
 NO_JOURNAL = "the server that answers keeps no journal: it is one of Consul, or of an earlier release"
 OLD_LEADER = "the leader runs Consul or an older pyconsul"
 NO_SUCH_EVENT = "the change that Last-Event-ID names is not among those that this token and query select"
@@ -76,7 +76,7 @@ class KeepBody(GoStruct):
 
 
 class Changes(ServerHandlers):
-    """The handler."""
+    """Handles the `/v1/changes` routes."""
 
     def __init__(self, caller: Caller, defaults: Defaults) -> None:
         super().__init__(caller, defaults)
@@ -97,7 +97,7 @@ class Changes(ServerHandlers):
         ]
 
     async def rollback(self, request: Request) -> Response:
-        """Make a tree of keys what it was at an index."""
+        """Restore a tree of keys to its state at an earlier index."""
         _refuse_others(request, "prefix", "index", "history", "dry-run", "cas", "values")
         query = request.query
         if "prefix" not in query or "index" not in query:
@@ -134,7 +134,7 @@ class Changes(ServerHandlers):
         return self._json(Ordered(Index=reply.index, Pending=reply.pending or ()), request)
 
     async def kept(self, request: Request) -> Response:
-        """The prefixes under which the journals keep the values of keys."""
+        """List the prefixes under which the journals keep the values of keys."""
         asked = DCSpecificRequest(**self._read_fields(request))
         try:
             reply = await read(self._caller, HISTORY_KEPT, asked, error_headers=False)
@@ -143,7 +143,7 @@ class Changes(ServerHandlers):
         return self._json(_kept_json(reply), request)
 
     async def keep(self, request: Request) -> Response:
-        """Replace these prefixes for all servers."""
+        """Replace the kept prefixes on all servers."""
         _refuse_others(request)
         body = decoded(request, KeepBody)
         if (body.prefixes is None and not body.reset) or (body.prefixes and body.reset):
@@ -157,7 +157,7 @@ class Changes(ServerHandlers):
         return self._json(_kept_json(reply), request, status=409 if reply.would_erase else 200)
 
     async def get(self, request: Request) -> Response:
-        """What changed in keys, the catalog, config entries and ACLs after an index."""
+        """List the changes to keys, the catalog, config entries and ACLs after an index."""
         streams = EVENT_STREAM in request.headers.get("accept", "").lower()
         asked = self._asked(request, streams)
         style = Style(asked.values, "history" in request.query, self._defaults.presented)
@@ -168,7 +168,8 @@ class Changes(ServerHandlers):
             except ConsulError as error:
                 if status_of(error) == HTTPStatus.FORBIDDEN:
                     raise
-                # A browser connects again after a stream that ends, and never after another status.
+                # A browser reconnects when a stream ends, but never after an error status. So report the error as an
+                # event.
                 return Response(200, _failure(error), EVENT_STREAM, dict(STREAM_HEADERS))
         else:
             reply = await self._call(_at_once(asked) if streams else asked)
@@ -183,7 +184,7 @@ class Changes(ServerHandlers):
         return Response(200, await self._rendered(form, reply, style), JSON, headers)
 
     async def _rendered(self, form: Form, reply: IndexedChanges, style: Style) -> bytes:
-        """Readers that wait for the same are given one reply, one after the other: it is rendered once."""
+        """Render a reply. Readers with the same query receive the same reply in turn, so it is rendered only once."""
         if rows_in(reply.changes) > FEW_ROWS:
             await self._pacer.turn()
         last = self._last.get(how := (form, style.values, style.histories))
@@ -192,6 +193,7 @@ class Changes(ServerHandlers):
         return last[1]
 
     def _asked(self, request: Request, streams: bool) -> ChangesRequest:
+        """Parse and validate the query parameters. Raises HTTPError."""
         refuse_namespaces(request)
         query, fields = request.query, read_fields(request, self._defaults)
         _refuse_repeated(request, SELECTORS)
@@ -222,7 +224,11 @@ class Changes(ServerHandlers):
         )  # fmt: skip
 
     async def _call(self, asked: ChangesRequest) -> IndexedChanges:
-        """Raises ConsulError. What a follower cannot vouch for is asked of the leader: it may only be behind."""
+        """Read changes from a server. Raises ConsulError.
+
+        If a follower cannot serve a stale read, ask the leader. The reader may have received its position from a server
+        that is further ahead, so that this follower is merely behind.
+        """
         try:
             reply = await read(self._caller, HISTORY_CHANGES, asked, error_headers=False)
         except UnknownMethod:
@@ -236,11 +242,11 @@ class Changes(ServerHandlers):
         return reply
 
     async def _rest(self, asked: ChangesRequest, cut: IndexedChanges) -> IndexedChanges:
-        """The next part of a commit that deleted more keys than fit into a reply."""
+        """Read the next part of a commit that deleted more keys than fit in one reply."""
         return await self._call(replace(_behind(asked, cut.index), history=cut.history, rest=cut.rest, limit=REST_ROWS))
 
     async def _resumed(self, asked: ChangesRequest, index: int, mark: bytes) -> IndexedChanges:
-        """The changes behind an event: behind commit `index`, or behind its change with this mark."""
+        """Read the changes after an event: after commit `index`, or after the change in it that has this mark."""
         if not mark:
             return await self._call(_behind(asked, index))
         reply = await self._call(replace(_behind(asked, index - 1), allow_stale=False))
@@ -258,7 +264,10 @@ class Changes(ServerHandlers):
         return reply
 
     async def _document(self, asked: ChangesRequest, reply: IndexedChanges, style: Style) -> AsyncIterator[bytes]:
-        """A large answer. Its parts are fetched as the client takes them; without its end it is no JSON."""
+        """Stream a large response, fetching each part when the client is ready for it.
+
+        After an error, the closing brackets are missing, so a client cannot mistake the response for a complete one.
+        """
         yield _line(_head(reply))[:-1] + b',"Changes":['
         comma = b""
         while True:
@@ -274,7 +283,7 @@ class Changes(ServerHandlers):
         yield b"]}"
 
     async def _stream(self, asked: ChangesRequest, reply: IndexedChanges, style: Style) -> AsyncIterator[bytes]:
-        """One event for each change, with an ID that resumes behind it."""
+        """Yield one server-sent event for each change, with an ID from which the stream can be resumed."""
         wait = min(asked.max_query_time, HEARTBEAT) if asked.max_query_time > 0 else HEARTBEAT
         asked = replace(asked, follows=True, newest=False, max_query_time=wait)
         while not reply.gone:
@@ -320,7 +329,7 @@ def _refuse_repeated(request: Request, names: tuple[str, ...]) -> None:
 
 
 def _refuse_others(request: Request, *names: str) -> None:
-    """A write whose `dry-run` or `cas` is misspelled must not be carried out."""
+    """Reject unknown parameters, so that a write with a misspelled `dry-run` or `cas` is not carried out."""
     refuse_namespaces(request)
     _refuse_repeated(request, names)
     for name, _ in request.query.pairs:
@@ -329,7 +338,7 @@ def _refuse_others(request: Request, *names: str) -> None:
 
 
 def _narrowing(request: Request, kinds: tuple[str, ...]) -> dict[str, Any]:
-    """The selectors that came with actors, as fields of a request. Raises HTTPError."""
+    """Parse the selectors that were added together with actors, as request fields. Raises HTTPError."""
     query = request.query
     texts = {name: query.get(name) for name in ("history", "type", "name", "op", "actor")}
     if texts["op"] not in ("", "set", "delete"):
@@ -348,7 +357,7 @@ def _narrowing(request: Request, kinds: tuple[str, ...]) -> dict[str, Any]:
 
 
 def _needs_actors(asked: ChangesRequest) -> bool:
-    """Whether the answer of a server that knows none of those selectors would be wrong, not only shorter."""
+    """Return whether a server that ignores the selectors of `_narrowing` would respond wrongly, not just partially."""
     narrows = asked.op or asked.actor or asked.since_ns or asked.until_ns
     return bool(narrows or {"config", "acl"} & {*(asked.kinds or ())})
 
@@ -415,7 +424,7 @@ def _events(reply: IndexedChanges, style: Style) -> bytes:
 
 
 def _event_pieces(reply: IndexedChanges, style: Style) -> Iterator[bytes]:
-    """The events of a reply, and its index unless the last of them has that as its ID."""
+    """Yield the events of a reply, followed by its index unless the last event already has that ID."""
     changes = reply.changes or ()
     history = b"@" + reply.history.encode() if style.histories and reply.history else b""
     if reply.unattributed:
@@ -428,20 +437,20 @@ def _event_pieces(reply: IndexedChanges, style: Style) -> Iterator[bytes]:
 
 
 def _event(change: Change, style: Style, history: bytes, *, ends: bool) -> bytes:
-    """`ends`: the change is the last of its commit."""
+    """Render one event. `ends` says whether the change is the last of its commit."""
     inside = b"" if ends else b"-" + _mark(change)
     return b"id: %d%s%s\ndata: %s\n\n" % (change.index, inside, history, _line(change_json(change, style)))
 
 
 def _mark(change: Change) -> bytes:
-    """What tells a change from the others of its commit, on every server. A count would vary with rights."""
+    """Return a hash that identifies a change within its commit on every server. A position would depend on the ACLs."""
     names = (change.type, change.name, change.id) if change.type else (change.node, change.service_id, change.check_id)
     text = change.key or ascii((change.kind, change.deleted, *names)).encode()
     return hashlib.blake2s(text, digest_size=MARK_BYTES).hexdigest().encode()
 
 
 def _position(event_id: str) -> tuple[int, bytes]:
-    """The index of an event's ID, and its mark if it has one."""
+    """Parse an event ID into its index and its mark, which may be empty."""
     number, has_mark, mark = event_id.partition("-")
     index = _number(number, "Last-Event-ID")
     if has_mark and not (index and len(mark) == 2 * MARK_BYTES and mark.isascii()):

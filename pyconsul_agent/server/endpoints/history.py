@@ -1,4 +1,4 @@
-"""History.*: reads of the journal of changes, the rollback of a tree, and forgetting. Ours."""
+"""The History.* RPCs, which Consul does not have: read the journal, roll back a tree of keys, and forget values."""
 
 from __future__ import annotations
 
@@ -47,16 +47,17 @@ DISABLED = "the server keeps no journal (history.enabled is false)"
 OTHER_HISTORY = "the position is of another history: the cluster was built anew or recovered, or its journal was lost"
 UNKNOWN_HISTORY = "the server cannot tell whether the position is of its history: its journal began at a snapshot"
 ERASE_WAIT_S = 20.0
-"""For one server to erase forgotten values; it reads all its segments for that."""
+"""How long one server may take to erase forgotten values, for which it reads all its segments."""
 ERASE_POLL_S = 0.05
 CONFIRM_WAIT_S = ERASE_WAIT_S + 2.0
 
 
 class History:
-    """`last_index` is the end of raft's log; `settled` is False while a restore may yet be taken back.
+    """Serves the History.* RPCs.
 
-    `servers` are the names of those that may have a journal, by ID; `prove` waits until this leader's state is current.
-    `lists`: the names of keys take `key:list` (`acl.enable_key_list_policy`).
+    `last_index` returns the end of the raft log. `settled` returns False while a restore may still be undone. `servers`
+    maps the ID of each server that may have a journal to its name. `prove` waits until this leader's state is current.
+    If `lists` is true, seeing key names requires `key:list` (`acl.enable_key_list_policy`).
     """
 
     def __init__(
@@ -93,7 +94,7 @@ class History:
         self._lists = lists
 
     def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
+        """Return the RPC methods of this service."""
         return [
             Endpoint(methods.HISTORY_CHANGES, self.changes, judges=True),
             Endpoint(methods.HISTORY_FORGET, self.forget),
@@ -134,7 +135,7 @@ class History:
         return nobody_has(reason, silent) if self._peers.others() and reason != OTHER_HISTORY else reason
 
     async def _own_changes(self, request: ChangesRequest, who: ResolvedToken) -> IndexedChanges:
-        """The changes behind an index in this server's journal; waits for one if the request says so."""
+        """Return the selected changes from this server's journal. A blocking request waits for the first one."""
         if self._parts is None:
             return self._blocking.finish(IndexedChanges(gone=DISABLED, disabled=True))
         journal, reader = self._parts
@@ -146,9 +147,14 @@ class History:
 
         def untouched_so_far() -> None:
             nonlocal after
-            after = max(after, journal.applied())  # during a commit: the entry before it
+            # This runs inside the commit that wakes the reader, when `applied` is still the entry before it. No earlier
+            # commit touched the watch set, so the reader can skip them all. Otherwise, a reader that waited for long
+            # could find that its position had expired in the meantime, although it missed nothing.
+            after = max(after, journal.applied())
 
         while True:
+            # A restore may start during any await of this loop. So check on every round that none is in progress, and
+            # that the reader's position still belongs to this log.
             if not self._settled():
                 raise RPCError(RESTORING)
             if reason := self._not_of_this_log(journal, request):
@@ -161,7 +167,9 @@ class History:
                     return self._gone(journal, _dropped(journal))
             elif page.changes or selection.unattributed or not waits:
                 return self._reply(journal, page, request, max(after, through))
-            elif through == journal.head:  # else commits came while segments were read
+            # Sleep only if nothing was committed while the page was read from disk. Such a commit came before the watch
+            # was registered, so it would not wake this reader. In that case, read again instead.
+            elif through == journal.head:
                 after = max(after, through)
                 waits = await self._blocking.sleep(request, selection.watch(), deadline, untouched_so_far)
             else:
@@ -171,10 +179,10 @@ class History:
         return Selection(request, rights, journal.values, journal.oldest_ns, lists=self._lists)
 
     def _not_of_this_log(self, journal: Journal, request: ChangesRequest) -> str:
-        """Why the request's position cannot be one of this server's log; empty if it can."""
+        """Return why the request's position does not belong to this server's log, or "" if it may."""
         if request.after > self._last_index():
             return f"index {request.after} is in the future: the log ends at {self._last_index()}"
-        # The rest of one commit crosses no gap.
+        # A request for the rest of one commit cannot cross a gap.
         if request.follows and not request.rest and request.after < journal.complete_after and journal.has_gap:
             return _dropped(journal)
         if request.follows and request.history and not journal.terms.has(request.history, request.after):
@@ -205,9 +213,11 @@ class History:
     # --- the way back -------------------------------------------------------------------------------------------------
 
     async def rollback(self, request: RollbackRequest) -> RollbackReply:
-        """Make a tree what it was, by one transaction that compares the index of each key."""
+        """Restore a tree of keys to its state at an earlier index, in one transaction of check-and-set operations."""
         await self._prove()
-        # The plan is of this moment: what is written while the journal is read makes the transaction fail.
+        # Freeze the keys before reading the journal. A client may write a key while the journal is being read. The
+        # operations compare each key's index with this frozen state, so that write makes the transaction fail and is
+        # not overwritten.
         keys, index, generation = self._store.tables.kvs.frozen(), self._applied(), self._store.generation
         asked = ChangesRequest(
             token=request.token,
@@ -221,6 +231,7 @@ class History:
         own = Plan()
         gone = await self._collect(own, asked, index)
         plan, silent = await self._completed(None if gone else own, asked, index)
+        # If a snapshot was restored while the journals were read, the plan describes a state that no longer exists.
         if self._store.generation != generation or not self._settled():
             raise RPCError(RESTORING)
         if plan is None:
@@ -272,7 +283,7 @@ class History:
         return plan
 
     async def _collect(self, plan: Plan, asked: ChangesRequest, through: int) -> str:
-        """Give the plan all changes under the prefix; why not, if some are gone."""
+        """Add all changes under the prefix to the plan. Returns why some are gone, or "" if none is."""
         if self._parts is None:
             return DISABLED
         journal, reader = self._parts
@@ -292,7 +303,7 @@ class History:
     # --- forgetting ---------------------------------------------------------------------------------------------------
 
     async def forget(self, request: ForgetRequest) -> ForgetReply:
-        """Commit an empty transaction whose note names the key, and hear from each server that it has erased it."""
+        """Commit an empty transaction whose note names the key, and wait until each server has erased its values."""
         if not request.key:
             raise RPCError("Must provide key")
         with acting_as(actor := current_actor(), forgets=request.key):
@@ -304,7 +315,7 @@ class History:
         return ForgetReply(index=index, pending=await self._unconfirmed(request.token))
 
     async def forget_tree(self, request: ForgetRequest) -> ForgetReply:
-        """As `forget`, for all keys with a prefix."""
+        """Like `forget`, for all keys with a prefix."""
         actor = current_actor()
         with acting_as(forget_tree_note(actor, request.key)):
             await propose(
@@ -315,7 +326,10 @@ class History:
         return ForgetReply(index=index, pending=await self.unconfirmed_prefixes(request.token))
 
     async def unconfirmed_prefixes(self, token: str) -> tuple[str, ...]:
-        """As `_unconfirmed`, for a command about prefixes. A server of 0.3.0 ignores that, but would confirm it."""
+        """Like `_unconfirmed`, for a command about prefixes.
+
+        Servers of release 0.3.0 always count as unconfirmed: they ignore such a command, but would confirm it.
+        """
         older = {server.name for server in self._peers.others() if HISTORY_PREFIXES not in server.abilities}
         return tuple(sorted(older.union(await self._unconfirmed(token))))
 
@@ -339,7 +353,7 @@ class History:
             return False
 
     async def head(self, request: JournalHeadRequest) -> JournalHead:
-        """Where this server's own journal is."""
+        """Return the position of this server's journal, after waiting for it to erase values up to `erased_through`."""
         if self._parts is None:
             return JournalHead(has_erased=True)
         journal, through, loop = self._parts[0], request.erased_through, asyncio.get_running_loop()
@@ -357,7 +371,7 @@ def _dropped(journal: Journal) -> str:
 async def _fill(
     page: Page, reader: Reader, journal: Journal, request: ChangesRequest, after: int, through: int
 ) -> bool:
-    """False if changes that belong into the page are gone."""
+    """Fill the page in the requested direction. Returns False if changes that belong in it are gone."""
     if not request.newest:
         return await reader.forward(page, after if request.follows else journal.since, through)
     await reader.backward(page, after, through)

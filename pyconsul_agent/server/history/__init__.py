@@ -1,4 +1,5 @@
 """The journal of changes: what each commit did to keys, nodes, services and checks (docs/guides/history.md).
 
-Begin with `rows`, then `journal`, which stores them as `blocks` in a `folder`. `pages` reads them.
+Start with `row_types` and `rows`. `journal` stores the rows as `blocks` in the files of a `folder`, and `pages` reads
+them.
 """

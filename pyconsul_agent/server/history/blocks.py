@@ -1,9 +1,10 @@
-"""The bytes of a segment of the journal: blocks of rows, each with a checksum. Pure.
+"""The file format of a journal segment: blocks of rows, each with a checksum. Pure.
 
     length (4) | CRC-32 (4) | index (8) | forms (1) | closes (1) | rows, as a msgpack array
 
-`index` is that of the block's last row. The last block of a write `closes` it, and its index says up to where the
-segment is complete. What follows the last closing block that can be read does not count.
+`index` is the index of the block's last row. The last block of a write has `closes` set, and its index says up to where
+the segment is complete. Anything after the last readable closing block is ignored, so a write that a crash interrupted
+has no effect.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ from pyconsul_agent.server.history.row_types import (
 from pyconsul_agent.server.history.rows import Keeps, is_of_first_format, size_of, upgraded, without_values
 
 BLOCK_BYTES = 256 * 1024
-"""By `size_of`. A block is packed and unpacked in one piece, which holds the interpreter's lock."""
+"""The target size of a block, by `size_of`. Packing or unpacking a block holds the GIL throughout."""
 BLOCK_ROWS = 32
-"""Few, since a reader unpacks a whole block for one row."""
+"""Kept small, because a reader must unpack a whole block to get one row."""
 SEALED_BYTES_MAX = 64 * 1024 * 1024
 
 _FRAME = struct.Struct(">II")
@@ -36,7 +37,7 @@ FRAME_BYTES = _FRAME.size
 
 
 class Block(NamedTuple):
-    """Rows that are still packed."""
+    """A block whose rows have not been unpacked yet."""
 
     last: int
     forms: int
@@ -45,11 +46,11 @@ class Block(NamedTuple):
 
     @property
     def size(self) -> int:
-        """In its file."""
+        """The number of bytes that the block takes in its file."""
         return _FRAME.size + _HEAD.size + len(self.packed)
 
     def rows(self) -> Sequence[Row]:
-        """Raises DecodeError."""
+        """Unpack the rows, in the current format. Raises DecodeError."""
         rows: Sequence[Row] = _unpacked(self.packed)
         return [*map(upgraded, rows)] if rows and is_of_first_format(rows[0]) else rows
 
@@ -62,7 +63,7 @@ def _unpacked(data: bytes) -> Any:
 
 
 def runs(rows: Iterable[Row]) -> Iterator[Sequence[Row]]:
-    """`rows` in pieces of at most about `BLOCK_BYTES`; at least one."""
+    """Split `rows` into runs of at most about `BLOCK_BYTES`. Always yields at least one run, which may be empty."""
     run: list[Row] = []
     size = 0
     for row in rows:
@@ -75,7 +76,10 @@ def runs(rows: Iterable[Row]) -> Iterator[Sequence[Row]]:
 
 
 def of_write(rows: Sequence[Row], size: int, through: int) -> list[tuple[Block, Sequence[Row]]]:
-    """One write: all rows up to index `through` that the segment does not have yet; `size` is their `size_of`."""
+    """Return the blocks of one write, each with its rows.
+
+    `rows` are all rows up to index `through` that the segment lacks, and `size` is their total `size_of`.
+    """
     large = runs(rows) if size > 2 * BLOCK_BYTES else (rows,)
     *first, last = [run[at : at + BLOCK_ROWS] for run in large for at in range(0, len(run), BLOCK_ROWS)] or [rows]
     return [
@@ -90,7 +94,7 @@ def _block(rows: Sequence[Row], last: int, *, closes: bool) -> Block:
 
 
 def encode(blocks: Iterable[Block]) -> bytes:
-    """As they are in a file."""
+    """Return the bytes of these blocks as they are stored in a file."""
     return b"".join(_framed(_HEAD.pack(block.last, block.forms, block.closes) + block.packed) for block in blocks)
 
 
@@ -99,7 +103,7 @@ def _framed(body: bytes) -> bytes:
 
 
 def readable(data: bytes) -> list[Block]:
-    """The blocks at the beginning of `data`."""
+    """Return the blocks in `data` up to the first one that is incomplete or damaged."""
     blocks: list[Block] = []
     at, view = 0, memoryview(data)
     while at + _FRAME.size <= len(data):
@@ -114,7 +118,7 @@ def readable(data: bytes) -> list[Block]:
 
 
 def decode(data: bytes) -> list[Block]:
-    """The blocks of the complete writes at the beginning of `data`."""
+    """Return the blocks of the complete writes at the start of `data`."""
     blocks = readable(data)
     while blocks and not blocks[-1].closes:
         blocks.pop()
@@ -122,7 +126,7 @@ def decode(data: bytes) -> list[Block]:
 
 
 def scrubbed(data: bytes, keeps: Keeps | None) -> bytes:
-    """A segment with the values that `without_values` leaves, and without what cannot be read. Raises DecodeError."""
+    """Rewrite a segment with only the values that `keeps` allows, and drop its unreadable tail. Raises DecodeError."""
     return encode(
         _block(without_values(_unpacked(block.packed), keeps), block.last, closes=block.closes)
         for block in decode(data)
@@ -130,19 +134,19 @@ def scrubbed(data: bytes, keeps: Keeps | None) -> bytes:
 
 
 def sealed(value: object) -> bytes:
-    """Any plain value with length and checksum, for the files beside the segments."""
+    """Encode a plain value with a length and a checksum, for index and metadata files."""
     return _framed(msgpack.packb(value))
 
 
 def sealed_size(frame: bytes) -> int:
-    """The size of a sealed value by its first `FRAME_BYTES`. Raises DecodeError."""
+    """Return the size of a sealed value, given its first `FRAME_BYTES`. Raises DecodeError."""
     if len(frame) < _FRAME.size or (length := int(_FRAME.unpack_from(frame)[0])) > SEALED_BYTES_MAX:
         raise DecodeError("a damaged frame")
     return _FRAME.size + length
 
 
 def unsealed(data: bytes) -> Any:
-    """The value of `sealed`, with tuples for lists. Raises DecodeError."""
+    """Decode the result of `sealed`. Lists are returned as tuples. Raises DecodeError."""
     body = data[_FRAME.size :]
     if data[: _FRAME.size] != _FRAME.pack(len(body), zlib.crc32(body)):
         raise DecodeError("a wrong checksum")

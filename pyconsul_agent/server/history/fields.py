@@ -12,7 +12,7 @@ from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
 
 FIELD_BYTES_MAX = 4096
-"""A field whose old and new value take more is only named."""
+"""If a field's old and new values are larger than this, only its name is recorded."""
 ACL_TYPES = {
     "acl-tokens": "token",
     "acl-policies": "policy",
@@ -20,29 +20,32 @@ ACL_TYPES = {
     "acl-binding-rules": "binding-rule",
     "acl-auth-methods": "auth-method",
 }
-"""By table."""
+"""The type of ACL object in each table."""
 
 _NEVER = frozenset({"SecretID", "Hash", "CreateIndex", "ModifyIndex", "CreateTime"})
 _TOLD_ELSEWHERE = frozenset({"Status", "Output", "ID", "AccessorID", "CheckID"})
 _ONLY_NAMED = frozenset({"Proxy", "Connect", "Definition", "Config"})
-"""They may hold credentials."""
+"""Fields that may contain credentials. Their values are never recorded."""
 _LINKS = frozenset({"Policies", "Roles"})
 
 
 def of_registration(old: Any, new: Any) -> bytes:
-    """Of a node, an instance or a check."""
+    """Return the diff of a node, a service instance or a check."""
     changed = _changed(old, new, _NEVER | {"Status", "Output"})
     return _listed([_field(*each) for each in changed])
 
 
 def of_acl(old: Any, new: Any) -> bytes:
-    """One of the two may be None."""
+    """Return the diff of an ACL object. Either `old` or `new` may be None."""
     changed = _changed(old, new, _NEVER | _TOLD_ELSEWHERE)
     return _listed([_field(name, _by_name(name, was), _by_name(name, now)) for name, was, now in changed])
 
 
 def of_config_entry(old: Any, new: Any) -> bytes:
-    """One of the two may be None. Only the actions of intentions are shown: other contents are kept as values."""
+    """Return the diff of a config entry. Either `old` or `new` may be None.
+
+    Only the actions of intentions are shown. Other fields are only named, because the whole entry is kept as a value.
+    """
     found: list[bytes] = []
     skipped = _NEVER
     if kind_of(new or old) == "service-intentions":
@@ -56,17 +59,17 @@ def of_config_entry(old: Any, new: Any) -> bytes:
 
 
 def config_names(entry: Any) -> tuple[str, str, str]:
-    """Type, name and ID."""
+    """Return the type, name and ID of a config entry."""
     return kind_of(entry), name_of(entry), ""
 
 
 def config_body(entry: Any) -> bytes | None:
-    """An entry as it is kept; None for the kind that holds a private key."""
+    """Encode an entry for the journal. Returns None for the kind that contains a private key."""
     return None if kind_of(entry) == INLINE_CERTIFICATE else msgpack.encode(ConfigEntryResponse(entry=entry))
 
 
 def acl_names(table: str, row: Any) -> tuple[str, str, str]:
-    """Type, name and ID."""
+    """Return the type, name and ID of an ACL object."""
     match kind := ACL_TYPES[table]:
         case "token":
             return kind, row.description, row.accessor_id
@@ -78,7 +81,7 @@ def acl_names(table: str, row: Any) -> tuple[str, str, str]:
 
 
 def _changed(old: Any, new: Any, skipped: frozenset[str]) -> list[tuple[str, Any, Any]]:
-    """Go's name, old and new value of each field that differs. Nothing and an empty value are the same."""
+    """Return the Go name, old value and new value of each changed field. None equals an empty value."""
     found = []
     for each in fields(old if new is None else new):
         name, was, now = each.metadata.get("wire"), getattr(old, each.name, None), getattr(new, each.name, None)

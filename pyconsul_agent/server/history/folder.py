@@ -1,12 +1,15 @@
-"""The files of the journal: in a folder, or in memory for a server without data directory.
+"""The journal's files, in a directory, or in memory for a server without a data directory.
 
-A segment's name says behind which index it begins, when, and its format. It ends where the next one begins, so a start
-reads only the last. Beside it lies its index. The file `prefixes` says under which prefixes the segments may hold
-values; `terms` and `floors` are those of `metadata`. `setting` is a copy of the cluster's setting, which a start needs
-before the state is loaded.
+A segment's name contains the index after which it starts, its start time, and its format. A segment ends where the next
+one starts, so only the last is read at startup. Each segment has an index file next to it. The other files are:
 
-The file `gaps` lists the indexes at which a snapshot replaced the state. The file of the segment before a gap ends one
-index early. Without that list, as in an earlier release, the segment counts as damaged, so no reader crosses the gap.
+* `prefixes`: the prefixes under which the segments may contain values.
+* `terms` and `floors`: see `metadata`.
+* `setting`: a copy of the cluster's setting, which is needed at startup before the state is loaded.
+* `gaps`: the indexes at which a snapshot replaced the state.
+
+The file of the segment before a gap ends one index early. An earlier release, which ignores `gaps`, therefore treats
+that segment as damaged, so none of its readers crosses the gap either.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ _NAME = patterns.pattern(r"(\d{20})-(\d{1,19})\.v([12])")
 
 
 class Segment(MutableRecord, eq=False):
-    """The changes behind index `after`, up to `through`. The folder keeps the sizes."""
+    """The changes with an index in (`after`, `through`]. `Folder` maintains the sizes."""
 
     after: int
     began_ns: int
@@ -49,10 +52,10 @@ class Segment(MutableRecord, eq=False):
     has_rows: bool = False
     format: int = FORMAT
     value_bytes: int = 0
-    """The part of `size` that is values; 0 until the segment has been written or indexed."""
+    """The part of `size` taken by values. It is 0 until the segment has been written or indexed."""
     index_bytes: int = 0
     newest_ns: int | None = None
-    """The time of its newest row, once `Folder.is_older` has looked."""
+    """The time of its newest row, once `Folder.is_older` has read it."""
     ends_at_gap: bool = False
     """Whether a snapshot replaced the state at `through`."""
 
@@ -72,7 +75,7 @@ class Segment(MutableRecord, eq=False):
 
 
 class SegmentLost(OSError):
-    """The file of a segment is no longer what was written to it."""
+    """A segment's file was removed or changed by another program."""
 
     def __init__(self, segment: Segment) -> None:
         super().__init__(f"{segment.name} was removed or changed")
@@ -80,7 +83,7 @@ class SegmentLost(OSError):
 
 
 class Found(NamedTuple):
-    """The wanted blocks of a segment, which was complete up to `through`; None if it is damaged."""
+    """The wanted blocks of a segment, which was complete up to `through`. `blocks` is None if it is damaged."""
 
     segment: Segment
     through: int
@@ -88,7 +91,7 @@ class Found(NamedTuple):
 
 
 class Storage(Protocol):
-    """What the journal needs of `env.base.Files`."""
+    """The part of `env.base.Files` that the journal needs."""
 
     def is_dir(self, path: str) -> bool: ...
     def list_dir(self, path: str) -> list[str]: ...
@@ -104,7 +107,7 @@ class Storage(Protocol):
 
 
 class MemoryStorage:
-    """One folder that begins empty and ends with the process."""
+    """A single in-memory directory, which starts empty and is lost when the process exits."""
 
     def __init__(self) -> None:
         self._files: dict[str, bytearray] = {}
@@ -121,7 +124,7 @@ class MemoryStorage:
         return sorted(name.rpartition("/")[2] for name in self._files)
 
     def make_dirs(self, path: str) -> None:
-        """A folder is there when a file is in it."""
+        """Do nothing: the directory exists as soon as it contains a file."""
 
     def read(self, path: str) -> bytes:
         return bytes(self._file(path))
@@ -142,26 +145,30 @@ class MemoryStorage:
         self._files.clear()
 
     def sync_dir(self, path: str) -> None:
-        """Nothing here is durable."""
+        """Do nothing: memory is not durable."""
 
     def size(self, path: str) -> int:
         return len(self._file(path))
 
 
 async def at_once(work: Callable[[], T]) -> T:
-    """The worker for a `MemoryStorage`."""
+    """Run `work` immediately. This is the worker for a `MemoryStorage`."""
     return work()
 
 
 class Folder:
-    """Files that only their owner can read. All work is done on `worker`, in the order of the calls; raises OSError."""
+    """Reads and writes the journal's files, which only their owner can read.
+
+    All file access runs on `worker`, in the order of the calls, so a read never overlaps a write. Methods raise
+    OSError.
+    """
 
     def __init__(self, files: Storage, path: str, worker: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
         self._files = files
         self._path = path
         self._worker = worker
         self._indexes: dict[Segment, SegmentIndex] = {}
-        """Only the worker touches it."""
+        """Accessed only by the worker."""
 
     async def _do(self, work: Callable[[], T]) -> T:
         result: T = await self._worker(work)
@@ -183,7 +190,7 @@ class Folder:
     # --- the start ----------------------------------------------------------------------------------------------------
 
     async def load(self) -> tuple[list[Segment], Sequence[Term], dict[bytes, int]]:
-        """The segments, oldest first, and what `save` was given."""
+        """Return the segments, oldest first, and the terms and floors that were last saved."""
         return await self._do(self._load)
 
     async def load_setting(self) -> Sequence[Any]:
@@ -198,10 +205,14 @@ class Folder:
             segment.ends_at_gap = following.after in gaps
         if segments:
             last = segments[-1]
-            self._files.append(self._file(last), b"", sync=True)  # later segments will build on it
+            # The previous process may have exited without syncing this segment. If a new segment were synced first and
+            # the power then failed, this one would lose its end while the next one's name claimed that it is complete.
+            self._files.append(self._file(last), b"", sync=True)
             written = blocks.decode(self._files.read(self._file(last)))
             last.through = written[-1].last if written else last.after
-            if last.through + 1 in gaps:  # it may claim entries that this server has never applied
+            # The server stopped after it closed this segment at a gap, but before it created the next one. The
+            # segment's end covers the entries that the snapshot skipped, which this server never applied.
+            if last.through + 1 in gaps:
                 raise OSError("the server stopped while a snapshot replaced its state")
         for segment in segments:
             with contextlib.suppress(OSError, DecodeError):  # the index is made again
@@ -228,7 +239,10 @@ class Folder:
         return segments
 
     def _saved(self, name: str) -> Sequence[Any]:
-        """Nothing if the file is missing or damaged: then positions are refused, and values kept from now on."""
+        """Return the contents of a metadata file, or nothing if it is missing or damaged.
+
+        Losing one is safe: readers' positions are refused, and values are kept only from now on.
+        """
         try:
             saved: Sequence[Any] = blocks.unsealed(self._read_if_there(name) or b"")
         except DecodeError:
@@ -244,7 +258,7 @@ class Folder:
             self._files.write_atomic(f"{self._path}/{name}", data)
 
     async def save(self, terms: Sequence[Term], floors: Mapping[bytes, int]) -> None:
-        """Durably."""
+        """Store the terms and floors durably."""
         for name, value in ((FLOORS_FILE, sorted(floors.items())), (TERMS_FILE, terms)):
             await self._do(partial(self._note, name, blocks.sealed(value)))
 
@@ -253,11 +267,11 @@ class Folder:
         await self._do(partial(self._note, SETTING_FILE, blocks.sealed((index, text))))
 
     async def save_gaps(self, indexes: Sequence[int]) -> None:
-        """Store the gaps durably. Comes before the write that ends a segment at one."""
+        """Store the gaps durably. Call this before the write that ends a segment at a gap."""
         await self._do(partial(self._note, GAPS_FILE, blocks.sealed(indexes)))
 
     async def append(self, segment: Segment, rows: Sequence[Row], size: int, through: int, *, sync: bool) -> None:
-        """Add to a segment, which may be new, as `blocks.of_write` does. Also raises SegmentLost."""
+        """Append rows to a segment, creating it if necessary. See `blocks.of_write`. May raise SegmentLost."""
 
         def write() -> None:
             made = blocks.of_write(rows, size, through)
@@ -267,7 +281,8 @@ class Folder:
             else:
                 self._files.make_dirs(self._path)
                 self._indexes[segment] = GrowingIndex()
-            index = self._indexes.pop(segment, None)  # after a failure it is made from the file
+            # If the write fails, the index stays removed and is later rebuilt from the file.
+            index = self._indexes.pop(segment, None)
             self._files.append(self._file(segment), data, sync=sync)
             self._require_size(segment, segment.size + len(data))
             if sync:
@@ -281,14 +296,19 @@ class Folder:
         await self._do(write)
 
     def _require_size(self, segment: Segment, size: int) -> None:
-        """An append would make a file anew that was removed, with only the later changes in it."""
+        """Raise SegmentLost unless the segment's file has the expected size.
+
+        If another program removes the file, the next append recreates it with only the later changes, and readers would
+        silently miss the earlier ones. The removal can also happen between a check and the append, so `append` checks
+        both before and after writing.
+        """
         with contextlib.suppress(FileNotFoundError):
             if self._files.size(self._file(segment)) == size:
                 return
         raise SegmentLost(segment)
 
     async def remove(self, segments: Sequence[Segment]) -> None:
-        """Durably."""
+        """Remove segments and their indexes durably."""
 
         def remove() -> None:
             for segment in segments:
@@ -301,13 +321,13 @@ class Folder:
         await self._do(remove)
 
     async def clear(self) -> None:
-        """Remove everything, also what `load` cannot read."""
+        """Remove all files, including those that `load` cannot read."""
         await self._do(lambda: self._files.remove_tree(self._path) if self._files.is_dir(self._path) else None)
 
     # --- erasing values -----------------------------------------------------------------------------------------------
 
     async def keep_only(self, segments: Sequence[Segment], prefixes: tuple[bytes, ...]) -> None:
-        """Erase the values that `prefixes` do not cover. Comes before the first `append`."""
+        """Erase the values that `prefixes` do not cover. Call this before the first `append`."""
         noted = _noted(await self._do(partial(self._read_if_there, PREFIXES_FILE)))
         if noted is None or not all(each.startswith(prefixes) for each in noted):
             for segment in segments:
@@ -315,7 +335,7 @@ class Folder:
         await self._do(partial(self._note, PREFIXES_FILE, b"".join(each.hex().encode() + b"\n" for each in prefixes)))
 
     async def erase(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
-        """The values of these keys, up to the index of each."""
+        """Erase the values of these keys, up to the index of each."""
         await self._do(partial(self._scrub, segment, lambda index, key: index > forgotten.get(key, 0), [*forgotten]))
 
     async def erase_prefixes(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
@@ -331,11 +351,11 @@ class Folder:
         await self._do(partial(self._scrub, segment, lambda index, key: index > through))
 
     async def erase_all(self, segment: Segment) -> None:
-        """Every value."""
+        """Erase every value in a segment."""
         await self._do(partial(self._scrub, segment, None))
 
     async def is_older(self, segment: Segment, time_ns: int) -> bool:
-        """Whether all rows of a segment that has ended are from before that time; of a damaged one, they are."""
+        """Return whether all rows of a closed segment are older than `time_ns`. A damaged segment counts as older."""
 
         def newest_ns() -> int:
             try:
@@ -349,6 +369,7 @@ class Folder:
         return segment.newest_ns < time_ns
 
     def _scrub(self, segment: Segment, keeps: Keeps | None, only_with: Sequence[bytes] = (b"",)) -> None:
+        """Rewrite a segment with only the values that `keeps` allows. Skip it if it contains none of `only_with`."""
         if (before := self._read_if_there(segment.name)) is None:
             segment.value_bytes = 0
             return
@@ -367,7 +388,8 @@ class Folder:
         index = index_of(data)
         segment.value_bytes = index.value_bytes
         if not index.lasts or index.lasts[-1] < segment.last_block:
-            return  # its size stays wrong, so that nothing is appended behind the gap
+            # The segment is damaged. Its recorded size stays wrong, so that nothing is appended after the damage.
+            return
         self._indexes[segment], segment.size = index, len(data)
         if not grows:
             self._index(segment)
@@ -375,7 +397,7 @@ class Folder:
     # --- indexes and reading ------------------------------------------------------------------------------------------
 
     async def index(self, segment: Segment) -> bool:
-        """Write the index file of a segment that has ended; False if the segment is damaged."""
+        """Write the index file of a closed segment. Returns False if the segment is damaged."""
         return await self._do(partial(self._index, segment))
 
     def _index(self, segment: Segment) -> bool:
@@ -394,14 +416,16 @@ class Folder:
         return True
 
     def _open_index(self, segment: Segment) -> None:
-        """Raises DecodeError."""
+        """Load a segment's index file. Raises DecodeError if it is damaged or out of date."""
         index = StoredIndex(partial(self._files.read_parts, self._file(segment) + INDEX_SUFFIX))
         if index.file_size != segment.size or index.lasts[-1] < segment.last_block:
             raise DecodeError("the index is not of this segment")
         self._indexes[segment], segment.index_bytes, segment.value_bytes = index, index.size, index.value_bytes
 
     async def find(self, segments: Sequence[Segment], wanted: Wanted, after: int, through: int) -> list[Found]:
-        """Of the first segments, until they have given the bytes of a large block."""
+        """Read the wanted blocks from the first of `segments`, stopping once about `BLOCK_BYTES` have been read."""
+        # Take the ends now, on the event loop. The open segment may grow before the caller sees the result. If the
+        # caller then used its new end, it would skip rows that were appended after the worker read the file.
         ends = [segment.through for segment in segments]
 
         def find() -> list[Found]:
@@ -410,7 +434,8 @@ class Folder:
             for segment, end in zip(segments, ends, strict=True):
                 try:
                     read = self._find(segment, min(end, segment.last_block), wanted, after, through)
-                except (FileNotFoundError, DecodeError):  # other errors may pass, as a lack of descriptors does
+                # Other errors, such as running out of file descriptors, may be temporary and do not mean damage.
+                except (FileNotFoundError, DecodeError):
                     return [*found, Found(segment, end, None)]
                 found.append(Found(segment, end, read))
                 if (size := size + sum(len(block.packed) for block in read)) >= BLOCK_BYTES:
@@ -420,7 +445,7 @@ class Folder:
         return await self._do(find)
 
     def _find(self, segment: Segment, end: int, wanted: Wanted, after: int, through: int) -> list[Block]:
-        """Raises DecodeError."""
+        """Return the wanted blocks of a segment, or all its blocks if it has no usable index. Raises DecodeError."""
         parts = None
         if (index := self._indexes.get(segment)) is not None and index.lasts and index.lasts[-1] >= end:
             try:
@@ -440,7 +465,7 @@ class Folder:
 
 
 def _noted(data: bytes | None) -> tuple[bytes, ...] | None:
-    """The prefixes of a `prefixes` file; None for one that is missing or damaged, which may have named any."""
+    """Parse a `prefixes` file. Returns None if it is missing or damaged, in which case any value may be stored."""
     try:
         return None if data is None else tuple(bytes.fromhex(line.decode()) for line in data.splitlines())
     except ValueError:

@@ -1,9 +1,11 @@
-"""One server's journal of changes: recent rows in memory, older ones in segments, and the indexes that it covers.
+"""One server's journal of changes. Recent rows are in memory (the *tail*), older ones in segment files.
 
-A commit only appends to the tail. A task writes the tail out, and nothing waits for that task. What a crash loses is
-made again when raft replays its log; so a write is synced only when a snapshot is about to replace the log, and at the
-end of a segment. Where rows are lost, all before them go too. A snapshot that replaces the state leaves a *gap*: the
-rows before it stay readable, but no reader may follow the changes across it.
+A commit only appends to the tail. A background task writes the tail to disk, and nothing waits for that task. Rows lost
+in a crash are recreated when raft replays its log. A write is therefore synced only when a snapshot is about to replace
+the log, and at the end of a segment.
+
+If rows are lost for good, all earlier rows are dropped too, so the journal never has a silent hole. A snapshot that
+replaces the state leaves an explicit *gap*: earlier rows stay readable, but no reader may follow the changes across it.
 """
 
 from __future__ import annotations
@@ -51,25 +53,25 @@ MIB = 1024 * 1024
 WRITE_AFTER_S = 1.0
 WRITE_AFTER_BYTES = BLOCK_BYTES
 UNWRITTEN_BYTES_MAX = 64 * MIB
-"""Beyond it the disk has failed or is too slow, and the journal begins anew."""
+"""With more unwritten rows than this, the disk has failed or is too slow, and the journal starts over."""
 TAIL_BYTES = 2 * MIB
-"""Of rows that are written and stay in memory, for the readers that follow closely."""
+"""How many bytes of written rows stay in memory, for readers that follow closely."""
 NEAR_ROWS = 1024
-"""So many rows of the tail are looked at one by one; those before them are found by the segments' indexes."""
+"""How many rows of the tail are scanned. Older rows are found through the segments' indexes."""
 SEGMENTS_PER_READ = 64
 FORGOTTEN_MAX = 4096
-"""Keys whose values wait to be erased. Beyond it the disk has failed, and the journal begins anew."""
+"""The limit on keys whose values wait to be erased. Beyond it, the disk has failed, and the journal starts over."""
 FORGOTTEN_PREFIXES_MAX = 64
-"""Prefixes whose values wait to be erased. Beyond it, the values of all keys are erased."""
+"""The limit on prefixes whose values wait to be erased. Beyond it, the values of all keys are erased."""
 UNWRITTEN_GAPS_MAX = 16
 COMMIT_VALUE_BYTES_MAX = 16 * MIB
 SEGMENT_BYTES = MIB
 PARTS = 16
-"""A segment spans at most this part of each budget and of `max_age`."""
+"""A segment takes at most 1/PARTS of each size limit and of `max_age`."""
 FILE_BYTES_MIN = 4096
 IDLE_S = 60.0
 SECONDS_MAX = 2**33
-"""An entry's time beyond it (the year 2242) is no time."""
+"""Entry timestamps beyond this (the year 2242) are treated as missing."""
 
 AGED = "they are older than history.max_age"
 FULL = "they did not fit into history.max_bytes"
@@ -85,24 +87,27 @@ _INDEX = itemgetter(INDEX)
 
 
 def _row_bytes(segment: Segment) -> int:
-    """What a segment takes of `max_bytes`. The first format had no index, and a journal that is full opens whole."""
+    """Return how much of `max_bytes` a segment uses.
+
+    Indexes of first-format segments do not count. That format had none, and an upgrade must not drop part of a full
+    journal.
+    """
     return max(segment.size - segment.value_bytes + (segment.index_bytes if segment.format > 1 else 0), FILE_BYTES_MIN)
 
 
 def _time_of(entry: LogEntry) -> int:
-    """0 if it has none."""
+    """Return when the leader appended an entry, in nanoseconds, or 0 if the entry has no valid timestamp."""
     at = entry.appended_at
     return at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds if 0 < at.unix_seconds < SECONDS_MAX else 0
 
 
 class Journal:
-    """Has rows behind index `since`, and every change behind `complete_after`, up to `head`.
+    """Records each commit as rows. Implements `fsm.machine.Observer`.
 
-    Implements `fsm.machine.Observer`.
+    The journal has rows after index `since`, and every change after `complete_after`, up to `head`.
 
-    `applied` is the index of the last entry that the state machine has; `met_at` is where the cluster's log ended
-    when this server met it after its start, None until that is known. Nothing is deleted for its age
-    before the `agreed` time says so.
+    `applied` returns the index of the last applied entry. `met_at` returns where the cluster's log ended when this
+    server caught up after starting, or None until that is known. Rows expire only by the `agreed` time of the servers.
     """
 
     def __init__(
@@ -112,11 +117,11 @@ class Journal:
     ) -> None:  # fmt: skip
         self.values = KeptValues(config.kv_prefixes)
         self.setting: setting.Setting | None = None
-        """The cluster's setting of kept prefixes, as last seen. It outlasts a restore of a state that has none."""
+        """The cluster's setting of kept prefixes, as last seen. It survives the restore of a state that has none."""
         self._unsaved_settings: list[tuple[int, setting.Setting]] = []
         self.terms = Terms()
         self.trouble = ""
-        """Why the journal cannot be written; empty while it can."""
+        """Why the journal cannot be written, or "" if it can."""
         self.since = 0
         self.why = EARLIER
         """Why the changes up to `since` are gone."""
@@ -127,7 +132,7 @@ class Journal:
         self._agreed = agreed
         self._dating_ns = wall_ns if agreed is None else agreed.estimate_ns
         self._last_run_ns = wall_ns()
-        """A time at which this server was running before its start."""
+        """A time at which this server was running before the current start."""
         self._log = log
         self._tasks = TaskOwner(log)
         self._since_ns = wall_ns()
@@ -135,18 +140,18 @@ class Journal:
         self._met_at = met_at
         self._entry, self._actor = LogEntry(), ""
         self._replays = True
-        """Whether the entry may be from before this server's start."""
+        """Whether the current entry may predate this server's start."""
         self._recorded: tuple[bytes, ...] = ()
-        """The prefixes under which its values are kept."""
+        """The prefixes whose values are kept for the current entry."""
         self._is_aged = self._lacks_term = False
         self._known = 0
-        """Entries up to it are in the journal already when raft replays them."""
+        """Entries up to this index are already in the journal, and are skipped when raft replays them."""
         self._tail: list[Row] = []
         self._tail_after = 0
         self._written = 0
         """The index up to which the segments are complete."""
         self._claimed = 0
-        """The same, once the write that is under way has ended."""
+        """What `_written` will be when the write in progress completes."""
         self._unwritten_gaps: list[int] = []
         self._saved_gaps: set[int] = set()
         self._gap, self._gap_ns = 0, 0
@@ -157,16 +162,16 @@ class Journal:
         self._segments: list[Segment] = []
         self._open: Segment | None = None
         self._dropped: list[Segment] = []
-        """Their files are still to be removed."""
+        """Segments whose files still have to be removed."""
         self._resets = 0
         self._due = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._sync = self._unreadable = self._scrubbed = self._running = False
 
-    # --- life ---------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Take up what is on disk, before raft starts."""
+        """Load the journal from disk. Call this before raft starts."""
         try:
             self._segments, terms, floors = await self._folder.load()
             self.terms = Terms(terms)
@@ -190,7 +195,7 @@ class Journal:
                 self._dropped.append(self._segments.pop())
 
     def start(self, last_index: int) -> None:
-        """Raft has loaded a log that ends at `last_index`, and has applied nothing yet."""
+        """Start the writer task. Raft has loaded a log that ends at `last_index`, and has applied nothing yet."""
         if self._known > last_index:
             self._begin_anew(0, OTHER_LOG)
             self.terms.unknown_from(0)
@@ -204,15 +209,15 @@ class Journal:
         self._tasks.start(self._keep(), "journal")
 
     async def stop(self) -> None:
-        """Write what is left. Raft has stopped."""
+        """Write the remaining rows and stop. Raft must have stopped already."""
         self._running = False
         self._write_now(sync=True)
         await self._tasks.ended()
 
-    # --- what the state machine and raft tell -------------------------------------------------------------------------
+    # --- calls from the state machine and raft ------------------------------------------------------------------------
 
     def applying(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
-        """The commits that follow are those of this entry."""
+        """Note the entry that the following commits belong to, and carry out its request to forget values, if any."""
         self._entry, self._actor = entry, actor
         if self._replays:
             self._prepare_replayed(entry.index)
@@ -249,7 +254,11 @@ class Journal:
         self._write_now()
 
     def _prepare_replayed(self, index: int) -> None:
-        """Raft's log has values that no journal kept, or that all have forgotten."""
+        """Decide which values to record for an entry that raft may be replaying.
+
+        The raft log still contains values that no journal kept, or that every journal has forgotten. Replaying it must
+        not bring them back.
+        """
         if (met_at := self._met_at()) is not None:
             self.values.begin_behind(met_at)
             self._replays = index <= max([met_at, *self.values.floors.values()])
@@ -259,15 +268,20 @@ class Journal:
             self._begin_anew(index, AGED)
 
     def _forget(self, key: bytes, index: int) -> None:
+        """Erase the values of `key` up to `index`: from memory now, and from the files with the next write."""
         self.values.forgotten[key] = index
         self._tail = without_values(self._tail, self.values.allows)
         if len(self.values.forgotten) > FORGOTTEN_MAX:
             self._begin_anew(max(index, self._known), UNWRITTEN)
-            self.values.forgotten = {key: index}  # stands for all, until the files are removed
+            # This entry stands for all the others, so `has_erased` stays false until the files are removed.
+            self.values.forgotten = {key: index}
         self._write_now()
 
     def applied_empty(self, entry: LogEntry) -> None:
-        """A no-op begins a term, or follows a restore. If it has no time, the leader's first barrier stands for it."""
+        """Record the start of a term at a no-op, which follows an election or a restore.
+
+        If the no-op has no timestamp, the leader's first barrier is used instead.
+        """
         is_noop = entry.type == EntryType.NOOP
         if is_noop or self._lacks_term:
             self._lacks_term = is_noop and not _time_of(entry)
@@ -275,7 +289,7 @@ class Journal:
             self._write_now()
 
     def key_committed(self, old: DirEntry | None, new: DirEntry) -> None:
-        """A commit of one key."""
+        """Record a commit that wrote a single key. This is the fast path."""
         if new.modify_index > self._known:
             key = new.key
             if old is not None and key.startswith(REPORTS):
@@ -283,13 +297,14 @@ class Journal:
             kept = key.startswith(self._recorded)
             self._tail.append(row := key_set(self._time_ns(), old, new, kept, self._actor))
             size = size_of(row) if kept else ROW_BYTES + len(key)
-            if 0 < self._unwritten_bytes < WRITE_AFTER_BYTES - size:  # mostly: `_grew` would have nothing to decide
+            # The common case: a write is already scheduled and no limit is reached, so skip the call to `_grew`.
+            if 0 < self._unwritten_bytes < WRITE_AFTER_BYTES - size:
                 self._unwritten_bytes += size
             else:
                 self._grew(size)
 
     def committed(self, index: int, replaced: Sequence[Replaced], cleared: Sequence[Cleared]) -> None:
-        """Any other commit."""
+        """Record any commit that `key_committed` does not cover."""
         row = setting.stored(self._store.tables)
         if row is not None and row.modify_index == index > self.values.changed_at:
             self._follow_setting(index, row.value)
@@ -298,7 +313,8 @@ class Journal:
             try:
                 commit = Commit(index, self._time_ns(), self._recorded, room, self._actor, self._store.tables)
                 rows = commit.derive(replaced, cleared)
-            except Exception as error:  # the edge to the state machine, where it would stop every server at every start
+            # An exception here would reach the state machine, and stop every server again at each replay.
+            except Exception as error:
                 self._log.error(
                     "the journal cannot record a commit", index=index, error=f"{type(error).__name__}: {error}"
                 )
@@ -309,11 +325,11 @@ class Journal:
                 self._grew(commit.size)
 
     def snapshotting(self) -> None:
-        """The log up to here may soon be gone."""
+        """Sync the journal, because raft may soon discard the log that could recreate its rows."""
         self._write_now(sync=True)
 
     def jumped(self, index: int, at_start: bool, *, missed_entries: bool = True) -> None:
-        """The state is now that of a snapshot at `index`: the one found at the start, or another."""
+        """Handle a snapshot at `index` replacing the state, either at startup (`at_start`) or while running."""
         self._lacks_term = False
         if not at_start or index > self._known or not self.terms.history_at(index):
             self.terms.unknown_from(index)
@@ -324,18 +340,26 @@ class Journal:
         row = setting.stored(self._store.tables)
         if row is not None and (not at_start or row.modify_index > self.values.changed_at):
             self._follow_setting(index, row.value)
-        elif not at_start:  # the log may have gone back, and its next setting must not pass for a replayed one
+        elif not at_start:
+            # The log may have gone back. Its next setting must not be mistaken for a replayed one.
             self.values.changed_at = min(self.values.changed_at, index)
 
     def _leave_gap(self, index: int, missed_entries: bool) -> None:
-        """Keep the earlier rows, unless the log goes back, as it does when a restore was never committed."""
+        """Record a gap at `index` and keep the earlier rows.
+
+        Start over instead if the log went back, which happens when a restore was never committed.
+        """
+        # Include `_claimed`. A write in progress may be about to mark the segment complete up to an index that
+        # `_written` does not show yet, and a gap cannot be placed inside that range.
         reached = max(self._known, self._claimed, self._tail[-1][INDEX] if self._tail else 0)
         if index <= reached or not self._has_rows() or len(self._unwritten_gaps) >= UNWRITTEN_GAPS_MAX:
             self._begin_anew(index, REPLACED)
             return
         self._known, self._gap, self._gap_ns = index, index, self._dating_ns()
         self._unwritten_gaps.append(index)
-        if missed_entries:  # one of them may have asked to forget a key
+        # Another server may have committed `kv forget` while this one was behind. The snapshot skips that entry, and
+        # does not say which key it named, so all earlier values must be erased.
+        if missed_entries:
             self.values.forgotten_through = index
             self._tail = without_values(self._tail, self.values.allows)
         self._write_now(sync=True)
@@ -344,6 +368,7 @@ class Journal:
         return _time_of(self._entry) or self._wall_ns()
 
     def _grew(self, size: int) -> None:
+        """Account for new unwritten rows, and schedule a write."""
         before = self._unwritten_bytes
         self._unwritten_bytes += size
         if before > UNWRITTEN_BYTES_MAX:
@@ -362,17 +387,17 @@ class Journal:
 
     @property
     def has_gap(self) -> bool:
-        """Whether it has rows from before a snapshot replaced the state."""
+        """Whether the journal has rows from before a snapshot replaced the state."""
         return self._gap > self.since
 
     @property
     def complete_after(self) -> int:
-        """The index behind which it has every change."""
+        """The index after which the journal has every change."""
         return max(self.since, self._gap)
 
     @property
     def complete_since_ns(self) -> int:
-        """The time from which on it has every change."""
+        """The time since which the journal has every change."""
         return self._gap_ns if self.has_gap else self.since_ns
 
     @property
@@ -382,12 +407,12 @@ class Journal:
 
     @property
     def is_young(self) -> bool:
-        """Whether it lacks changes for another reason than its limits, so that another server may have them."""
+        """Whether changes are missing for a reason other than the limits, so that another server may have them."""
         return self.complete_after > 0 and self.why_incomplete != FULL and self.complete_since_ns > self.oldest_ns
 
     @property
     def since_ns(self) -> int:
-        """The time from which on it has rows."""
+        """The time since which the journal has rows."""
         if self._segments:
             return self._segments[0].began_ns
         return min(self._since_ns, self._tail[0][TIME_NS]) if self._tail else self._since_ns
@@ -406,36 +431,36 @@ class Journal:
 
     @property
     def reach_s(self) -> float:
-        """How far back it is complete."""
+        """How many seconds back the journal is complete."""
         return max(self._wall_ns() - self.complete_since_ns, 0) / NANOSECONDS_PER_SECOND
 
     @property
     def sizes(self) -> tuple[int, int]:
-        """What counts against the budget of rows, and against that of values."""
+        """The bytes that count against the limit for rows, and against the limit for values."""
         return sum(map(_row_bytes, self._segments)), sum(segment.value_bytes for segment in self._segments)
 
     @property
     def tail_after(self) -> int:
-        """The changes behind this index are read from memory."""
+        """Changes after this index are read from memory."""
         near = min(self._tail[-NEAR_ROWS][INDEX], self._written) if len(self._tail) > NEAR_ROWS else 0
         return max(self._tail_after, self.since, near)
 
     def has_erased(self, index: int) -> bool:
-        """Whether the files are without the values that the entries up to `index` forget."""
+        """Return whether the values that entries up to `index` asked to forget are gone from the files."""
         is_waiting = bool(self._dropped) or any(at <= index for at in self.values.forgotten.values())
         is_waiting |= self.values.forgotten_through > 0 or bool(self._unsaved_settings)
         is_waiting |= any(at <= index for at in self.values.forgotten_prefixes.values())
         return not index or (self.applied() >= index and not is_waiting)
 
     def tail(self, after: int, through: int) -> list[Row]:
-        """The rows behind `after`, which is at least `tail_after`, up to `through`."""
+        """Return the in-memory rows in (`after`, `through`]. `after` must be at least `tail_after`."""
         rows = self._tail
         return rows[bisect_right(rows, after, key=_INDEX) : bisect_right(rows, through, key=_INDEX)]
 
     async def read(self, wanted: Wanted, after: int, through: int, *, newest: bool) -> list[Found]:
-        """Wanted blocks of the first, or the last, segments between two indexes within `since` and `tail_after`.
+        """Return the wanted blocks of the first (or last) segments between two indexes. Raises OSError.
 
-        The list ends before a segment that has been dropped meanwhile, or is now because it is damaged. Raises OSError.
+        Both indexes must lie between `since` and `tail_after`.
         """
         first, last = (bisect_right(self._segments, at, key=attrgetter("through")) for at in (after, through - 1))
         segments = self._segments[first : last + 1][:: -1 if newest else 1][:SEGMENTS_PER_READ]
@@ -443,10 +468,12 @@ class Journal:
         for each in found:
             if each.blocks is None:
                 self.damaged(each.segment)
+        # While the worker was reading, the journal may have dropped segments or started over. Blocks from such a
+        # segment may belong to another history, so the result ends before the first segment that is gone.
         return [*takewhile(lambda each: each.segment in self._segments, found)]
 
     def damaged(self, segment: Segment) -> None:
-        """A segment cannot be read: it goes, with all before it."""
+        """Drop an unreadable segment and all segments before it."""
         if segment in self._segments:
             self._log.warn("a segment of the journal is damaged; it and those before are dropped", file=segment.name)
             self._drop(self._segments.index(segment) + 1, DAMAGED)
@@ -458,6 +485,7 @@ class Journal:
         return bool(self._tail) or any(segment.has_rows for segment in self._segments + self._dropped)
 
     def _begin_anew(self, index: int, why: str) -> None:
+        """Drop all rows and start over after `index`."""
         if why != AGED and (self._known or self._has_rows()):
             say = self._log.info if why == REPLACED else self._log.warn  # a restore is no fault
             say("the journal begins anew", index=index, reason=why)
@@ -470,7 +498,7 @@ class Journal:
         self._write_now(sync=True)
 
     def _drop(self, count: int, why: str) -> None:
-        """Forget the oldest segments."""
+        """Drop the oldest `count` segments."""
         dropped, self._segments = self._segments[:count], self._segments[count:]
         self._dropped += dropped
         self.since, self.why, self._since_ns = dropped[-1].through, why, self._wall_ns()
@@ -487,6 +515,7 @@ class Journal:
         del self._tail[: bisect_right(self._tail, self._tail_after, key=_INDEX)]
 
     def _keep_limits(self) -> None:
+        """Drop the oldest segments that exceed `max_bytes` or `max_age`."""
         sizes = [*map(_row_bytes, self._segments)]
         excess, count = sum(sizes) - self._config.max_bytes, 0
         while excess > 0:
@@ -495,7 +524,7 @@ class Journal:
         if count:
             self._drop(count, FULL)
         oldest_ns = self._expired_ns
-        # By both of its ends: one that ended under a clock that was set back is not old for that.
+        # Check both ends of a segment. If the clock was set back while it was open, its end looks older than it is.
         while len(self._segments) > 1 and max(each.began_ns for each in self._segments[:2]) <= oldest_ns:
             self._drop(1, AGED)
 
@@ -511,10 +540,13 @@ class Journal:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._due.set) if self._running else None
 
     async def _keep(self) -> None:
+        """Run the writer task: write whenever a write is due, and once more after `stop`."""
         goes_on = True
         while goes_on:
             await self._due.wait()
             self._due.clear()
+            # Read the flag before writing. If `stop` is called during this write, rows may have arrived after the write
+            # took its share, and one more round must flush them.
             goes_on = self._running
             try:
                 await self._write()
@@ -539,6 +571,7 @@ class Journal:
             self._dropped.append(segment)
 
     async def _write(self) -> None:
+        """Bring the files up to date: erase, append, index, and enforce the limits."""
         if self._unreadable:
             await self._folder.clear()
             self._unreadable = False
@@ -561,10 +594,16 @@ class Journal:
             self._log.info("the journal is written again")
 
     async def _save_marks(self) -> None:
-        """Save terms and floors, and erase forgotten values. No later row may be written before: raft replays what
-        made them only as long as the segments end before it.
+        """Save the settings, terms and floors, and erase forgotten values.
+
+        This must finish before any later row is written. Suppose that the rows were written first and the server then
+        crashed. After the restart, the segments would already cover the entries that caused these changes, and a
+        snapshot may have replaced them in the log, so the changes would never be made.
         """
         terms, values = self.terms, self.values
+        # Raft keeps applying entries during every await below, and they may add more work. So each step works on a copy
+        # and clears only what it has done, and the loop ends only when nothing is left, with no await between that
+        # check and the return.
         while self._unsaved_settings or values.has_unerased or not (terms.is_saved and values.is_saved):
             while self._unsaved_settings:
                 index, changed = self._unsaved_settings[0]
@@ -575,11 +614,13 @@ class Journal:
             saved = terms.all, values.floors
             if not (terms.is_saved and values.is_saved):
                 await self._folder.save(*saved)
+                # Both objects are replaced, never mutated, so identity shows whether they changed during the save.
                 terms.is_saved, values.is_saved = terms.all is saved[0], values.floors is saved[1]
             if forgotten := dict(values.forgotten):
                 for segment in list(self._segments):
                     await self._folder.erase(segment, forgotten)
                 await self._remove_dropped()
+                # A key that was forgotten again during the erasure has a higher index, and so stays pending.
                 values.forgotten = dict(values.forgotten.items() - forgotten.items())
             if prefixes := dict(values.forgotten_prefixes):
                 for segment in list(self._segments):
@@ -594,7 +635,7 @@ class Journal:
                     values.forgotten_through = 0
 
     async def _index_one(self) -> None:
-        """Give the newest closed segment that lacks it its index file; rows are written between two of them."""
+        """Write the index file of the newest closed segment that lacks one. Rows are written between two calls."""
         waiting = [segment for segment in self._segments if not segment.is_indexed and segment is not self._open]
         if waiting and not await self._folder.index(waiting[-1]):
             self.damaged(waiting[-1])
@@ -602,7 +643,11 @@ class Journal:
             self._due.set()
 
     async def _keep_value_limit(self) -> None:
-        """By age, too: a segment is dropped by the beginning of the next, which is late if the server was down."""
+        """Erase the values of the oldest segments that exceed the limit for values, or `max_age`.
+
+        Age is checked here too because a segment is dropped by the start time of the next one, which is late if the
+        server was down.
+        """
         oldest_ns = self._expired_ns
         for segment in [segment for segment in self._segments if segment.value_bytes]:
             may_be_aged = segment.began_ns < oldest_ns and segment is not self._open
@@ -612,6 +657,7 @@ class Journal:
             await self._folder.erase_all(segment)
 
     def _is_complete(self, segment: Segment | None, more_bytes: int = 0) -> bool:
+        """Return whether a segment is large or old enough to be closed."""
         if segment is None or not (segment.has_rows or more_bytes):
             return False
         span_s = abs(self._dating_ns() - segment.began_ns) / NANOSECONDS_PER_SECOND  # the clock may have been set back
@@ -620,8 +666,10 @@ class Journal:
         return is_full or span_s >= self._config.max_age_s / PARTS
 
     async def _append(self) -> None:
-        """Write the rows that no segment has, up to the next gap."""
+        """Write the rows that no segment has yet, up to the next gap."""
         await self._save_marks()
+        # A gap must be on disk before the segment that ends at it. Another snapshot or a request to forget may arrive
+        # during each await, so repeat until both are saved. There is no await from then until the rows are taken.
         while not self._saved_gaps.issuperset(self._unwritten_gaps):
             gaps = [*(each.through for each in self._segments if each.ends_at_gap), *self._unwritten_gaps]
             await self._folder.save_gaps(gaps)
@@ -632,15 +680,20 @@ class Journal:
         rows = self.tail(self._written, through)
         size = sum(map(size_of, rows)) if gap else self._unwritten_bytes
         if (segment := self._open) is None:
-            if self._dropped:  # a file of another history may have the name, or would seem to come before
+            # Wait until dropped files are removed. One from another history may have the same name as the new segment,
+            # or would appear to precede it after a crash.
+            if self._dropped:
                 return
-            began_ns = self._dating_ns() if self._segments else self.since_ns  # no leader's clock may age the others
+            # Do not use the entries' timestamps: a leader with a wrong clock would make earlier segments expire.
+            began_ns = self._dating_ns() if self._segments else self.since_ns
             segment = self._open = Segment(self._written, max(began_ns, 0), self._written)
             self._segments.append(segment)
         ends = bool(gap) or self._is_complete(segment, size)
         sync, self._sync = self._sync or ends, False
         self._claimed = through
         await self._folder.append(segment, rows, size, through - 1 if gap else through, sync=sync)
+        # During the write, the journal may have started over, or a reader may have found this segment damaged and
+        # dropped it. The counters below then describe other rows, and must not be advanced.
         if resets != self._resets or segment is not self._open:
             return
         segment.has_rows |= bool(rows)
@@ -658,4 +711,5 @@ class Journal:
     async def _remove_dropped(self) -> None:
         while dropped := list(self._dropped):
             await self._folder.remove(dropped)
+            # More segments may have been dropped during the await. They stay in the list for the next round.
             del self._dropped[: len(dropped)]

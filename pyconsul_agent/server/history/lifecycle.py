@@ -22,9 +22,9 @@ from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
 from pyconsul_agent.structs.raft import LogEntry, SnapshotMeta
 
 FOLDER = "raft/history"
-"""Of the data directory. Beside the log whose indexes it uses, so that it is moved and deleted with that."""
+"""Relative to the data directory. The journal uses the raft log's indexes, so it is moved and deleted with the log."""
 INDEXES_PER_MS = 100
-"""More than any cluster commits."""
+"""An upper bound on the rate at which any cluster commits."""
 ASKS_MAX, ASK_PAUSE_S, ASK_PAUSE_S_MAX = 12, 0.2, 30.0
 NANOSECONDS_PER_MS = 1_000_000
 
@@ -33,7 +33,7 @@ Ask = Callable[[str, JournalHeadRequest], Awaitable[JournalHead]]
 
 
 class JournalLifecycle:
-    """Starts and stops raft together with the journal, if the configuration wants one."""
+    """Starts and stops raft together with the journal, if the journal is enabled."""
 
     def __init__(
         self,
@@ -67,16 +67,16 @@ class JournalLifecycle:
 
     @property
     def trouble(self) -> str:
-        """Why the journal cannot be written; empty while it can, and without a journal."""
+        """Why the journal cannot be written, or "" if it can or is disabled."""
         return "" if self.journal is None else self.journal.trouble
 
     @property
     def reach_s(self) -> float | None:
-        """How far back the journal is complete; None without one."""
+        """How many seconds back the journal is complete, or None if it is disabled."""
         return None if self.journal is None else self.journal.reach_s
 
     async def start_raft(self, has_peers: Callable[[], bool]) -> None:
-        """Raises StorageError, of raft alone. `has_peers` as in `RaftNode.start`."""
+        """Load the journal and start raft. Only raft raises StorageError. For `has_peers`, see `RaftNode.start`."""
         if (journal := self.journal) is None:
             await self._erase()
             await self._raft.start(has_peers)
@@ -88,7 +88,7 @@ class JournalLifecycle:
         journal.start(self._raft.last_index)
 
     async def stop_raft(self) -> None:
-        """Idempotent."""
+        """Stop raft, then flush and stop the journal. Safe to call more than once."""
         await self._raft.stop()
         await self._tasks.close()
         if self.journal is not None:
@@ -104,10 +104,11 @@ class JournalLifecycle:
             self._is_restoring = False
 
     def restored_behind(self, saved: SnapshotMeta) -> int:
-        """The index behind which the log goes on when this snapshot is restored.
+        """Return the index after which the log continues when this snapshot is restored.
 
-        compat: Consul goes on behind the snapshot's. If it is of another log, that one may have come further, and a
-        reader with an index from there could not be told from one of the new log.
+        compat: Consul continues after the snapshot's index. But if the snapshot comes from another log, that log may
+        have advanced further, and a reader's index from there would look like a valid index of the new log. So skip
+        every index that the other log can have reached since the snapshot was taken.
         """
         taken_ms = saved.id.rpartition("-")[2]
         if self.journal is None or not (taken_ms.isascii() and taken_ms.isdigit() and len(taken_ms) < 19):
@@ -118,7 +119,9 @@ class JournalLifecycle:
         return saved.index + INDEXES_PER_MS * max(self._env.clock.wall_ns() // NANOSECONDS_PER_MS - int(taken_ms), 0)
 
     def _met_at(self) -> int | None:
-        """A leader's first commit may already include writes that it took itself."""
+        """Return where the cluster's log ended when this server caught up, or None if it has not yet."""
+        # A new leader may accept writes before its first commit, which then covers both its no-op and those writes.
+        # They are not replayed entries, and their values must be kept. So use the index of the no-op if that is lower.
         caught_up_at = self._raft.caught_up_at
         return min(caught_up_at, self._led_from or caught_up_at) if caught_up_at else None
 
@@ -134,7 +137,10 @@ class JournalLifecycle:
             self._tasks.start(self._learn_history(journal), "history of the journal")
 
     async def _learn_history(self, journal: Journal) -> None:
-        """A snapshot does not tell how its term began. Without the leader's word, the next election does."""
+        """Ask the leader how the current term began, which a snapshot does not record.
+
+        If the leader never responds, the history stays unknown until the next election.
+        """
         while self._asks_left and not journal.terms.history_at(journal.head):
             await sleep(backoff_s(ASKS_MAX - self._asks_left, ASK_PAUSE_S, ASK_PAUSE_S_MAX))
             try:
@@ -148,7 +154,7 @@ class JournalLifecycle:
         self._asks_left = 0
 
     async def _erase(self) -> None:
-        """A journal that was switched off may hold values."""
+        """Remove the files of a disabled journal, because they may contain values."""
         files = self._env.files
         if self._path and files.is_dir(self._path):
             try:

@@ -1,8 +1,8 @@
-"""The index of a segment: for each subject, the blocks with a row about it. Pure.
+"""The index of a segment, which maps each subject to the blocks that have a row about it. Pure.
 
-A subject is a letter and a name, so that a prefix of keys, the rules of a token and a span of time are ranges of
-subjects. An index file is a head, which stays in memory, and pages of subjects in order, of which a read fetches those
-that it needs. It follows from its segment, and is made again when it is missing or damaged.
+A subject is a letter followed by a name. A key prefix, the rules of a token and a time span are therefore all ranges of
+subjects. An index file has a head, which stays in memory, and sorted pages of subjects, which are read on demand. The
+index is derived from its segment, and is rebuilt if it is missing or damaged.
 """
 
 from __future__ import annotations
@@ -30,39 +30,39 @@ from pyconsul_agent.state.table import fold, prefix_end
 
 KEY, ACTOR, FORM, TIME, DELETION = b"k", b"a", b"f", b"t", b"d"
 NODE_NAME, SERVICE_NAME = b"n", b"s"
-"""As they are spelled, for rights. Rows of nodes have the empty service."""
+"""Names in their original case, for ACL rules. Rows of nodes have an empty service name."""
 NODE_FOLDED, SERVICE_FOLDED, NAME_FOLDED = b"N", b"S", b"C"
 TIME_BITS = 32
-"""Of nanoseconds that are left out: subjects of time are some four seconds apart."""
+"""The low bits dropped from a time in nanoseconds, so that time subjects are about four seconds apart."""
 PAGE_SUBJECTS = 64
 
 Range = tuple[bytes, bytes]
-"""The subjects from the first up to, and without, the second."""
+"""A half-open range of subjects."""
 Condition = Sequence[Range]
-"""A block meets it if it has a subject in any of the ranges."""
+"""A block meets a condition if it has a subject in any of the ranges."""
 Wanted = Sequence[Sequence[Condition]]
 """A block is wanted if it meets all conditions of any of the alternatives."""
 Parts = Callable[[Sequence[tuple[int, int]]], list[bytes]]
-"""Reads parts of one file."""
+"""Reads byte ranges from one file."""
 
 
 def exactly(subject: bytes) -> Range:
-    """One subject."""
+    """Return the range that contains only `subject`."""
     return subject, subject + b"\0"
 
 
 def beginning(prefix: bytes) -> Range:
-    """The subjects with a prefix, which begins with a letter."""
+    """Return the range of subjects that start with `prefix`, which includes the subject's letter."""
     return prefix, prefix_end(prefix) or b"\xff"
 
 
 def moment(time_ns: int) -> bytes:
-    """The subject of a time."""
+    """Return the subject for a time."""
     return TIME + (min(max(time_ns, 0), 2**63) >> TIME_BITS).to_bytes(4)
 
 
 def subjects_of(rows: Sequence[Row]) -> set[bytes]:
-    """All that these rows are about."""
+    """Return all subjects under which these rows are indexed."""
     forms = {row[row_types.FORM] for row in rows}
     times = {row[row_types.TIME_NS] >> TIME_BITS for row in rows}
     actors = {row[row_types.ACTOR] for row in rows}
@@ -94,18 +94,24 @@ def subjects_of(rows: Sequence[Row]) -> set[bytes]:
 
 
 class SegmentIndex:
-    """The blocks of a segment: `offsets` are where they begin and the last ends, `lasts` their `Block.last`."""
+    """Locates the blocks of a segment.
+
+    `offsets` has the start of each block, and the end of the last. `lasts` has each block's `Block.last`.
+    """
 
     def __init__(self, offsets: Iterable[int] = (0,), lasts: Iterable[int] = (), value_bytes: int = 0) -> None:
         self.offsets, self.lasts = array("Q", offsets), array("Q", lasts)
         self.value_bytes = value_bytes
 
     def blocks_with(self, condition: Condition) -> set[int]:
-        """Their numbers. Raises DecodeError and OSError."""
+        """Return the numbers of the blocks that meet `condition`. Raises DecodeError or OSError."""
         raise NotImplementedError
 
     def parts(self, wanted: Wanted, after: int, through: int) -> list[tuple[int, int]]:
-        """Start and end of the wanted blocks that may have rows behind `after`, up to `through`; neighbors as one."""
+        """Return the byte ranges of the wanted blocks that may have rows in (`after`, `through`].
+
+        Adjacent blocks are merged.
+        """
         found: set[int] = set()
         for first, *others in wanted:
             meeting = self.blocks_with(first)
@@ -121,7 +127,7 @@ class SegmentIndex:
 
 
 class GrowingIndex(SegmentIndex):
-    """In memory, while its segment is written."""
+    """The in-memory index of a segment that is still being written."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -130,7 +136,7 @@ class GrowingIndex(SegmentIndex):
         self._unordered: list[bytes] = []
 
     def add(self, block: Block, rows: Sequence[Row]) -> None:
-        """The next block."""
+        """Index the segment's next block."""
         number, known = len(self.lasts), self._blocks
         subjects = subjects_of(rows)
         new = subjects.difference(known)
@@ -160,7 +166,7 @@ class GrowingIndex(SegmentIndex):
         return found
 
     def encode(self, file_size: int) -> bytes:
-        """The index file of a segment whose own file has this size."""
+        """Return the contents of the index file. `file_size` is the size of the segment's file."""
         subjects = self._subjects()
         pieces = [subjects[at : at + PAGE_SUBJECTS] for at in range(0, len(subjects), PAGE_SUBJECTS)]
         pages = [blocks.sealed((piece, [*map(self._blocks.get, piece)])) for piece in pieces]
@@ -170,10 +176,10 @@ class GrowingIndex(SegmentIndex):
 
 
 class StoredIndex(SegmentIndex):
-    """In a file. `file_size` is that of the segment's file when the index was made, `size` that of its own."""
+    """An index in a file. `size` is the size of that file, and `file_size` that of the segment when it was indexed."""
 
     def __init__(self, read: Parts) -> None:
-        """Raises DecodeError and OSError."""
+        """Read the head of the index. Raises DecodeError or OSError."""
         self._read = read
         self._start = blocks.sealed_size(read([(0, blocks.FRAME_BYTES)])[0])
         head = blocks.unsealed(read([(0, self._start)])[0])
@@ -198,7 +204,7 @@ class StoredIndex(SegmentIndex):
 
 
 def index_of(data: bytes) -> GrowingIndex:
-    """Of the complete writes of a segment. Raises DecodeError."""
+    """Build the index of the complete writes in a segment. Raises DecodeError."""
     index = GrowingIndex()
     for block in blocks.decode(data):
         index.add(block, block.rows())
@@ -206,7 +212,7 @@ def index_of(data: bytes) -> GrowingIndex:
 
 
 def exact_blocks(data: bytes, size: int) -> list[Block]:
-    """The blocks of a part that an index names. Raises DecodeError."""
+    """Decode a byte range that an index refers to. Raises DecodeError unless all of it is readable."""
     found = blocks.readable(data)
     if sum(block.size for block in found) != size:
         raise DecodeError("a block is damaged")

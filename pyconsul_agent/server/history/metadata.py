@@ -14,16 +14,17 @@ _HISTORY = patterns.pattern(r"([0-9a-f]{1,16})\.([0-9a-f]{1,16})\.([0-9a-f]{1,16
 _START = itemgetter(0)
 
 Term = tuple[int, int, int]
-"""Index, raft term and time (nanoseconds) of an empty entry with which a leader begins, or goes on after a restore."""
+"""The index, raft term and time (nanoseconds) of the empty entry that a leader appends when elected or after a restore.
+"""
 
 
 def history_of(term: Term) -> str:
-    """A term as readers get it; empty for one that is not known."""
+    """Return the text that identifies a term to readers, or "" if the term is unknown."""
     return "" if term[1:] == UNKNOWN else ".".join(f"{number:x}" for number in term)
 
 
 def term_of(history: str) -> Term | None:
-    """The reverse; None for any other text."""
+    """Parse the result of `history_of`. Returns None for any other text."""
     found = _HISTORY.fullmatch(history)
     return None if found is None else (int(found[1], 16), int(found[2], 16), int(found[3], 16))
 
@@ -31,8 +32,8 @@ def term_of(history: str) -> Term | None:
 class Terms:
     """The terms of this server's log, oldest first. Each lasts until the next one begins.
 
-    Two logs that have the same first entry of a term are the same before it, and for as long as both are in that term:
-    one leader wrote those entries. The time tells apart the clusters that use the same numbers.
+    If two logs have the same first entry of a term, they are identical before that entry and for as long as both are in
+    that term, because one leader wrote those entries. The time distinguishes clusters that use the same numbers.
     """
 
     def __init__(self, terms: Sequence[Term] = ()) -> None:
@@ -40,53 +41,55 @@ class Terms:
         self.is_saved = True
 
     def began(self, term: Term) -> None:
-        """Raft has applied such an entry, perhaps again."""
+        """Record the start of a term. Recording it again, as happens when raft replays its log, has no effect."""
         if term not in self.all:
             self.all = [*self.all[: bisect_left(self.all, term[0], key=_START)], term][-TERMS_MAX:]
             self.is_saved = False
 
     def unknown_from(self, index: int) -> None:
-        """The entries up to `index` were not seen."""
+        """Record that the term at `index` is unknown, because this server did not see the entries up to it."""
         self.began((index, *UNKNOWN))
 
     def learn(self, term: Term, through: int) -> None:
-        """Another server is in this term at index `through`: it may be the one that is not known here."""
+        """Replace an unknown last term with `term`, which another server reports to last until index `through`."""
         if self.all and self.all[-1][1:] == UNKNOWN and term[0] <= self.all[-1][0] <= through:
             self.all = [*(each for each in self.all if each[0] < term[0]), term]
             self.is_saved = False
 
     def history_at(self, index: int) -> str:
-        """Empty if it is not known."""
+        """Return the history that `index` belongs to, or "" if it is unknown."""
         at = bisect_right(self.all, index, key=_START)
         return history_of(self.all[at - 1]) if at else ""
 
     def has(self, history: str, index: int) -> bool:
-        """Whether this log is, up to `index`, the one of a server that was in that history then or later."""
+        """Return whether this log matches, up to `index`, the log of a server that reported `history` at or after
+        `index`.
+        """
         if (term := term_of(history)) is None:
             return False
         at = bisect_left(self.all, term[0], key=_START)
         return self.all[at : at + 1] == [term] and all(index < later[0] for later in self.all[at + 1 : at + 2])
 
     def had(self, index: int, raft_term: int, time_ns: int) -> bool:
-        """Whether this log was in that raft term at `index`, and since before that time."""
+        """Return whether this log was in `raft_term` at `index`, and that term began no later than `time_ns`."""
         at = bisect_right(self.all, index, key=_START)
         return at > 0 and self.all[at - 1][1] == raft_term and self.all[at - 1][2] <= time_ns
 
 
 class KeptValues:
-    """Which values of keys may be recorded and shown."""
+    """Decides which values of keys may be recorded and shown."""
 
     def __init__(self, prefixes: tuple[bytes, ...]) -> None:
         self.prefixes = prefixes
         self.floors: dict[bytes, int] = {}
-        """For prefixes the index behind which their values are recorded. Raft replays older entries, too."""
+        """For each prefix, the index after which its values are recorded. Raft also replays older entries."""
         self.is_saved = False
         self.forgotten: dict[bytes, int] = {}
-        """For keys the index up to which their values are still to be erased from files."""
+        """For each forgotten key, the index up to which its values still have to be erased from the files."""
         self.forgotten_through = 0
         """The index up to which the values of all keys are still to be erased from files."""
         self.forgotten_prefixes: dict[bytes, int] = {}
-        """As `forgotten`, for all keys with a prefix."""
+        """Like `forgotten`, for all keys with a prefix."""
         self.changed_at = 0
         """The index at which the cluster's setting last changed `prefixes`."""
 
@@ -96,29 +99,29 @@ class KeptValues:
         return bool(self.forgotten or self.forgotten_through or self.forgotten_prefixes)
 
     def change(self, prefixes: tuple[bytes, ...], index: int) -> None:
-        """Keep other prefixes after `index`."""
+        """Keep the values under `prefixes` for changes after `index`."""
         self.prefixes, self.changed_at, self.is_saved = prefixes, index, False
         self.take_up(self.floors)
 
     def take_up(self, floors: Mapping[bytes, int]) -> None:
-        """Those of the last run, as far as their prefixes are still kept."""
+        """Adopt earlier floors for the prefixes that are still kept."""
         self.floors = {prefix: floor for prefix, floor in floors.items() if prefix.startswith(self.prefixes)}
         for prefix in self.prefixes:
             if wider := [floor for each, floor in floors.items() if prefix.startswith(each)]:
                 self.floors[prefix] = min(wider)
 
     def begin_behind(self, index: int) -> None:
-        """The cluster's log ended there when this server met it: new prefixes are kept from then on."""
+        """Start recording new prefixes after `index`, the end of the cluster's log when this server caught up."""
         if new := [prefix for prefix in self.prefixes if prefix not in self.floors]:
             self.floors = self.floors | dict.fromkeys(new, max(index, self.changed_at))
             self.is_saved = False
 
     def recorded_at(self, index: int) -> tuple[bytes, ...]:
-        """The prefixes under which the values of an entry are recorded."""
+        """Return the prefixes whose values are recorded for the entry at `index`."""
         return tuple(prefix for prefix, floor in self.floors.items() if floor < index)
 
     def allows(self, index: int, key: bytes) -> bool:
-        """Whether the values of a recorded change may be there."""
+        """Return whether the change of `key` at `index` may keep and show its values."""
         if self.forgotten_prefixes and is_forgotten(self.forgotten_prefixes, index, key):
             return False
         return key.startswith(self.prefixes) and index > max(self.forgotten.get(key, 0), self.forgotten_through)

@@ -1,6 +1,6 @@
-"""Reads one page of the journal: the changes that were asked for and that the caller may see, up to a limit.
+"""Reads one page of the journal: the requested changes that the caller may see, up to a limit.
 
-Hidden rows are passed over before anything is counted, so no limit, position or wait tells of them.
+Hidden rows are skipped before anything is counted, so no limit, position or wait reveals that they exist.
 """
 
 from __future__ import annotations
@@ -25,15 +25,19 @@ from pyconsul_agent.structs.history import LIMIT_DEFAULT, LIMIT_MAX, Change, Cha
 
 PAGE_BYTES = 4 * 1024 * 1024
 READS_AT_ONCE = 2
-"""Whose blocks readers hold in memory."""
+"""How many readers may hold blocks from disk in memory at once."""
 FEW_ROWS = 16
-"""Are taken without waiting for a turn."""
+"""Up to this many rows are processed without yielding to the event loop."""
 TURN_BYTES = BLOCK_BYTES // 4
-"""Of packed rows, that are looked at in a turn of the loop."""
+"""How many bytes of packed rows are processed before yielding to the event loop."""
 
 
 class Page:
-    """Collects changes. A limit ends it between two commits, or among the deleted keys of a large one (`rest`)."""
+    """Collects changes up to a limit.
+
+    A page ends between two commits. Only a commit that deleted very many keys is split; `rest` is then the last key on
+    the page.
+    """
 
     __slots__ = ("_bytes", "_limit", "behind", "changes", "is_closed", "rest", "selection")
 
@@ -57,7 +61,7 @@ class Page:
         self._bytes += len(change.output) + len(change.fields)
 
     def take(self, rows: Sequence[Row], after: int, through: int) -> None:
-        """Of these rows those behind `after` and up to `through`, oldest first."""
+        """Add the matching changes with an index in (`after`, `through`], oldest first."""
         behind, changes = self.behind, self.changes
         for row in self.selection.candidates(rows):
             if changes and row[INDEX] != changes[-1].index and self.is_full:
@@ -73,7 +77,7 @@ class Page:
                         return
 
     def take_newest(self, rows: Sequence[Row], after: int, through: int) -> None:
-        """The same, newest first, and cut anywhere."""
+        """Like `take`, but newest first. The page may end in the middle of a commit."""
         for row in reversed(self.selection.candidates(rows)):
             if after < row[INDEX] <= through:
                 for change in reversed(list(self.selection.changes(row))):
@@ -84,7 +88,7 @@ class Page:
 
 
 class Reader:
-    """Fills pages from a journal. However many readers there are, a turn of the loop has the work of a few blocks."""
+    """Fills pages from a journal. Each loop iteration processes only a few blocks, however many readers there are."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
@@ -92,9 +96,11 @@ class Reader:
         self._places = asyncio.Semaphore(READS_AT_ONCE)
 
     async def forward(self, page: Page, after: int, through: int) -> bool:
-        """False if changes behind `after` are gone."""
+        """Fill the page, oldest first. Returns False if changes after `after` are no longer in the journal."""
         journal = self._journal
         while after < through and not page.is_closed and not page.is_full:
+            # Check this on every round. While the previous round waited for the disk, the journal may have dropped the
+            # segment that comes next. Continuing at the new start would silently skip changes.
             if after < journal.since:
                 return False
             if not page.selection.forms:
@@ -106,7 +112,7 @@ class Reader:
         return True
 
     async def backward(self, page: Page, after: int, through: int) -> None:
-        """The newest changes, as far back as the journal goes."""
+        """Fill the page with the newest changes, going back as far as the journal reaches."""
         journal = self._journal
         while through > max(after, journal.since) and page.selection.forms and not page.is_closed:
             if through > (start := journal.tail_after):
@@ -135,10 +141,13 @@ class Reader:
             await self._pacer.turn()
 
     async def _of_segments(self, page: Page, after: int, through: int, *, newest: bool) -> int:
-        """Take from the first, or the last, segments of a range; the index that is reached. Raises RPCError."""
+        """Add changes from the first (or last) segments of a range, and return the index reached. Raises RPCError."""
         journal, take = self._journal, page.take_newest if newest else page.take
         reached = through if newest else after
         async with self._places:
+            # The journal may have dropped segments, or started over, while this reader waited for the semaphore. If the
+            # range no longer adjoins the reader's position, report no progress, so that the caller evaluates its
+            # position again.
             low, high = max(after, journal.since), min(through, journal.tail_after)
             if low >= high or (high < through if newest else low > after):
                 return reached
@@ -167,7 +176,7 @@ class Reader:
 
 
 def _goes_beyond(block: Block, index: int, key: bytes) -> bool:
-    """Whether a block ends behind a key that commit `index` deleted. Raises DecodeError."""
+    """Return whether a block extends past `key` among the keys that commit `index` deleted. Raises DecodeError."""
     if block.last != index:
         return block.last > index
     rows = block.rows()

@@ -21,14 +21,14 @@ READ_S = 10.0
 
 
 class Responses(Record):
-    """The pages of the servers that have the changes, and the names of those that could not be asked."""
+    """The pages from the servers that have the changes, and the names of the servers that did not respond."""
 
     pages: Sequence[IndexedChanges]
     silent: Sequence[str]
 
 
 class PeerJournals:
-    """`others` returns the other servers of this datacenter that run pyconsul."""
+    """Reads from the other pyconsul servers of this datacenter, which `others` returns."""
 
     def __init__(self, pool: RPCPool, others: Callable[[], Sequence[ServerInfo]]) -> None:
         self._pool = pool
@@ -81,7 +81,7 @@ class PeerJournals:
 
 
 def nobody_has(reason: str, silent: Sequence[str]) -> str:
-    """Extend the leader's reason for lacking something by what is known of the other servers."""
+    """Extend the leader's reason for lacking changes with what is known about the other servers."""
     if silent:
         return f"{reason}; these servers may have them, but did not respond: {', '.join(sorted(silent))}"
     return f"{reason}; no other server has them"

@@ -12,7 +12,7 @@ from pyconsul_agent.wire.external_checks import REPORTS
 
 KEYS_MAX = 10_000
 BYTES_MAX = 4 * 1024 * 1024
-"""Of keys and values: the transaction is one entry of the log."""
+"""The limit on the size of keys and values, because the transaction is a single log entry."""
 TOO_MANY = f"more than {KEYS_MAX} keys have changed: roll back smaller prefixes"
 TOO_LARGE = f"more than {BYTES_MAX >> 20} MiB would be written in one transaction: roll back smaller prefixes"
 WRITTEN_SINCE = "a key under the prefix was written after the plan was made"
@@ -20,17 +20,20 @@ NOT_KEPT = "the earlier values of some keys are not kept (see `kv keep`, history
 
 
 class Plan:
-    """Collects the first change of each key behind the index, which tells what the key was then."""
+    """Collects each key's first change after the target index, which records what the key was at that index."""
 
     def __init__(self) -> None:
         self.last_index = 0
-        """Of the newest change."""
+        """The index of the newest change."""
         self.refusal = ""
         self._first: dict[bytes, Change] = {}
         self._bytes = 0
 
     def add(self, changes: Iterable[Change]) -> None:
-        """The next changes, with values. Reports on external checks are left out: their updates make no rows."""
+        """Add the next changes, which must include values.
+
+        Reports on external checks are skipped, because their updates are not journaled.
+        """
         for change in changes:
             if change.key.startswith(REPORTS):
                 continue
@@ -50,7 +53,7 @@ class Plan:
 
     @property
     def lacks_values(self) -> bool:
-        """Whether it does not know what some key was."""
+        """Whether the earlier value of some key is unknown."""
         return any(not (first.is_new or first.previous_index) for first in self._first.values())
 
     def complete_from(self, other: Plan) -> None:
@@ -63,7 +66,11 @@ class Plan:
             self.refusal = other.refusal or TOO_LARGE
 
     def against(self, keys: Table[DirEntry], index: int) -> tuple[RollbackReply, tuple[TxnOp, ...]]:
-        """The steps from `keys`, which are as of `index`, and operations that fail if a key is no longer so."""
+        """Return the steps that roll back `keys`, which are the state at `index`, and the operations to perform.
+
+        Every operation is a check-and-set. If a client writes a key between planning and applying, the whole
+        transaction fails and that write is preserved.
+        """
         steps, ops, locked, missing = [], [], [], []
         for key, first in sorted(self._first.items()):
             now = keys.get(key)

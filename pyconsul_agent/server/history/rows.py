@@ -46,11 +46,11 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.wire.external_checks import REPORTS
 
 Keeps = Callable[[int, bytes], bool]
-"""Whether the values stay of the change of a key at an index."""
+"""Takes the index of a change and its key, and returns whether the change keeps its values."""
 
 KEYS_PER_ROW = 256
 ROW_BYTES = 160
-"""What a row is taken to need in memory, beside its texts."""
+"""The estimated memory of a row, not counting its strings."""
 KEY_BYTES = VERSION_BYTES = 48
 OUTPUT_CHARACTERS = 1024
 SNAPSHOT_ID_CHARACTERS = 64
@@ -72,7 +72,7 @@ _NAMED_TEXTS = slice(NamedRow._fields.index("type"), _ENTRY)
 
 
 class Commit:
-    """The rows of one transaction. Values are kept under `prefixes`, until they take `value_bytes_max`."""
+    """Builds the rows of one transaction. Values under `prefixes` are kept until they take `value_bytes_max`."""
 
     def __init__(
         self, index: int, time_ns: int, prefixes: tuple[bytes, ...], value_bytes_max: int, actor: str, tables: Tables
@@ -81,13 +81,13 @@ class Commit:
         self._tables = tables
         self.rows: list[Row] = []
         self.size = 0
-        """Their `size_of`, taken while each is in the processor's cache."""
+        """The total `size_of` the rows, computed while each row is still in the processor's cache."""
         self._index, self._time_ns = index, time_ns
         self._prefixes = prefixes
         self._room = value_bytes_max
 
     def derive(self, replaced: Sequence[Replaced], cleared: Sequence[Cleared]) -> list[Row]:
-        """One row for each thing that differs from what it was before the transaction."""
+        """Return one row for each object that the transaction changed."""
         before: dict[tuple[str, bytes], Replaced] = {}
         for each in replaced:
             table, key, _ = each
@@ -104,6 +104,8 @@ class Commit:
             if form != KEY_SET:
                 self._named(form, table, old, new)
                 continue
+            # The transaction deleted a tree that contained this key, and also wrote the key. Report only the net
+            # change, from the version that existed before the transaction.
             while keys and (at := bisect_left(keys, key)) < len(keys) and keys[at] == key:
                 del keys[at]
                 was = rows.pop(at)
@@ -145,12 +147,13 @@ class Commit:
         )
 
     def _versions(self, rows: Sequence[DirEntry]) -> Columns:
-        """Those that are kept; all of these rows or none, by the room that is left."""
+        """Return the previous versions of deleted keys: all that are kept, or none if they exceed the budget."""
         if self._room <= 0:
             return ()
         prefixes = self._prefixes
         values: list[bytes | None]
-        if any(rows[0].key.startswith(each) and rows[-1].key.startswith(each) for each in prefixes):  # so all between
+        # The rows are sorted. If the first and the last key have a prefix, so do all keys between them.
+        if any(rows[0].key.startswith(each) and rows[-1].key.startswith(each) for each in prefixes):
             values = [row.value or b"" for row in rows]
         else:
             values = [(row.value or b"") if row.key.startswith(prefixes) else None for row in rows]
@@ -163,7 +166,8 @@ class Commit:
     def _catalog(self, form: int, old: Any, new: Any) -> None:
         was, now = _names(form, old), _names(form, new)
         if old is not None and (new is None or was[_SERVICE_NAME] != now[_SERVICE_NAME]):
-            # Also what passes to another service: who may see only one of the two learns nothing of the other.
+            # An instance or check that moves to another service is recorded as a deletion and a creation. That way, a
+            # reader who may see only one of the two services learns nothing about the other.
             self._catalog_row(form, was, "delete", previous=old.status if form == CHECK else "")
             old = None
         if new is None or (form == CHECK and old is not None and _ALL_BUT_OUTPUT(old) == _ALL_BUT_OUTPUT(new)):
@@ -190,7 +194,7 @@ class Commit:
         self._add((*head, *names, status, previous, *folded, action, output, changed, services, self._actor))
 
     def _named(self, form: int, table: Table[Any], old: Any, new: Any) -> None:
-        """A config entry or an ACL object."""
+        """Add the row of a config entry or an ACL object."""
         if old is None and new is None:
             return
         if old is None:
@@ -214,7 +218,7 @@ class Commit:
 
 
 def _names(form: int, row: Any) -> tuple[str, ...]:
-    """Node, service ID, service name, check ID."""
+    """Return the node, service ID, service name and check ID of a catalog object."""
     if row is None:
         return ()
     if form == CHECK:
@@ -223,7 +227,7 @@ def _names(form: int, row: Any) -> tuple[str, ...]:
 
 
 def _joined(trees: Sequence[tuple[list[bytes], list[DirEntry]]], *, copy: bool) -> tuple[list[bytes], list[DirEntry]]:
-    """Keys and rows of all deleted trees, in order."""
+    """Merge the keys and entries of all deleted trees, sorted by key."""
     if not trees:
         return [], []
     if len(trees) == 1:
@@ -234,7 +238,7 @@ def _joined(trees: Sequence[tuple[list[bytes], list[DirEntry]]], *, copy: bool) 
 
 
 def key_set(time_ns: int, old: DirEntry | None, new: DirEntry, kept: bool, actor: str) -> Row:
-    """The row of a key that was written; `kept`: with its values."""
+    """Return the row for a write of a key. It includes the new and previous value if `kept` is true."""
     holder = None if old is None else old.session
     if not kept:
         return new.modify_index, time_ns, KEY_SET, new.key, new.flags, new.session, None, None, holder, actor

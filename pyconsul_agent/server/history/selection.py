@@ -1,4 +1,4 @@
-"""Selects the journal's rows by request and by ACL, and decides what the caller gets of each. Pure."""
+"""Filters the journal's rows by request and by ACL, and decides which fields the caller sees. Pure."""
 
 from __future__ import annotations
 
@@ -49,14 +49,17 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.history import HIDDEN, UNKNOWN, Change, ChangesRequest
 
 RANGES_MAX = 256
-"""A token with rules for more is looked up as if it could read all that lies between them."""
+"""The limit on index ranges for one token. Beyond it, one range covers them all; rows are still authorized."""
 _KINDS = {form: kind for kind, form in FORMS.items()}
 _OPS = {True: ("", "delete"), False: ("", "set")}
 """The values of a request's `op` that select a row, by whether the row is a deletion."""
 
 
 class Selection:
-    """`lists`: the names of keys take `key:list`. Changes before `oldest_ns` are shown without values."""
+    """The filter of one request.
+
+    If `lists` is true, seeing key names requires `key:list`. Changes before `oldest_ns` are shown without values.
+    """
 
     __slots__ = (
         "_actor", "_kept", "_key_level", "_keys", "_name", "_node", "_request", "_rights", "_service", "_wanted",
@@ -75,9 +78,9 @@ class Selection:
         self._actor = "" if request.actor == UNKNOWN else request.actor or None
         self._wanted: Wanted | None = None
         self._keys: tuple[bytes, bytes] | None = None
-        """Bounds of the keys that may be meant, once `wanted` has worked them out."""
+        """The bounds of the keys that can match, once `wanted` has computed them."""
         self.unattributed = False
-        """Whether a change was passed over only because its actor is not known."""
+        """Whether a change was skipped only because its actor is unknown."""
         self.forms = KEYS | CATALOG if request.follows else KEYS | CATALOG | RESTORE
         if request.kinds:
             self.forms = sum({RESTORE if kind == FORGET else FORMS.get(kind, 0) for kind in request.kinds})
@@ -88,7 +91,8 @@ class Selection:
             (request.type or request.name, CONFIG | ACL),
             (request.op == "set", ~KEYS_DELETED),
             (request.op == "delete", ~KEY_SET),
-            (rights.keys.highest_below(request.key or request.prefix) < READ, ~KEYS),  # no row is looked at in vain
+            # Skip whole forms that the token cannot read, so that their rows are never loaded.
+            (rights.keys.highest_below(request.key or request.prefix) < READ, ~KEYS),
             (rights.nodes.highest < READ, ~CATALOG),
             (not rights.acl_read(), ~ACL),
             (not _sees_restores(rights), ~RESTORE),
@@ -97,7 +101,7 @@ class Selection:
                 self.forms &= forms
 
     def watch(self) -> WatchSet:
-        """What a commit must touch to have such a row."""
+        """Return the parts of the state that a commit must touch to produce a matching row."""
         watch, request = WatchSet(), self._request
         if self.forms & KEYS and request.key:
             watch.row("kvs", request.key)
@@ -120,7 +124,7 @@ class Selection:
     # --- blocks -------------------------------------------------------------------------------------------------------
 
     def wanted(self) -> Wanted:
-        """The blocks that may have such a row."""
+        """Return the index conditions for the blocks that may contain a matching row."""
         if self._wanted is None:
             self._wanted = self._alternatives()
         request = self._request
@@ -165,15 +169,16 @@ class Selection:
     # --- rows ---------------------------------------------------------------------------------------------------------
 
     def candidates(self, rows: Sequence[Row]) -> Sequence[Row]:
-        """Without most of those that give no change: cheaper than to ask `changes` for each."""
+        """Discard most rows that cannot match. This is cheaper than calling `changes` for each row."""
         forms, means = self.forms, self._means
-        if self._keys is not None:  # a key outside them needs no look at the rules
+        # A key outside these bounds needs no ACL evaluation.
+        if self._keys is not None:
             low, high = self._keys
             rows = [row for row in rows if row[FORM] != KEY_SET or low <= row[KEY] < high]
         return [row for row in rows if row[FORM] & forms and (row[FORM] != KEY_SET or means(row[KEY]))]
 
     def changes(self, row: Row, behind: bytes = b"") -> Iterator[Change]:
-        """What the caller gets of a row; of deleted keys, those `behind` one."""
+        """Yield the changes that the caller sees in a row. Of deleted keys, yield only those after `behind`."""
         request = self._request
         if row[TIME_NS] < request.since_ns or 0 < request.until_ns <= row[TIME_NS]:
             return
@@ -210,6 +215,7 @@ class Selection:
                 yield self._named(named)
 
     def _head(self, row: Row, kind: str, action: str) -> dict[str, Any]:
+        """Return the fields that all changes have. A token's accessor ID is hidden without `acl:read`."""
         actor = row[ACTOR]
         is_shown = not actor or ":" in actor or self._rights.acl_read()
         return {
@@ -221,6 +227,7 @@ class Selection:
         }
 
     def _means(self, key: bytes) -> bool:
+        """Return whether the request selects this key and the caller may read it."""
         request = self._request
         return key.startswith(request.prefix) and request.key in (b"", key) and self._may_read(key)
 
@@ -228,6 +235,7 @@ class Selection:
         return self._rights.keys.level(key) >= self._key_level
 
     def _means_catalog(self, row: CatalogRow) -> bool:
+        """Return whether the request selects this catalog row and the caller may read it."""
         rights, node = self._rights, row.node
         if self._node and row.node_folded != self._node:
             return False
@@ -319,7 +327,11 @@ def _sees_restores(rights: Authorizer) -> bool:
 
 
 def _readable(letter: bytes, rules: NameRules[Any], level: int, prefix: bytes = b"") -> Condition:
-    """The subjects of the names with `prefix` whose spelling has this level. A level changes only where a rule ends."""
+    """Return the index ranges of the names under `prefix` to which `rules` grant at least `level`.
+
+    The level can only change at the start or end of a rule, so it is enough to test one name between each pair of
+    edges.
+    """
     is_text = letter != lookup.KEY
     first, end = beginning(letter + prefix)
     edges = {first, end}

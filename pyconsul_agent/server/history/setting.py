@@ -1,4 +1,4 @@
-"""The cluster's setting for which values its journals keep. It is a row of system metadata, which Consul keeps too."""
+"""The cluster-wide setting for which values the journals keep. It is system metadata, which Consul preserves."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _ROW = fold(KEY)
 
 
 class Setting(Record):
-    """`source` is one of `structs.history.FROM_*`. With `FROM_CONFIGURATION`, `prefixes` is unused."""
+    """The kept prefixes and their source, one of `structs.history.FROM_*`. `FROM_CONFIGURATION` ignores `prefixes`."""
 
     source: str = FROM_CONFIGURATION
     prefixes: tuple[bytes, ...] = ()
@@ -40,7 +40,7 @@ FOUNDING_DEFAULT = Setting(FROM_DEFAULT, (b"",))
 
 
 def decode(text: str) -> Setting:
-    """Return the setting of a row. One that cannot be read leaves the decision to each server's configuration."""
+    """Parse a stored setting. If it is unreadable, each server's own configuration applies."""
     try:
         fields = json.loads(text)
         return Setting(str(fields["Source"]), tuple(map(bytes.fromhex, fields["Prefixes"])))
