@@ -11,6 +11,7 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from typing import Any
 
@@ -29,6 +30,15 @@ Call = Callable[[Method[Any, Any], Any], Coroutine[Any, Any, Any]]
 JITTER_FRACTION = 16
 
 
+class _NoReply(Enum):
+    """What a follower does when it is woken without a reply."""
+
+    READ_NOW = auto()
+    """Make its own call, without blocking."""
+    KEEP_WAITING = auto()
+    """Wait for the rest of its time: the first caller was cancelled, or timed out without a change."""
+
+
 class _Follower:
     """`woken` is the reply; or True when it is to read for itself, False when the first one has left without news."""
 
@@ -39,7 +49,7 @@ class _Follower:
 
     def late(self) -> None:
         """Its own wait is over."""
-        self.woken.set(True)
+        self.woken.set(_NoReply.READ_NOW)
 
 
 class SharedWaits:
@@ -71,26 +81,28 @@ class SharedWaits:
             finally:
                 self._deadlines.remove(follower, instant)
                 del followers[follower]
-            if not isinstance(outcome, bool):
+            if not isinstance(outcome, _NoReply):
                 return outcome
-            if outcome or now() >= deadline:
+            if outcome is _NoReply.READ_NOW or now() >= deadline:
                 return await self._call(method, _at_once(request))
             request = replace(request, max_query_time=duration(deadline - now()) or Duration(1))
         followers = self._followers[key] = {}
-        outcome = True
+        outcome = _NoReply.READ_NOW
         try:
             try:
                 reply = await self._call(method, request)
             finally:
                 del self._followers[key]
             # One that ends early with the same index tells of a restore, or of servers that wait less long.
-            outcome = getattr(reply, "index", 0) != request.min_query_index or now() < deadline
-            if outcome and followers:
+            has_news = getattr(reply, "index", 0) != request.min_query_index or now() < deadline
+            if not has_news:
+                outcome = _NoReply.KEEP_WAITING
+            elif followers:
                 with suppress(RPCError):  # each of them meets it again
                     outcome = await self._call(method, _at_once(request))
             return reply
         except asyncio.CancelledError:
-            outcome = False
+            outcome = _NoReply.KEEP_WAITING
             raise
         except GeneratorExit:  # the loop is gone
             followers = {}

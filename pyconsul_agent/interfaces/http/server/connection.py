@@ -29,7 +29,7 @@ from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
 from pyconsul_agent.interfaces.http.server.body import BODY_UNREAD, BodyStream, cut_off
 from pyconsul_agent.interfaces.http.server.compression import Compressor
-from pyconsul_agent.interfaces.http.server.forwarded import LastAnswer
+from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, LastAnswer, Outcome
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedAnswer, Head, bad, taken_whole
 from pyconsul_agent.interfaces.http.server.key_reads import names_one_key
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response
@@ -201,10 +201,12 @@ class Connection(TimedProtocol):
         server = self._server
         head = server.cache.find(data)
         if self._writable and self._transport is not None:
-            answer: bytes | bool | None = None if head is None or head.answer is None else self._cached_answer(head)
-            if answer is None and server.shortcuts is not None and server.recorder is None:
-                answer = server.shortcuts.take(data, head, self._done)
-            if answer and server.request_log is not None:
+            answer: bytes | Outcome = DECLINED
+            if head is not None and head.answer is not None:
+                answer = self._cached_answer(head) or DECLINED
+            if answer is DECLINED and server.shortcuts is not None and server.recorder is None:
+                answer = server.shortcuts.try_handle(data, head, self._done)
+            if answer is not DECLINED and server.request_log is not None:
                 self._log_finished = server.request_log.started_unparsed(data, self._client)
             if isinstance(answer, bytes):
                 self._transport.write(answer)
@@ -212,7 +214,7 @@ class Connection(TimedProtocol):
                     self._log_shortcut(answer)
                 self._expect(server.timeouts.idle_s)
                 return True
-            if answer:
+            if answer is PENDING:
                 self._busy, self._deadline = True, NEVER
                 return True
         if head is None and (parsed := server.cache.parse(data)) is not None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from enum import Enum, auto
 from functools import partial
+from typing import Final
 
 from pyconsul_agent.agent.read_shortcuts import NotPlain, PlainRead, Reads
 from pyconsul_agent.errors import ConsulError, RPCError
@@ -20,6 +22,20 @@ Done = Callable[[bytes | Head], None]
 """Is told the answer, or the request if that must take the general path after all."""
 
 PARAMETERS = CACHED_PARAMETERS | {"consistent"}
+
+
+class Outcome(Enum):
+    """What a shortcut did with a request for which it has no response yet."""
+
+    PENDING = auto()
+    """It took the request, and will call `done` later."""
+    DECLINED = auto()
+    """It left the request to the general path."""
+
+
+# Module-level names, because every request compares with them and looking up an enum member is slow.
+PENDING: Final = Outcome.PENDING
+DECLINED: Final = Outcome.DECLINED
 
 
 class LastAnswer(bytes):
@@ -66,12 +82,13 @@ class ForwardedReads:
             head.answer.reply = None
         return head.read
 
-    def forward(self, head: Head, done: Done) -> bool:
+    def forward(self, head: Head, done: Done) -> Outcome:
         """Send the call of a request, if it is a plain read that another agent answers."""
         read = self.plain_read(head)
         if read is None:
-            return False
-        return read.forward(self._reads, partial(self.answered, head, read, self._pipeline.now(), done))
+            return DECLINED
+        answered = partial(self.answered, head, read, self._pipeline.now(), done)
+        return PENDING if read.forward(self._reads, answered) else DECLINED
 
     def answered(
         self, head: Head, read: PlainRead[Response], began: float, done: Done, outcome: bytes | RPCError | None

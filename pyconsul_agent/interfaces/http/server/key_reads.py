@@ -17,7 +17,7 @@ from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
 from pyconsul_agent.interfaces.http.server.compression import GZIP_BYTES_MIN, accepts_gzip
-from pyconsul_agent.interfaces.http.server.forwarded import Done, ForwardedReads, LastAnswer
+from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, Done, ForwardedReads, LastAnswer, Outcome
 from pyconsul_agent.interfaces.http.server.head import Head, milliseconds
 from pyconsul_agent.interfaces.http.server.message import Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
@@ -96,12 +96,12 @@ class KeyReads:
         self._date = date
         self._batch = answers
         self._reloads = pipeline.reloads
-        self._forms = BoundedCache[bytes, _Form | bool](ENTRIES_MAX)
-        self._recent: dict[bytes, _KeyRead | bool] = {}
+        # In both caches, DECLINED marks what this shortcut cannot handle.
+        self._forms = BoundedCache[bytes, _Form | Outcome](ENTRIES_MAX)
+        self._recent: dict[bytes, _KeyRead | Outcome] = {}
         """No `BoundedCache`: every read of a new key writes here, and emptying a full dict is four times as cheap."""
-        """False, in both: not for this path."""
 
-    def take(self, data: bytes, done: Done) -> bytes | bool:
+    def try_handle(self, data: bytes, done: Done) -> bytes | Outcome:
         """The answer to a request; else whether it was taken, for `done` to be told later."""
         pipeline, reads = self._pipeline, self._reads
         if self._reloads != pipeline.reloads:
@@ -111,22 +111,22 @@ class KeyReads:
         recent = self._recent.get(data)
         read = self._parse(data) if recent is None else recent
         if not isinstance(read, _KeyRead):
-            return False
+            return DECLINED
         form = read.form
         found = None if form.consistent else reads.key(read.key, form.secret, form.stale)
         if found is None:
             if not reads.forwards(form.stale):
-                return False
+                return DECLINED
             call = key_call(form.before_key, read.key, form.after_key)
             reads.forward(KVS_GET.name, call, form.stale, partial(self._answered, data, read, pipeline.now(), done))
-            return True
+            return PENDING
         answer = self._answer(data, read, found, reads.last_contact() if form.stale else 0)
         if answer is None:
-            return False
+            return DECLINED
         pipeline.cache_hits[ROUTE] = pipeline.cache_hits.get(ROUTE, 0) + 1
         if recent is None or form.closes:
             self._batch.add(done, answer)
-            return True
+            return PENDING
         return answer
 
     def _answer(self, data: bytes, read: _KeyRead, found: DirEntry | int, last_contact: int) -> bytes | None:
@@ -138,7 +138,7 @@ class KeyReads:
             if found is not read.shown:
                 body = found.value or b"" if form.raw else _json(found)
                 if len(body) > form.body_bytes_max or found.key != read.key:
-                    self._remember(data, False)
+                    self._remember(data, DECLINED)
                     return None
                 read.shown, read.body = found, body
             answer = form.found % (found.modify_index or 1, contact_ms, self._date(), len(read.body), read.body)
@@ -166,24 +166,24 @@ class KeyReads:
 
     # --- requests and their forms ---------------------------------------------------------------------------------
 
-    def _parse(self, data: bytes) -> _KeyRead | bool:
+    def _parse(self, data: bytes) -> _KeyRead | Outcome:
         if len(data) > self._cache.bytes_max:
-            return False
+            return DECLINED
         key = _KEY.match(data)
         if key is None:
-            return False
+            return DECLINED
         rest = data[key.end() :]
         form = self._forms.get(rest)
         if form is None:
             parsed = self._cache.parse(data)
             if parsed is None or not self._cache.came_before(rest):
-                return False
-            form = self._forms.put(rest, self._form(*parsed) or False)
-        read = isinstance(form, _Form) and _KeyRead(form, key[1])
+                return DECLINED
+            form = self._forms.put(rest, self._form(*parsed) or DECLINED)
+        read = _KeyRead(form, key[1]) if isinstance(form, _Form) else DECLINED
         self._remember(data, read)
         return read
 
-    def _remember(self, data: bytes, read: _KeyRead | bool) -> None:
+    def _remember(self, data: bytes, read: _KeyRead | Outcome) -> None:
         if len(self._recent) >= ENTRIES_MAX:
             self._recent.clear()
         self._recent[data] = read
@@ -202,8 +202,9 @@ class KeyReads:
         if call is None or not found or not absent or present.body != (_SAMPLE.value if raw else _json(_SAMPLE)):
             return None
         limit = GZIP_BYTES_MIN - 1 if accepts_gzip(head.headers.get("accept-encoding", "")) else BODY_BYTES_MAX
+        before_key, _, after_key = call
         secret, stale, consistent = read.request.token, read.request.allow_stale, read.request.require_consistent
-        return _Form(head, secret, stale, consistent, closes, raw, call[0], call[2], found, absent, limit)
+        return _Form(head, secret, stale, consistent, closes, raw, before_key, after_key, found, absent, limit)
 
     def _template(self, response: Response, closes: bool) -> bytes:
         """Empty if configured headers stand in the way."""

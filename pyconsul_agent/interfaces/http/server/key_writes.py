@@ -16,7 +16,7 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.write_shortcuts import Writes
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.interfaces.http.server.forwarded import Done
+from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, Done, Outcome
 from pyconsul_agent.interfaces.http.server.head import Head, taken_whole
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
@@ -80,20 +80,20 @@ class KeyWrites:
         self._forms = BoundedCache[bytes, _Form | None](FORMS_MAX)
         """None: not for this path."""
 
-    def take(self, data: bytes, done: Done) -> bool:
+    def try_handle(self, data: bytes, done: Done) -> Outcome:
         """Start the write if `data` is one whole plain write, and return whether it is. `done` is called later."""
         head = _HEAD.match(data, 0, self._cache.bytes_max)
         if head is None or not self._writes.is_open():
-            return False
+            return DECLINED
         if self._reloads != self._pipeline.reloads:
             self._reloads = self._pipeline.reloads
             self._forms.clear()
         key, rest = head.groups()
         form, value = self._forms.get(rest) or self._learn(data, rest), data[head.end() :]
         if form is None or len(value) != form.length:
-            return False
+            return DECLINED
         answered = partial(self._answered, data, form, self._pipeline.now(), done)
-        return self._writes.write(encode_write(form.template, key, value), answered)
+        return PENDING if self._writes.write(encode_write(form.template, key, value), answered) else DECLINED
 
     def _answered(self, data: bytes, form: _Form, began: float, done: Done, outcome: bytes | RPCError | None) -> None:
         if outcome is None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 from pyconsul_agent.agent.read_shortcuts import Reads
 from pyconsul_agent.interfaces.http.server.answer_batch import AnswerBatch
-from pyconsul_agent.interfaces.http.server.forwarded import Done, ForwardedReads
+from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, Done, ForwardedReads, Outcome
 from pyconsul_agent.interfaces.http.server.head import Head
 from pyconsul_agent.interfaces.http.server.key_reads import KeyReads
 from pyconsul_agent.interfaces.http.server.key_writes import KeyWrites, WritePath
@@ -43,13 +43,13 @@ class Shortcuts:
         self._keys = KeyReads(parts.reads, self._forwarded, pipeline, cache, date, answers)
         self._writes = KeyWrites(parts.writes, pipeline, cache, date)
 
-    def take(self, data: bytes, head: Head | None, done: Done) -> bytes | bool:
+    def try_handle(self, data: bytes, head: Head | None, done: Done) -> bytes | Outcome:
         """The answer to a request; else whether it was taken, for `done` to be told later. `head`: it is cached."""
         if head is None:
             if data.startswith(b"GET"):
-                return self._keys.take(data, done)
-            return self._writes.take(data, done)
-        if head.of_one_key and (answer := self._keys.take(data, done)):
+                return self._keys.try_handle(data, done)
+            return self._writes.try_handle(data, done)
+        if head.of_one_key and (answer := self._keys.try_handle(data, done)) is not DECLINED:
             head.answer = None  # it would only be found outdated, each time
             return answer
         return self._forwarded.forward(head, done)
