@@ -1,24 +1,25 @@
 """The contract of the fast path for simple reads ("plain reads"), which skips their handler, and why it is safe.
 
-A *plain read* is one RPC read in this datacenter that does not block and asks for no cache; only one of a single key
-may be `consistent`. HTTP and DNS answer it with a pure function of the request and the reply. The general path (a job
-that calls `Caller.call`) defines every answer; whatever the fast path cannot do exactly, it leaves to that.
+A *plain read* is a single RPC read in this datacenter that does not block and does not use the agent's cache. Only a
+read of a single key may be `consistent`. Its HTTP or DNS response is a pure function of the request and the reply. The
+general path (a job that calls `Caller.call`) defines every response, and handles whatever the fast path cannot
+reproduce exactly.
 
-1. **At a server that may answer** (a leader within its lease, or any server for a stale read) a key is answered from
-   its row, and other reads from kept bytes while the state's stamp is the same. Lease, stamp and the caller's rights
-   are checked for each request, after it came and in the turn of the loop that makes its answer. A restore changes
-   every stamp. A consistent read is answered so only after a round of the quorum that began after it came.
-2. **Elsewhere every request is forwarded**, as the same bytes that the general path sends. Nothing is answered from
-   memory: only the work of showing a reply is saved, when it equals the last one byte for byte.
-3. **Equal calls of one turn share one call**, as on the general path (`runtime.rpc.session`).
+1. **On a server that may serve the read** (a leader within its lease, or any server for a stale read), a key is served
+   from its row, and other reads from cached bytes while the state's stamp is unchanged. The lease, the stamp and the
+   caller's rights are checked for each request, after it arrives and in the loop iteration that builds its response.
+   A restore changes every stamp. A consistent read first needs a quorum round that started after it arrived.
+2. **Elsewhere, every request is forwarded**, with the same bytes that the general path sends. Nothing is served from
+   memory. Only rendering is skipped, when a reply equals the previous one byte for byte.
+3. **Equal calls in one loop iteration share one RPC**, as on the general path (`runtime.rpc.session`).
 
-Errors are shown by the same handlers. What may be retried, needs a connection to be dialed or a token to be fetched,
-and all reads while a rate limit is set, take the general path.
+Errors are rendered by the same handlers. The general path takes over if a read may be retried, needs a new connection
+or a token lookup, or if a rate limit is set.
 
-Handlers are not written twice. They are given `SUSPENDING` as their caller and are run by `PlainRead`: up to their
-call, and again from its reply. The exceptions are the JSON of a single key (`interfaces.http.server.key_reads`) and
-the usual DNS questions (`interfaces.dns.direct`, `node_addresses`). `tests/sim/test_read_shortcuts.py` and
-`test_dns_direct.py` ask both paths and compare.
+Handlers are not written twice. `PlainRead` runs them with `SUSPENDING` as their caller: first up to their RPC, and then
+on from its reply. The exceptions are the JSON of a single key (`interfaces.http.server.key_reads`) and common DNS
+questions (`interfaces.dns.direct`, `node_addresses`). `tests/sim/test_read_shortcuts.py` and `test_dns_direct.py`
+compare both paths.
 """
 
 from __future__ import annotations
@@ -43,22 +44,25 @@ class Reads(Protocol):
     datacenter: str
 
     def forwards(self, stale: bool) -> bool:
-        """Whether such a read is for `forward` now."""
+        """Return whether such a read should be passed to `forward` now."""
 
     def forward(self, name: str, body: bytes, stale: bool, answered: Answered) -> None:
-        """Call a server; `answered` is told once, in a later callback of the loop."""
+        """Call a server. `answered` is invoked once, in a later callback."""
 
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:
-        """The row, or the reply's index if there is none; None unless it may be shown here, with a leader known."""
+        """Return the key's row, or the reply's index if the key does not exist.
+
+        Returns None unless this server may serve the read and knows a leader.
+        """
 
     def answer(self, method: Method[Any, ReplyT], request: Any) -> ReplyT | RPCError | None:
-        """The reply from this server's state; None if that would mean waiting or asking another."""
+        """Return the reply from this server's state, or None if that would require waiting or forwarding."""
 
     def stale_stamp(self, part: str) -> Hashable | None:
-        """As `Delegate.stamp`, for stale reads; `LastContact` is not covered."""
+        """Like `Delegate.stamp`, for stale reads. The stamp does not cover `LastContact`."""
 
     def last_contact(self) -> int:
-        """`LastContact` of what is answered from here, in nanoseconds."""
+        """Return the `LastContact` for replies from this server, in nanoseconds."""
 
 
 class NotPlain(Exception):
@@ -66,7 +70,7 @@ class NotPlain(Exception):
 
 
 class _Call:
-    """Awaited, it suspends its coroutine and is yielded to the `PlainRead` that runs it."""
+    """An awaitable that suspends the handler and passes its RPC to the `PlainRead` that runs it."""
 
     __slots__ = ("method", "request")
 
@@ -85,16 +89,16 @@ class _Suspending:
 
 
 SUSPENDING = _Suspending()
-"""The `Caller` of handlers that `PlainRead` runs. They may wait for nothing else."""
+"""The `Caller` for handlers that `PlainRead` runs. They must not await anything else."""
 
 
 class PlainRead(Generic[ResultT]):
-    """A request as two pure halves: the call that its handler makes, and what the handler makes of a reply."""
+    """A handler split into two pure halves: building its RPC, and turning a reply into a result."""
 
     __slots__ = ("_body", "_start", "_suspended", "method", "request")
 
     def __init__(self, start: Callable[[], Awaitable[ResultT]], datacenter: str) -> None:
-        """`start` calls the handler. Raises NotPlain, and what the handler raises before its call."""
+        """Run the handler, by calling `start`, up to its RPC. Raises NotPlain, or what the handler raises."""
         self._start = start
         work = start().__await__()
         call = next(work, None)
@@ -106,20 +110,20 @@ class PlainRead(Generic[ResultT]):
         self._body = b""
 
     def encoded(self) -> bytes:
-        """The body of the call."""
+        """Return the encoded request."""
         if not self._body:
             self._body = msgpack.encode(self.request)
         return self._body
 
     def forward(self, reads: Reads, answered: Answered) -> bool:
-        """Send the call, unless it is none to be forwarded now."""
+        """Send the RPC if such reads are being forwarded now, and return whether it was sent."""
         if not reads.forwards(self.request.allow_stale):
             return False
         reads.forward(self.method.name, self._body or self.encoded(), self.request.allow_stale, answered)
         return True
 
     def decoded(self, outcome: bytes | RPCError) -> tuple[Any, KeptReply | None]:
-        """What `result` takes, and what recognizes an equal reply."""
+        """Decode an outcome for `result`. Also return a `KeptReply` that recognizes an equal reply."""
         if isinstance(outcome, RPCError):
             return outcome, None
         try:
@@ -129,7 +133,7 @@ class PlainRead(Generic[ResultT]):
         return reply, KeptReply(outcome, getattr(reply, "last_contact", 0))
 
     def result(self, reply: Any) -> ResultT:
-        """What the handler returns or raises for a reply or an RPCError. Raises NotPlain if it calls again."""
+        """Resume the handler with a reply or an RPCError, and return its result. Raises NotPlain if it calls again."""
         work, self._suspended = self._suspended, None
         if work is None:
             work = self._start().__await__()

@@ -1,5 +1,5 @@
-"""The cluster side of a client agent, which has no raft and sends its RPCs to servers.
+"""The cluster side of a client agent, which runs no raft and sends its RPCs to servers.
 
-Begin with `node`, which wires the LAN pool and the `router`. The package `server` is the counterpart; the Python client
-of the HTTP API is `api`.
+Start with `node`, which connects the LAN pool and the `router`. The package `server` is the counterpart. The Python
+client for the HTTP API is in `api`.
 """

@@ -1,7 +1,7 @@
-"""`auto_encrypt.tls`: a client agent that has no certificate asks the servers for one, and again before it ends.
+"""`auto_encrypt.tls`: a client agent requests its certificate from the servers, and renews it before it expires.
 
-The first question goes out before anything else of the agent runs, by first byte 7, where servers ask for no
-certificate. Theirs is verified all the same.
+The first request is sent before the rest of the agent starts. It uses first byte 7, for which servers require no client
+certificate. The server's certificate is still verified.
 """
 
 from __future__ import annotations
@@ -35,22 +35,22 @@ from pyconsul_agent.wire.spiffe import Identity
 SIGN = "AutoEncrypt.Sign"
 ANSWER_TIMEOUT_S = 30.0
 AT_ONCE = 2
-"""So many attempts are made without a pause."""
+"""How many attempts are made without a pause."""
 PAUSE_S_MAX = 600.0
 RENEWAL = (0.6, 0.9)
-"""In this part of its life a certificate is renewed."""
+"""A certificate is renewed within this fraction of its remaining lifetime."""
 ROOTS_PAUSE_S, FAILED_PAUSE_S = 1.0, 10.0
 ROOTS_WAIT = duration(60.0)
-"""A restore between two queries for the roots is noticed after it."""
+"""A restore that happens between two queries for the roots is noticed after this time."""
 FAILURES_MAX = 3
-"""After so many failed calls in a row the certificate is suspected."""
+"""After this many consecutive failed calls, the certificate is assumed to be rejected."""
 SPREAD_S = 30.0
-"""Renewals after a rotation are spread over so long."""
+"""Renewals after a rotation are spread over this time."""
 READ_BYTES = 64 * 1024
 
 
 class CertificateRequest(Record):
-    """What the certificate is to say, and whom to ask: join addresses, of which the ports do not count."""
+    """The names for the certificate, and the servers to ask. `servers` are join addresses; ports are ignored."""
 
     node_name: str
     datacenter: str
@@ -61,7 +61,10 @@ class CertificateRequest(Record):
 
 
 class AutoEncrypt:
-    """`take` is handed each new certificate. `members` are those of the LAN pool, which starts after the first."""
+    """Obtains and renews the certificate, and passes each new one to `take`.
+
+    `members` returns the members of the LAN pool, which starts after the first certificate is obtained.
+    """
 
     def __init__(
         self,
@@ -76,7 +79,7 @@ class AutoEncrypt:
         members: Callable[[], Sequence[Member]] = tuple,
         find: Callable[[Sequence[str]], Awaitable[Sequence[str]]] | None = None,
     ) -> None:
-        """`find` replaces cloud auto-join strings by addresses, or raises NetError."""
+        """Create the renewer. `find` resolves cloud auto-join strings to addresses, or raises NetError."""
         self._find = find
         self._members = members
         self._token = token
@@ -92,7 +95,7 @@ class AutoEncrypt:
         self._renewed = asyncio.Event()
 
     async def obtain(self) -> None:
-        """Ask until a server answers well."""
+        """Request a certificate, retrying until a server issues one."""
         for pause_s in self._pauses():
             await sleep(pause_s)
             if await self._tried():
@@ -100,7 +103,7 @@ class AutoEncrypt:
             self._log.error("No servers successfully responded to the auto-encrypt request")
 
     async def run(self) -> None:
-        """Renew, until cancelled. Call `obtain` before."""
+        """Renew the certificate until cancelled. Call `obtain` first."""
         while True:
             left_s = self._ends_s - self._clock.wall_ns() / 1e9
             self._renewed.clear()
@@ -111,7 +114,9 @@ class AutoEncrypt:
                 await self.obtain()
 
     async def follow(self, roots: Callable[[DCSpecificRequest], Awaitable[IndexedCARoots]]) -> None:
-        """Until cancelled: renew early when another key signs, or when servers no longer accept the certificate."""
+        """Watch the CA roots until cancelled, and renew early if the signing key changes or servers reject the
+        certificate.
+        """
         index = failures = 0
         asked = DCSpecificRequest(datacenter=self._wanted.datacenter, max_query_time=ROOTS_WAIT)
         while True:
@@ -133,13 +138,13 @@ class AutoEncrypt:
                 await self.obtain()
 
     def _pauses(self) -> Iterator[float]:
-        """Before each attempt, each with up to a quarter more."""
+        """Yield the pause before each attempt, with up to 25% jitter."""
         yield from (0.0,) * AT_ONCE
         for failures in itertools.count():
             yield backoff_s(failures, 1.0, PAUSE_S_MAX) * self._random.uniform(1.0, 1.25)
 
     async def _servers(self) -> AsyncGenerator[str, None]:
-        """For a renewal the living ones come first: those of the configuration may have been replaced."""
+        """Yield the servers to ask. For a renewal, live members come first, as the configured ones may be gone."""
         members = self._members() if self._ends_s else ()
         living = [each.address for each in members if each.status is MemberStatus.ALIVE and parse_server(each)]
         for address in dict.fromkeys(living):
@@ -183,7 +188,7 @@ class AutoEncrypt:
             return None
 
     async def _call(self, host: str, body: bytes) -> bytes:
-        """The reply to one call, on a connection of its own. Raises RPCError with the server's text."""
+        """Make one call on a new connection, and return the reply. Raises RPCError with the server's text."""
         reader, writer = await self._dialer.open(FirstByte.TLS_INSECURE, host, self._wanted.server_port)
         try:
             writer.write(netrpc.encode_request(1, SIGN, body))
@@ -200,7 +205,7 @@ class AutoEncrypt:
         return reply
 
     def _use(self, signed: SignedResponse, key: str) -> None:
-        """Show this certificate from now on. Raises ValueError for what is no certificate."""
+        """Start using the signed certificate. Raises ValueError if it is invalid."""
         roots = [
             pem
             for root in signed.connect_ca_roots.roots or ()

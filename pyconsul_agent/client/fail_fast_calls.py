@@ -1,4 +1,4 @@
-"""RPC reads of a client agent that do not wait for a leader: those of DNS, whose clients give up within seconds."""
+"""A client agent's RPC reads that do not wait for a leader. They serve DNS, whose clients give up in seconds."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ ReplyT = TypeVar("ReplyT")
 
 
 class FailFastCalls:
-    """Implements `agent.delegate.Caller`.
+    """Makes reads that fail promptly if there is no leader. Implements `agent.delegate.Caller`.
 
-    A server holds a default read until there is a leader. So once one was missing, such a read is preceded by the
-    question who leads, which is never held.
+    A server holds a default read until there is a leader. So after a leader was found missing, each such read is
+    preceded by `Status.Leader`, which is never held.
     """
 
     def __init__(self, router: Router, meter: RPCMeter, datacenter: str) -> None:

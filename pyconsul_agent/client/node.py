@@ -1,4 +1,4 @@
-"""A client agent's side of the cluster: the LAN pool and the router to servers. Wiring and order of start and stop."""
+"""A client agent's side of the cluster. Connects the LAN pool and the router, and starts and stops them in order."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ ReplyT = TypeVar("ReplyT")
 
 
 class ClientConfig(MemberConfig, kw_only=True):
-    """One client agent. Addresses are IPs, durations seconds."""
+    """The configuration of a client agent. Addresses are IPs, and durations are seconds."""
 
     reconnect_timeout_s: float = 0.0
-    """After how long of failure the others shall forget us; 0: as their own configuration says."""
+    """How long after this agent fails the others should forget it. 0 leaves that to their configuration."""
     rpc_timeout_s: float = 60.0
     rpc_rate: float = -1.0
-    """Calls per second that this agent may make; negative: any number."""
+    """The limit on this agent's calls per second. Negative means no limit."""
     rpc_burst: int = 1000
     has_acls_tag: bool = True
     """Later versions leave the gossip tag `acls` to servers."""
@@ -131,7 +131,7 @@ class ClientNode(LanMember):
     # --- life -------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Become a member of the pool. Raises NetError."""
+        """Start the LAN pool and the router. Raises NetError."""
         await self._search.load()
         await self._lan.start()
         self._router.start()
@@ -153,7 +153,7 @@ class ClientNode(LanMember):
         await self._pool.close()
 
     async def leave(self) -> None:
-        """Leave the pool in order."""
+        """Leave the pool gracefully."""
         self._log.event("leave_start", mode="client")
         self._search.leave()
         await self._lan.leave()
@@ -194,11 +194,11 @@ class ClientNode(LanMember):
             self._streams.forget(ServerAddress(info.name, info.address, info.port, info.datacenter))
 
     def set_call_timeout(self, timeout_s: float) -> None:
-        """How long a server may take to answer what is no blocking query, from now on."""
+        """Set the timeout for calls that are not blocking queries."""
         self._pool.prompt_timeout_s = timeout_s
 
     def set_call_limit(self, rate: float, burst: int) -> None:
-        """Other limits on this agent's calls, from now on (reload)."""
+        """Change the rate limit on this agent's calls, on reload."""
         self._bucket.limit(rate, burst, self._clock.monotonic())
 
     # --- Delegate ---------------------------------------------------------------------------------------------
@@ -228,7 +228,7 @@ class ClientNode(LanMember):
             return reply
 
     def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
-        """A subscription at a server, for `agent.cache`."""
+        """Open a subscription on a server, for `agent.cache`."""
         return self._streams.subscribe(request)
 
     async def snapshot(self, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
@@ -259,7 +259,7 @@ class ClientNode(LanMember):
         return self._lan.measures()
 
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:
-        """A client only sees which servers there are; they know why they have no leader."""
+        """Return the servers that this client knows. Only the servers themselves know why they have no leader."""
         found = [info for member in self._lan.members() if (info := parse_server(member)) is not None]
         servers = tuple(
             DiagnosedServer(
@@ -280,7 +280,7 @@ class ClientNode(LanMember):
         return self._router.limit_log.refused
 
     def servers_to_call(self) -> Sequence[ServerAddress]:
-        """Whom this agent depends on, the one in use first."""
+        """Return the known servers, starting with the one in use."""
         return self._router.servers
 
     def hinted_leader(self) -> ServerAddress | None:
@@ -300,7 +300,7 @@ class ClientNode(LanMember):
         return await self._pool.probe(server, method, request)
 
     async def look_up_token(self, secret: str) -> object | None:
-        """The token of a secret as the leader has it now, None if there is none. Raises ConsulError."""
+        """Read the token with this secret from the leader. Returns None if there is none. Raises ConsulError."""
         from pyconsul_agent.structs.acl_methods import TOKEN_READ  # agents without ACLs never load these
         from pyconsul_agent.structs.acl_requests import BY_SECRET, ACLTokenGetRequest
 
@@ -322,5 +322,5 @@ class ClientNode(LanMember):
 
 
 def _reconnect_text(seconds: float) -> str:
-    """The text of tag `rc_tm`, empty when there is nothing to say."""
+    """Return the value of the gossip tag `rc_tm`, or "" to omit it."""
     return format_duration(duration(seconds)) if seconds else ""

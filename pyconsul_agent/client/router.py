@@ -46,8 +46,10 @@ PING_TIMEOUT_S = 10.0
 
 
 class Router:
-    """Routes calls to servers. `node_count` is how many members the LAN pool has; `admit` is the agent's own limit
-    on calls (`limits.rpc_rate`) and says whether one more may go out now.
+    """Routes calls to servers.
+
+    `node_count` returns the size of the LAN pool. `admit` applies the agent's rate limit (`limits.rpc_rate`), and
+    returns whether another call may be sent now.
     """
 
     def __init__(
@@ -75,7 +77,7 @@ class Router:
         """Returns the server for a call that only the leader can serve."""
         self._tasks = TaskOwner(log)
         self.lacks_leader = False
-        """Whether a call has waited for a leader in vain, and no reply has told of one since."""
+        """Whether a call has timed out waiting for a leader, and no reply has reported one since."""
 
     @property
     def servers(self) -> tuple[ServerAddress, ...]:
@@ -95,8 +97,8 @@ class Router:
     def avoid(self, unreachable: Collection[ServerAddress]) -> None:
         """Prefer other servers to those that have just failed a probe.
 
-        Gossip can hold a server for alive while its server port drops every packet. Calls then hang without failing,
-        so nothing would turn the list. A single missed probe may be a pause, and only diverts new calls. From the
+        Gossip can report a server as alive while its server port drops every packet. Calls then hang without failing,
+        so nothing would rotate the list. A single missed probe may be a pause, and only diverts new calls. After the
         second in a row, the calls that wait at that server fail.
         """
         for server in self._list.unreachable:
@@ -128,11 +130,11 @@ class Router:
         self._tasks.start(self._rebalance_forever(), "rebalance servers")
 
     async def close(self) -> None:
-        """Stop rebalancing. The pool is its owner's to close."""
+        """Stop the background tasks. The pool is closed by its owner."""
         await self._tasks.close()
 
     def server_joined(self, server: ServerAddress) -> None:
-        """Gossip says that a server is alive (at this address)."""
+        """Add a server that gossip reports as alive, or update its address."""
         for known in self._list.servers:
             if known.name == server.name and known != server:
                 self._hint.drop(known)
@@ -140,16 +142,16 @@ class Router:
         self._list.add(server)
 
     def server_left(self, name: str) -> None:
-        """Gossip says that a server failed or left."""
+        """Remove a server that gossip reports as failed or left."""
         server = self._list.remove(name)
         if server is not None:
             self._hint.drop(server)
             self._pool.forget(server)
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT, *, holds: bool = True) -> ReplyT:
-        """Call a server. Raises RPCError with the text of the original; NoServers when none is known.
+        """Call a server. Raises RPCError with Consul's text, or NoServers if none is known.
 
-        Without `holds` it does not wait for a leader: each server is asked once.
+        If `holds` is false, do not wait for a leader, and ask each server only once.
         """
         is_read = isinstance(request, QueryOptions)
         choose = self.probable_leader if _goes_to_leader(method, request) else self.first
@@ -188,7 +190,7 @@ class Router:
             await sleep(self._random.uniform(0.0, self._hold_timeout_s / JITTER_FRACTION))
 
     def first(self) -> ServerAddress | None:
-        """The server to ask now."""
+        """Return the server to call now."""
         return self._list.first
 
     def _first_but(self, others: tuple[ServerAddress, ...]) -> ServerAddress | None:
@@ -200,7 +202,7 @@ class Router:
             raise RPCRateExceeded
 
     def retries(self, server: ServerAddress, error: RPCError, held_s: float, *, is_read: bool = True) -> bool:
-        """Turn to another server after a failure; whether a call that began `held_s` ago is to be made again."""
+        """Move away from a server after a failure, and return whether to retry a call that started `held_s` ago."""
         self._list.failed(server)
         if isinstance(error, Disconnected):
             self._list.doubt(server)
@@ -211,7 +213,10 @@ class Router:
         return error.may_retry(is_read=is_read) and held_s < self._hold_timeout_s
 
     async def snapshot(self, request: SnapshotRequest, archive: Archive, ask: AskSnapshot) -> SnapshotAnswer:
-        """Ask one server, once: an archive that was sent cannot be sent again. Raises RPCError."""
+        """Send a snapshot request to one server, without retrying, since an archive can be read only once.
+
+        Raises RPCError.
+        """
         server = self._list.first
         if server is None:
             raise NoServers
@@ -233,7 +238,7 @@ class Router:
             await sleep(self._list.rebalance_after_s(self._node_count()))
 
     async def rebalance(self) -> bool:
-        """Shuffle the servers and put one that answers first; False when none did."""
+        """Shuffle the servers and put one that responds first. Returns False if none responds."""
         order = self._list.shuffled()
         for _ in range(len(order)):
             try:

@@ -1,7 +1,7 @@
-"""The order in which a client agent asks the servers it knows (docs/internals/rpc.md#client-side). Pure.
+"""The order in which a client agent calls the servers that it knows (docs/internals/rpc.md#client-side). Pure.
 
-The first server is used until a call to it fails for whatever reason; then it goes to the end. From time to time the
-list is shuffled, so that clients spread over the servers again after failures. Servers that are known to be unreachable
+The first server is used until a call to it fails for any reason, and then moves to the end. The list is shuffled
+periodically, so that clients spread across the servers again after failures. Servers that are known to be unreachable
 stay at the end.
 """
 
@@ -15,11 +15,11 @@ from pyconsul_agent.runtime.rpc.pool import ServerAddress
 REBALANCE_MIN_S = 120.0
 REBALANCE_JITTER_S = 60.0
 REBALANCES_PER_S = 64.0
-"""What all servers together should see of new connections, in a cluster of any size, is this times their number."""
+"""The target rate of new connections for each server, regardless of the cluster's size."""
 
 
 class ServerList:
-    """Known servers, the one to use first."""
+    """The known servers, starting with the one to use."""
 
     def __init__(self, random: random.Random) -> None:
         self._random = random
@@ -31,7 +31,7 @@ class ServerList:
 
     @property
     def servers(self) -> tuple[ServerAddress, ...]:
-        """All, in order."""
+        """All known servers, in order."""
         return self._servers
 
     @property
@@ -62,7 +62,7 @@ class ServerList:
             self._servers = tuple(sorted(self._servers, key=lambda server: server in self._unreachable))
 
     def add(self, server: ServerAddress) -> None:
-        """A server appeared, or one of the same name has a new address and keeps its place."""
+        """Add a server. If one with that name is known, update its address and keep its position."""
         for place, known in enumerate(self._servers):
             if known.name == server.name:
                 self._servers = (*self._servers[:place], server, *self._servers[place + 1 :])
@@ -71,7 +71,7 @@ class ServerList:
         self._keep_unreachable_last()
 
     def remove(self, name: str) -> ServerAddress | None:
-        """A server is gone; returns what was known of it."""
+        """Remove the server with this name and return it, or None if it is unknown."""
         for server in self._servers:
             if server.name == name:
                 self._servers = tuple(other for other in self._servers if other is not server)
@@ -86,16 +86,14 @@ class ServerList:
                 self._keep_unreachable_last()
 
     def shuffled(self) -> list[ServerAddress]:
-        """A new order to try out; see `adopt`."""
+        """Return the servers in a random order, to be tested and passed to `adopt`."""
         order = list(self._servers)
         self._random.shuffle(order)
         return order
 
     def adopt(self, order: list[ServerAddress]) -> bool:
-        """Take over an order whose first server answered; what came or went meanwhile is respected.
-
-        False, and nothing changes, when the server chosen is gone.
-        """
+        """Adopt an order whose first server has responded. Returns False, with no change, if that server is gone."""
+        # Servers may have joined or left while the first one was pinged. Adopting the order as it is would undo that.
         known = set(self._servers)
         if not order or order[0] not in known:
             return False
@@ -105,7 +103,7 @@ class ServerList:
         return True
 
     def rebalance_after_s(self, nodes: int) -> float:
-        """Seconds until the next rebalance in a cluster of `nodes` members."""
+        """Return the seconds until the next rebalance in a cluster of `nodes` members."""
         at_least = REBALANCE_MIN_S + self._random.uniform(0.0, REBALANCE_JITTER_S)
         if not self._servers:
             return at_least

@@ -1,7 +1,7 @@
-"""A client agent's streaming subscriptions, each made at the first server that offers them.
+"""A client agent's streaming subscriptions, each opened on the first server that offers them.
 
-Servers that closed the connection instead are left alone for a while; when there is no other, the caller is told so
-and asks by RPC.
+A server that closes the connection instead is skipped for a while. If no server is left, the caller receives NotOffered
+and falls back to RPC.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
 
 REFUSED_S = 120.0
-"""How long a server is not asked again that does not offer gRPC; it may be replaced by one that does."""
+"""How long a server that does not offer gRPC is skipped. It may be replaced by one that does."""
 
 
 class Streams:
-    """`servers` are those known now, the one to ask first in front."""
+    """Opens subscriptions and other gRPC calls. `servers` returns the known servers in order of preference."""
 
     def __init__(
         self, dialer: ServerDialer, clock: Clock, log: Log, servers: Callable[[], Sequence[ServerAddress]]
@@ -42,7 +42,7 @@ class Streams:
         self._pool: GRPCPool | None = None
 
     async def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
-        """The messages of a subscription. Raises NoServers, NotOffered, or GRPCError with the status that ended it."""
+        """Yield the messages of a subscription. Raises NoServers, NotOffered, or GRPCError with the final status."""
         failure: RPCError | None = None
         told = False
         if not self._servers():
@@ -65,19 +65,19 @@ class Streams:
         raise failure or NotOffered("no server offers gRPC")
 
     async def transfer_leader(self, by_rpc: Awaitable[object], request: TransferLeaderRequest) -> None:
-        """Have the leader hand over, be it ours or Consul's. Raises RPCError."""
+        """Ask the leader, whether pyconsul or Consul, to transfer leadership. Raises RPCError."""
         from pyconsul_agent.runtime.rpc.grpc_transfer import transfer
 
         await transfer(by_rpc, request, self._connections(), lambda: next(iter(self._candidates()), None))
 
     async def at_consul(self, unknown: UnknownMethod, method: Method[Any, Any], request: object) -> Any:
-        """Repeat a call of peering by gRPC, as Consul's servers offer it. Raises RPCError."""
+        """Retry a peering call over gRPC, which is how Consul servers offer it. Raises RPCError."""
         from pyconsul_agent.runtime.rpc.grpc_peering import at_consul
 
         return await at_consul(unknown, method, request, self._connections(), next(iter(self._candidates()), None))
 
     def forget(self, server: ServerAddress) -> None:
-        """A server has left."""
+        """Drop the connection to a server that has left."""
         self._refused.pop(server, None)
         if self._pool is not None:
             self._pool.forget(server)

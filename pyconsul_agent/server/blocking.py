@@ -1,6 +1,6 @@
 """Blocking queries: runs a read again whenever its rows change, until its index passes the requested one.
 
-The rules are those of Consul 1.10 (`docs/internals/rpc.md#blocking-queries`). Nothing here knows what is read.
+The rules are those of Consul 1.10 (`docs/internals/rpc.md#blocking-queries`). This module does not know what is read.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from pyconsul_agent.structs.slices import Steps, rows_in
 
 JITTER_FRACTION = 16
 AFTER_RESTORE_S = 60.0
-"""For so long after a restore, a query with an index that is gone waits only `LOST_INDEX_WAIT_S`."""
+"""For this long after a restore, a query whose index no longer exists waits only `LOST_INDEX_WAIT_S`."""
 
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
 class Waits(Record):
-    """How long blocking queries wait that do not say (`default_query_time`), and at most (`max_query_time`)."""
+    """The default (`default_query_time`) and maximum (`max_query_time`) wait of blocking queries."""
 
     default_s: float = 300.0
     max_s: float = 600.0
@@ -39,24 +39,23 @@ USUAL_WAITS = Waits()
 
 
 def wait_s(options: QueryOptions, draw: random.Random, waits: Waits = USUAL_WAITS) -> float:
-    """How long a blocking query may take, jitter included."""
+    """Return how long a blocking query may wait, including jitter."""
     asked = seconds(options.max_query_time)
     wait = waits.default_s if asked <= 0 else min(asked, waits.max_s)
     return wait + draw.random() * wait / JITTER_FRACTION
 
 
 class Threshold(MutableRecord):
-    """The index that an answer must pass. Pure: the whole decision whether to go on waiting."""
+    """The index that a reply must exceed to end the wait. Pure."""
 
     index: int
     _absent: bool = False
 
     def passed(self, index: int, found: bool) -> bool:
-        """Whether an answer with this index ends the wait.
+        """Return whether a reply with this index ends the wait.
 
-        Once the query has waited on an absent row, an answer that it is still not there raises the bar to its own
-        index: writes to other rows move the index of an absent row, and would wake its watcher for nothing. A row that
-        went away ends the wait.
+        Writes to other rows raise the index of a missing row, and would wake its watcher needlessly. So if the row was
+        missing and still is, the threshold rises to the new index. The deletion of a row does end the wait.
         """
         if not found and self._absent and index > self.index:
             self.index = index
@@ -65,7 +64,7 @@ class Threshold(MutableRecord):
 
 
 class _Sleeper:
-    """A blocked read. `done` is True when something it looked at has changed, False when its time is over."""
+    """A blocked read. `done` becomes True when something that it read changes, and False when it times out."""
 
     __slots__ = ("_queue", "_rows", "done")
 
@@ -84,17 +83,17 @@ class _Sleeper:
             self.done.set_result(True)
 
     def late(self) -> None:
-        """As `_wake`, when the time is over."""
+        """Wake the read because it has timed out."""
         if not self.done.done():
             self.done.set_result(False)
 
 
 class Blocking:
-    """Runs reads against the local store, and fills in what every reply tells.
+    """Runs reads against the local store, and fills in the query metadata of each reply.
 
-    Whether this server may answer was settled before (`server/consistency.py`); here only the reads that have waited
-    are proven anew. `basis` tells what the rights of a secret follow from: a wait ends when that has changed, so
-    that the guard judges its caller again. `applied` is the index up to which the log is in the store.
+    The dispatcher has already established that this server may serve the read (`server/consistency.py`). Only reads
+    that have waited are proven again here. `basis` returns what a token's rights depend on. A wait ends when that
+    changes, so that the guard authorizes the caller again. `applied` returns the index of the last applied entry.
     """
 
     def __init__(
@@ -126,13 +125,13 @@ class Blocking:
         *,
         found: Callable[[ReplyT], bool] = lambda reply: True,
     ) -> ReplyT:
-        """Answer `query`, which reads the store, notes in its WatchSet what it looked at, and sets the index.
+        """Run `query`, and repeat it after each relevant change until its index exceeds `options.min_query_index`.
 
-        It makes a new reply each time: what is known of the leader is filled in. A large one comes in slices.
+        `query` reads the store, records what it read in its WatchSet, and sets the reply's index. It must return a new
+        reply each time, because the metadata is filled in place. It may produce a large reply in slices. `found`
+        returns False for a reply about something that does not exist (see `Threshold`).
 
-        Returns at once unless `options.min_query_index` is set and not yet passed. `found` tells an answer about
-        something that is not there (see `Threshold`). Raises RPCError when consistency cannot be had, and what `query`
-        raises.
+        Raises RPCError if consistency cannot be established, and anything that `query` raises.
         """
         reply: ReplyT | Steps[ReplyT]
         if options.min_query_index <= 0:
@@ -157,9 +156,12 @@ class Blocking:
             token = self._store.watchers.register(watch, sleeper)
             if token is None:
                 return self.finish(reply)
+            # A query in slices yields to the event loop, and its watch is registered only now. A commit or a restore
+            # between two slices would not wake it, so run it again immediately.
             if is_outdated or self._store.generation != generation:
                 sleeper()
-            del watch, reply  # thousands may sleep, and each would keep the rows of its time
+            # Thousands of reads may be sleeping, and each would keep its old rows alive.
+            del watch, reply
             instant = self._deadlines.add(sleeper, deadline)
             try:
                 waits = await sleeper.done and asyncio.get_running_loop().time() < deadline
@@ -172,9 +174,11 @@ class Blocking:
                 await self._consistency.before(options)
 
     def _restored_index(self) -> int:
-        """Up to which index a watcher may hold an answer that a restore has taken back; 0 when none was lately.
+        """Return the index up to which a watcher may hold a reply that a recent restore undid, or 0.
 
-        compat: Consul ends only the queries that wait at that moment; one that comes just after it sleeps.
+        A watcher may be between two requests when the restore happens. Its next request has an index from the old
+        state, and would block although its data is outdated. compat: Consul ends only the queries that are waiting at
+        the time of the restore.
         """
         return self._applied() if asyncio.get_running_loop().time() < self._restored_until else 0
 
@@ -182,13 +186,15 @@ class Blocking:
         self._restored_until = asyncio.get_running_loop().time() + AFTER_RESTORE_S
 
     def deadline(self, options: QueryOptions) -> float:
-        """Until when a read that begins now may wait, by the loop's clock."""
+        """Return until when a read that starts now may wait, on the event loop's clock."""
         return asyncio.get_running_loop().time() + wait_s(options, self._draw, self._waits)
 
     async def sleep(self, options: QueryOptions, watch: WatchSet, deadline: float, ends: Callable[[], None]) -> bool:
-        """One wait, for a read that `run` cannot do; whether it may wait again. Raises RPCError as `run` does.
+        """Wait once, for a read that cannot use `run`, and return whether it may wait again.
 
-        `ends` is called once: in the first commit that touches `watch`, or else at the deadline.
+        Raises RPCError like `run`.
+
+        `ends` is called exactly once: during the first commit that touches `watch`, or else at the deadline.
         """
         sleeper, has_ended = _Sleeper(self._wakes), False
 
@@ -213,13 +219,13 @@ class Blocking:
         return waits
 
     async def _in_slices(self, steps: Steps[ReplyT], watch: WatchSet) -> tuple[ReplyT, bool]:
-        """The reply, and whether what it was made of has changed meanwhile."""
+        """Compute a reply in slices. Also return whether a commit touched its rows in the meantime."""
         with self._store.watchers.journal() as commits:
             reply = await paced(steps)
         return reply, any(changes.meets(watch) for changes in commits)
 
     def finish(self, reply: ReplyT) -> ReplyT:
-        """The reply, which nobody else has yet, with its index at least 1 and what is known of the leader."""
+        """Fill in the metadata of a reply that is not shared yet: an index of at least 1, and the leader's status."""
         leads = self._leadership.is_leader
         fill(
             reply,

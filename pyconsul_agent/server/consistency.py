@@ -1,15 +1,17 @@
 """Read consistency: proves that a read is current, by the leader's lease or a quorum round (promise P3).
 
-Nobody else asks raft for a round on behalf of a read.
+The danger is a leader that has been replaced without knowing it, for example behind a partition. The new leader
+acknowledges a write, and the old one then serves a read that lacks it. No other module asks raft for a quorum round on
+behalf of a read.
 
 * A stale read needs no proof.
-* A default read is computed first and proven afterwards, which costs nothing while the leader's lease holds; without
-  it, one round of a quorum.
-* A consistent read is proven by a round before it is computed, whatever the lease says.
-* A read that may wait must not wait at a server that has been deposed: it is proven before it goes to sleep, and again
-  when it wakes up.
+* A default read is computed first and proven afterwards. That is free while the leader's lease is valid, and otherwise
+  takes one quorum round.
+* A consistent read is proven by a round before it is computed, regardless of the lease.
+* A blocking read must not wait on a deposed leader, where no change would ever wake it. It is proven before it sleeps,
+  and again when it wakes.
 
-`Dispatcher` calls `before` and `confirm`, `Blocking` calls `before` for those that have waited.
+`Dispatcher` calls `before` and `confirm`. `Blocking` calls `before` for reads that have waited.
 """
 
 from __future__ import annotations
@@ -28,43 +30,47 @@ from pyconsul_agent.wire import netrpc
 
 HOLD_TIMEOUT_S = 7.0
 JITTER_FRACTION = 16
-"""One pause is a random part of hold time-out / 16, as in Consul; ours ends sooner when a leader is known."""
+"""A pause is random, up to 1/16 of the hold timeout, as in Consul. Here it ends early if a leader appears."""
 
 
 class NotProven(NoLeader):
-    """A read cannot be proven current: this server may be deposed or not caught up. Nothing was answered."""
+    """A read cannot be proven current, because this server may be deposed or behind. It is safe to retry."""
 
 
 class LeaderWait:
-    """How calls wait for a leader: in pauses, which news of one ends, and for `timeout_s` in all."""
+    """Lets calls wait for a leader, in pauses that end early when one appears, for up to `timeout_s` in total."""
 
     def __init__(self, draw: random.Random, timeout_s: float = HOLD_TIMEOUT_S) -> None:
         self.timeout_s = timeout_s
         self._draw = draw
         self.notifier = Notifier()
         self.forwarded: dict[Timeout, str] = {}
-        """The limits of blocking queries that wait at a leader, each with that leader's address."""
+        """The timeouts of the blocking queries that were forwarded, each with the address of the leader that has it."""
 
     def news(self) -> None:
-        """Another leader is known, or this one has become ready: calls that wait for one look again at once."""
+        """Wake the calls that wait for a leader, because a new one is known or this one has become ready."""
         self.notifier.notify()
 
     def leader_is(self, address: str) -> None:
-        """As `news`. Queries that wait at another server end: a leader that is replaced may be silent for long."""
+        """Like `news`, and also interrupt the blocking queries that were forwarded to another server.
+
+        A replaced leader may be frozen or partitioned. Its queries would hang until their timeout, and miss the writes
+        of the new leader.
+        """
         self.news()
         for limit in [limit for limit, asked in self.forwarded.items() if address not in ("", asked)]:
             del self.forwarded[limit]
             limit.reschedule(asyncio.get_running_loop().time())
 
     async def pause(self, seen: int) -> None:
-        """Wait for news after version `seen` of `notifier`, or for a random time."""
+        """Wait for a notification after version `seen` of `notifier`, or for a random time."""
         with contextlib.suppress(TimeoutError):
             async with timeout(self._draw.uniform(0.0, self.timeout_s / JITTER_FRACTION)):
                 await self.notifier.after(seen)
 
 
 class Consistency:
-    """Proofs of leadership for reads. `ready` says whether this leader has applied what its predecessors committed."""
+    """Proves leadership for reads. `ready` returns whether this leader has applied all earlier leaders' commits."""
 
     def __init__(self, leadership: Leadership, ready: Callable[[], bool], wait: LeaderWait) -> None:
         self.leadership = leadership
@@ -72,19 +78,20 @@ class Consistency:
         self._wait = wait
 
     def holds(self) -> bool:
-        """Whether an answer computed in this turn of the loop is current for sure, without asking anybody."""
+        """Return whether a reply computed in this loop iteration is certainly current, without a quorum round."""
         return self.ready() and self.leadership.lease_valid
 
     async def before(self, options: QueryOptions) -> None:
-        """What must be proven before a read runs here, or runs again after it has waited. Raises RPCError."""
+        """Prove what is required before a read runs here, or runs again after waiting. Raises RPCError."""
         if options.require_consistent:
             await self.prove()
         elif options.min_query_index > 0 and not (options.allow_stale or self.leadership.lease_valid):
             await self.confirm()
 
     async def confirm(self) -> None:
-        """Prove that the answer of a default read, just computed, is current. Raises NotProven."""
-        # A read that waited may have outlived a leadership, and have run before the next one's barrier.
+        """Prove that the reply just computed for a default read is current. Raises NotProven."""
+        # While the read waited, this server may have lost leadership and regained it. The quorum round would then
+        # succeed, although the read ran before the new term's barrier and may lack the other leader's writes.
         if not self.ready():
             raise NotProven
         try:
@@ -93,7 +100,7 @@ class Consistency:
             raise NotProven from error
 
     async def prove(self) -> None:
-        """Prove by a round that this server leads and has caught up. Raises RPCError."""
+        """Prove by a quorum round that this server is the leader, and wait until it has caught up. Raises RPCError."""
         try:
             await self.leadership.verify()
         except RaftError as error:

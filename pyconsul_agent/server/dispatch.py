@@ -1,11 +1,11 @@
 """Dispatches an RPC to a local endpoint, the leader or another datacenter (docs/internals/rpc.md#forwarding).
 
-Every call of a server goes through here, those that came over the network (`serve`) and those of its own agent
-(`call`). The order of decisions is Consul's: other datacenter, stale read, leader here, leader elsewhere, wait for a
-leader. Beyond Consul, a default read is answered only if this server can still prove that it led when the answer was
-computed (promise P3): by its lease, else by a quorum round.
+Every call on a server passes through here, whether it came over the network (`serve`) or from the server's own agent
+(`call`). The decisions are made in Consul's order: another datacenter, a stale read, this server leads, another server
+leads, wait for a leader. Unlike in Consul, a default read is served only if this server can prove that it was the
+leader when it computed the reply (promise P3), by its lease or else by a quorum round.
 
-Endpoints see only requests that are theirs to answer, and that their callers may make: each runs behind a guard.
+Each endpoint runs behind a guard, so it sees only requests that this server should serve and that are authorized.
 """
 
 from __future__ import annotations
@@ -47,40 +47,42 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 RESTORING = "a snapshot is being restored"
-"""Ours; the reference shows a restored state before anybody else has it."""
+"""Consul has no such error: it serves a restored state before the restore is committed."""
 LEADER = "leader"
-"""The part of `stamp` that is who leads."""
+"""The part of the state for which `stamp` returns the leader's address."""
 ELECTION_S = 2.0
-"""A leader that has crashed is replaced sooner than this, if there is a quorum."""
+"""If there is a quorum, a crashed leader is replaced within this time."""
 
 NOTHING: Mapping[str, str] = MappingProxyType({})
 
 
 class Forwards(Protocol):
-    """What the dispatcher asks of `server.forward.Forwarder`."""
+    """The part of `server.forward.Forwarder` that the dispatcher uses."""
 
     async def to_leader(self, name: str, body: bytes) -> bytes:
-        """The leader's reply. Raises NoLeader, LeaderNotTracked or RPCError."""
+        """Forward a call to the leader, and return its reply. Raises NoLeader, LeaderNotTracked or RPCError."""
 
     async def to_datacenter(self, datacenter: str, name: str, body: bytes) -> bytes:
-        """The reply of a server there. Raises RPCError."""
+        """Forward a call to a server in that datacenter, and return its reply. Raises RPCError."""
 
 
 class _Remote(Record):
-    """A reply of another server, still encoded."""
+    """A reply from another server, still encoded."""
 
     body: bytes
 
 
 class Dispatcher:
-    """Routes calls to endpoints of this server or to other servers.
+    """Routes calls to this server's endpoints or to other servers.
 
-    `is_leaving` says that this server is on its way out: calls that need the leader then fail at once, so that
-    clients turn to another server. `settled` is False while the state here is a restored one that may yet be taken
-    back: not even stale reads see it (P4). It has no default: left out by mistake, it would let such reads through.
-    `caught_up` is False while a server that has started still replays its log: stale reads go to the leader until then.
-    `strip_local_token` prepares a request for another datacenter; `off` has services that are switched off, and
-    what is said to those who call them. `admit_large` judges a caller before its large call is decoded.
+    * `is_leaving`: whether this server is leaving. Calls that need the leader then fail immediately, so that clients
+      switch to another server.
+    * `settled`: False while a restore may still be undone. Not even stale reads see that state (P4). It has no default,
+      because omitting it by mistake would let such reads through.
+    * `caught_up`: False while a server replays its log after starting. Until then, stale reads go to the leader.
+    * `strip_local_token`: prepares a request for another datacenter.
+    * `off`: maps each disabled service to the error for its callers.
+    * `admit_large`: authorizes a caller before its large request is decoded.
     """
 
     def __init__(
@@ -105,7 +107,7 @@ class Dispatcher:
     ) -> None:
         self._endpoints = {endpoint.method.name: Endpoint(endpoint.method, guard(endpoint)) for endpoint in endpoints}
         self._own_reads = frozenset(name for name, endpoint in self._endpoints.items() if _is_own(endpoint.method))
-        """Methods whose default reads a leader answers by itself."""
+        """Methods whose default reads the leader serves locally."""
         self._services = frozenset(name.rpartition(".")[0] for name in self._endpoints)
         self._strip_local_token = strip_local_token
         self._admit_large = admit_large
@@ -124,7 +126,7 @@ class Dispatcher:
         self._replies = replies or EqualReplies()
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """Answer a call of this very agent, without encoding it if it is answered here. Raises RPCError."""
+        """Serve a call from this server's own agent, without encoding it if it is served locally. Raises RPCError."""
         endpoint = self._endpoint(method.name)
         try:
             outcome = await self._answer(endpoint, request, None)
@@ -138,7 +140,7 @@ class Dispatcher:
             raise RPCError(netrpc.call_failed(netrpc.decoder_failed(error.reason))) from error
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
-        """Answer a call that came over the network. Raises RPCError or RaftError, whose text is the answer."""
+        """Serve a call that came over the network. Raises RPCError or RaftError, whose text is sent to the caller."""
         endpoint = self._endpoint(method_name)
         try:
             if len(body) > CALL_BYTES_FREE and (passed := await self._screened(endpoint.method, body)) is not None:
@@ -152,10 +154,10 @@ class Dispatcher:
         return await paced(encode_in_steps(outcome)) if rows_in(outcome) > LARGE else msgpack.encode(outcome)
 
     async def _screened(self, method: Method[Any, Any], body: bytes) -> bytes | None:
-        """None if a large call may be decoded here. Raises RPCError or DecodeError.
+        """Authorize a large call before decoding it. Returns None if it may be decoded here.
 
-        One that this server would refuse is passed on undecoded to where it is meant for, since the leader and other
-        datacenters may know more of its token; the result is then their reply.
+        If this server would deny it, forward it undecoded to its destination and return that reply, because the leader
+        or another datacenter may know a token that this server does not. Raises RPCError or DecodeError.
         """
         if self._admit_large is None:
             return None
@@ -173,7 +175,7 @@ class Dispatcher:
         return None
 
     def is_read(self, method_name: str) -> bool:
-        """Whether a method is offered that reads."""
+        """Return whether this is the name of a known read method."""
         endpoint = self._endpoints.get(method_name)
         return endpoint is not None and endpoint.method.is_read
 
@@ -184,13 +186,13 @@ class Dispatcher:
         return self._version(part) if self.answers_reads(False) else None
 
     def answers_reads(self, stale: bool) -> bool:
-        """Whether a default or a stale read may be answered from the state as it is in this turn of the loop."""
+        """Return whether a default or stale read may be served from the state in this loop iteration."""
         if stale:
             return self._has_state and self._settled()
         return self._consistency.holds() and not self._is_leaving()
 
     def would_hold(self, request: object) -> bool:
-        """Whether a read would wait for a leader that no election under way is likely to bring."""
+        """Return whether a read would wait for a leader that no current election is likely to produce."""
         if self._leadership.leader_address or not isinstance(request, QueryOptions):
             return False
         if getattr(request, "datacenter", "") not in ("", self._datacenter) or (
@@ -201,19 +203,22 @@ class Dispatcher:
         return since is None or since > ELECTION_S
 
     def forwards_reads(self) -> bool:
-        """Whether default reads are for another server."""
+        """Return whether default reads must be forwarded to another server."""
         return not self._leadership.is_leader and not self._is_leaving()
 
     def takes_writes(self) -> bool:
-        """Whether a write for this datacenter would be proposed here."""
+        """Return whether a write for this datacenter would be proposed here."""
         return self._leadership.is_leader and not (self._is_leaving() or self._is_transferring())
 
     async def prove(self) -> None:
-        """As `Consistency.prove`."""
+        """See `Consistency.prove`."""
         await self._consistency.prove()
 
     def read_now(self, name: str, request: Any) -> Any:
-        """The reply or the RPCError of a plain read, while `answers_reads`; None if it would wait or be retried."""
+        """Run a plain read synchronously, and return its reply or RPCError. Requires `answers_reads`.
+
+        Returns None if the read would have to wait or be retried.
+        """
         endpoint = self._endpoints[name]
         work = endpoint.run(request).__await__()
         try:
@@ -226,7 +231,7 @@ class Dispatcher:
         return None
 
     def _is_own_read(self, endpoint: Endpoint, request: Any) -> bool:
-        """Whether this is a default read that this leader answers, with nothing to be proved first."""
+        """Return whether this is a default read that this leader can run without proving anything first."""
         if endpoint.method.name not in self._own_reads or request.allow_stale or request.require_consistent:
             return False
         if (datacenter := request.datacenter) and datacenter != self._datacenter:
@@ -244,12 +249,14 @@ class Dispatcher:
         return endpoint
 
     async def _answer(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
-        """The reply, or a _Remote. `body` is the request as it came, if it came encoded."""
+        """Route a call, and return its reply or a `_Remote`. `body` is the encoded request, if it arrived encoded."""
         method = endpoint.method
         if self._is_own_read(endpoint, request):
-            # The common case, spelled out: thousands of blocked reads keep every frame between here and their wait.
+            # The common case is inlined, because each of thousands of blocked reads keeps every frame down to its wait.
             try:
                 reply = await endpoint.run(request)
+                # The lease was valid when the read started, but the read may have blocked or yielded since. If the
+                # lease expired in between, a new leader may have acknowledged writes that this reply lacks.
                 if not self._consistency.holds():
                     await self._consistency.confirm()
                 return self._with_meta(method, reply)
@@ -274,20 +281,24 @@ class Dispatcher:
             await self._consistency.before(request)
             return self._with_meta(method, await endpoint.run(request))
         if is_stale and body is not None and not self._leadership.leader_address:
-            raise NoLeader  # compat: Consul holds it. Its sender asks again, and any other server may answer it
+            # compat: Consul holds the call. Failing it lets the sender retry on another server, which may be able to
+            # serve it.
+            raise NoLeader
         return await self._at_leader(endpoint, request, body)
 
     @property
     def _has_state(self) -> bool:
-        """Whether there is a state to answer stale reads from. compat: Consul needs only to have heard a leader."""
+        """Whether there is a state to serve stale reads from. compat: Consul only requires contact with a leader."""
         return (self._leadership.is_leader or self._leadership.last_contact_s is not None) and self._caught_up()
 
     async def _at_leader(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
-        """Answer here while leading, else pass to the leader; wait for one as long as the hold time-out."""
+        """Serve the call here if this server leads, or else forward it. Wait for a leader up to the hold timeout."""
         first_failure: float | None = None
         while True:
             if self._is_leaving():
                 raise NoLeader
+            # Take the version before the attempt. If a leader is elected while the attempt is failing, the notification
+            # precedes the pause below, which must then return immediately.
             seen = self._wait.notifier.version
             try:
                 if self._leadership.is_leader:
@@ -298,7 +309,9 @@ class Dispatcher:
                 if (reply := await self._waited_at_leader(endpoint.method.name, body)) is not None:
                     return _Remote(reply)
                 continue
-            except (LeaderNotTracked, Unsent) as error:  # unsent: the leader has died, and raft does not know yet
+            # Unsent: the leader has died, and raft has not noticed yet. The call never left, so even a write can be
+            # retried.
+            except (LeaderNotTracked, Unsent) as error:
                 failure: RPCError = error
             except RPCError as error:
                 if not error.may_retry(is_read=endpoint.method.is_read):
@@ -311,7 +324,7 @@ class Dispatcher:
             await self._wait.pause(seen)
 
     async def _waited_at_leader(self, name: str, body: bytes) -> bytes | None:
-        """The leader's reply to a blocking query; None when another server leads meanwhile."""
+        """Forward a blocking query to the leader. Returns None if another server becomes the leader first."""
         limit = timeout(None)
         try:
             async with limit:
@@ -325,18 +338,18 @@ class Dispatcher:
             self._wait.forwarded.pop(limit, None)
 
     async def _as_leader(self, endpoint: Endpoint, request: Any) -> Any:
-        """Run the endpoint here. Raises NotProven when a read cannot be proven current: nothing was answered.
-
-        A new leader may not have applied yet what its predecessor acknowledged, so even a default read waits until
-        the start-up barrier is through; that takes milliseconds, or there is no quorum.
-        """
+        """Run the endpoint here. Raises NotProven if a read cannot be proven current. That is safe to retry."""
         method, consistency = endpoint.method, self._consistency
         if method.write and self._is_transferring():
-            # compat: Consul refuses it. Held before it begins, since one that makes several entries cannot be repeated.
+            # compat: Consul rejects a write during a leadership transfer. Hold it before it starts instead: a write
+            # that makes several log entries could lose leadership after the first, and could then not be repeated.
             raise Retryable(str(LeadershipTransferInProgress()))
         if not method.is_read:
             return self._with_meta(method, await endpoint.run(request))
         await consistency.before(request)
+        # The previous leader may have acknowledged a write that this one has in its log but has not applied yet. A read
+        # now would miss it. So even a default read waits for the new leader's barrier, which takes milliseconds if
+        # there is a quorum.
         if not (consistency.ready() or (request.allow_stale and self._caught_up())):
             raise NotProven
         try:
@@ -350,7 +363,7 @@ class Dispatcher:
     # --- replies --------------------------------------------------------------------------------------------------
 
     def _with_meta(self, method: Method[Any, Any], reply: Any) -> Any:
-        """Fill in what this server knows of the leader; an index is never 0, since 0 means "do not block"."""
+        """Fill in what this server knows about the leader. The index is at least 1, because 0 means "do not block"."""
         if not isinstance(reply, QueryMeta):
             return reply
         if not reply.index and type(reply) is TxnReadResponse:  # refused before the state was read: see `Txn.read`
@@ -368,7 +381,7 @@ class Dispatcher:
 
 
 def _is_own(method: Method[Any, Any]) -> bool:
-    """Whether this is a read with a datacenter that is answered by the leader there, but not proved each time."""
+    """Return whether the method is a read that its datacenter's leader serves without a quorum round each time."""
     if not method.is_read or not method.may_be_stale or method.where is not Where.FORWARD:
         return False
     return any(each.name == "datacenter" for each in fields(method.request))

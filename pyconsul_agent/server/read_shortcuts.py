@@ -43,7 +43,7 @@ _SHOWING: dict[str, tuple[Method[Any, Any], ...]] = {
     ),
 }  # fmt: skip
 METHODS = {method.name: (method, part) for part, reads in _SHOWING.items() for method in reads}
-"""Reads whose reply depends on nothing but the request, the caller's rights and that part of the state."""
+"""Reads whose reply depends only on the request, the caller's rights and that part of the state."""
 
 CALLS_MAX = 4096
 CALL_BYTES_MAX = 1024
@@ -52,7 +52,10 @@ REPLIES_BYTES_MAX = 8 * 1024 * 1024
 
 
 def known_caller(tokens: TokenResolver, secret: str) -> ResolvedToken | None:
-    """None if the token must be fetched, or is refused: the general path then says so, and counts that."""
+    """Resolve a token without waiting. Returns None if it must be fetched or is invalid.
+
+    The general path then reports and counts the error.
+    """
     try:
         return tokens.at_once(secret)
     except RPCError:
@@ -60,13 +63,13 @@ def known_caller(tokens: TokenResolver, secret: str) -> ResolvedToken | None:
 
 
 def known_rights(tokens: TokenResolver, secret: str) -> Authorizer | None:
-    """Those of `known_caller`."""
+    """Return the rights of `known_caller`, or None."""
     who = known_caller(tokens, secret)
     return None if who is None else who.authorizer
 
 
 class _KnownCall:
-    """A decoded call, its last reply, and the stamp and rights under which that was made."""
+    """A decoded call, its last reply, and the stamp and rights for which that reply is valid."""
 
     __slots__ = ("count", "made_under", "reply", "request")
 
@@ -78,7 +81,7 @@ class _KnownCall:
 
 
 class ServerReads:
-    """The dispatcher decides who may answer; this keeps bytes, and counts as `server.metered` does."""
+    """Serves plain reads from cached bytes when the dispatcher allows it, and counts them like `server.metered`."""
 
     def __init__(self, core: Core, dispatcher: Dispatcher, limiter: RequestLimiter, tokens: TokenResolver) -> None:
         self.datacenter = core.config.datacenter
@@ -92,13 +95,13 @@ class ServerReads:
         self._has_acls = core.config.acl is not None
         self._key_replies = KeyReplies()
         self._key_calls = BoundedCache[tuple[bytes, bytes], Any](CALLS_MAX)
-        """Calls of `KVS.Get` by their bytes around the key."""
+        """Decoded `KVS.Get` requests, keyed by their bytes before and after the key."""
         self._calls: dict[tuple[str, bytes], _KnownCall] = {}
         self._asked_once = BoundedCache[int, None](CALLS_MAX)
-        """Hashes of calls. Only one that comes again is kept, so calls that are all different take no memory."""
+        """Hashes of calls. A call is cached only when it is repeated, so unique calls take no memory."""
         self._reply_bytes = 0
         self._unproven: list[tuple[bytes, str, Answered]] = []
-        """Consistent reads of this turn of the loop: key and token."""
+        """The key, token and callback of each consistent read in this loop iteration."""
         to_leader = partial(
             Relay, core.pool, self._log, shared=True,
             server=lambda: core.directory.server_at(raft.leader_address),
@@ -144,7 +147,7 @@ class ServerReads:
         return self._store.version(part), bool(self._raft.leader_address)
 
     def _conditions(self, name: str, request: Any) -> Hashable | None:
-        """What a reply depends on besides its request; None when this server cannot give it at once."""
+        """Return what a reply depends on besides its request, or None if this server cannot serve it immediately."""
         stamp = self._stamp(METHODS[name][1], stale=request.allow_stale)
         rights = None if stamp is None else known_rights(self._tokens, request.token)
         return None if rights is None else (stamp, rights)
@@ -152,7 +155,7 @@ class ServerReads:
     # --- for other agents -----------------------------------------------------------------------------------------
 
     def serve(self, name: str, body: bytes, answered: Answered) -> None:
-        """Answer or pass on a call that came over the network: a `runtime.rpc.served_streams.ServePlain`."""
+        """Serve or forward a call that came over the network. A `runtime.rpc.served_streams.ServePlain`."""
         outcome: bytes | RPCError | None = None
         request = None
         if name in METHODS and len(body) <= CALL_BYTES_MAX and NOT_BLOCKING in body:
@@ -167,8 +170,10 @@ class ServerReads:
                         self._after_proof(key, request.token, answered)
                         return
             except RPCError:
-                pass  # the caller's mistake, which the general path tells it
-            except Exception as error:  # the general path words the answer; the session must go on
+                # The request is invalid. The general path reports that to the caller.
+                pass
+            # The session must continue. The general path produces the response.
+            except Exception as error:
                 self._log.error("RPC handler failed", method=name, error=f"{type(error).__name__}: {error}")
         if outcome is not None:
             self._meter.network_reads(1, isinstance(outcome, RPCError))
@@ -178,7 +183,7 @@ class ServerReads:
         answered(outcome)
 
     def _decoded(self, name: str, body: bytes) -> Any:
-        """The request, if this is one whole plain read."""
+        """Decode a request. Returns None unless it is one complete plain read."""
         method = METHODS[name][0]
         try:
             request = decode_call(method, body)
@@ -187,7 +192,7 @@ class ServerReads:
         return request if is_plain(method, request, self.datacenter) else None
 
     def _key_call(self, body: bytes) -> tuple[Any, bytes] | None:
-        """A request with the same options and the key, if it is a plain read."""
+        """Return a request with the same options as this call, and the call's key. Returns None unless it is plain."""
         parts = split_key_call(body)
         if parts is None:
             return None
@@ -211,7 +216,9 @@ class ServerReads:
         self._unproven.append((key, secret, answered))
 
     async def _prove_and_answer(self) -> None:
-        """One proof for the consistent reads that have come. If it fails, the general path words the answers."""
+        """Serve the queued consistent reads after one shared proof. If it fails, use the general path."""
+        # Take the batch before the round starts. A read that arrives later needs a new round: the followers may have
+        # confirmed this one and then elected another leader, which acknowledged a write before that read arrived.
         reads, self._unproven = self._unproven, []
         try:
             await self._dispatcher.prove()
@@ -225,7 +232,7 @@ class ServerReads:
             answered(reply)
 
     def _serve_other(self, name: str, body: bytes) -> tuple[Any, bytes | RPCError | None]:
-        """The request, if it is a plain read; the reply, if it is given here."""
+        """Return the request, if it is a plain read, and its reply, if this server can serve it."""
         call = self._calls.get((name, body))
         if call is None:
             if (request := self._decoded(name, body)) is None:

@@ -1,7 +1,6 @@
-"""Accepts connections at the server port (8300): reads the first byte, starts TLS if asked, and admits the peer.
+"""Accepts connections on the server port (8300): reads the first byte, starts TLS if requested, and checks the peer.
 
-`dial` is the other end. What comes out is a protocol and the streams on which it is spoken; the rules are those of
-docs/internals/rpc.md#connection-types.
+`dial` is the other end. The result is a protocol and its streams. See docs/internals/rpc.md#connection-types.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ PLAIN_HOSTS_MAX = 1000
 
 
 class PortProtocol(StreamProtocol):
-    """Tells at once when the connection is lost, which a reader would learn only by reading."""
+    """Reports a lost connection immediately. A stream reader would notice only on its next read."""
 
     on_lost: Callable[[], object] | None = None
     is_lost = False
@@ -42,7 +41,7 @@ class PortProtocol(StreamProtocol):
 
 
 class Accepted(Record):
-    """What is spoken on a connection from now on. `anonymous`: by somebody who need not have a certificate."""
+    """An accepted connection and its protocol. If `anonymous`, the peer did not have to present a certificate."""
 
     protocol: int
     reader: asyncio.StreamReader
@@ -51,7 +50,7 @@ class Accepted(Record):
 
 
 class Acceptor:
-    """Decides by the TLS settings of the moment. `datacenter` is this server's."""
+    """Accepts or rejects connections under the current TLS settings. `datacenter` is this server's."""
 
     def __init__(self, tls: AgentTLS, log: Log, clock: Clock, *, datacenter: str) -> None:
         self._tls = tls
@@ -65,7 +64,10 @@ class Acceptor:
     async def begin(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str, timeout_s: float
     ) -> Accepted | None:
-        """None: refused, which is in the log. Raises TimeoutError, IncompleteReadError, OSError."""
+        """Negotiate a new connection. Returns None, after logging why, if it is rejected.
+
+        Raises TimeoutError, IncompleteReadError or OSError.
+        """
         async with timeout(timeout_s):
             first = (await reader.readexactly(1))[0]
         contexts = self._tls.now
@@ -86,7 +88,7 @@ class Acceptor:
         return Accepted(first, reader, writer)
 
     def _note_plain(self, peer: str) -> None:
-        """Whoever switches TLS on wants to know whom `verify_incoming` would cut off: each host once an hour."""
+        """Log an unencrypted connection, once an hour for each host, to show what `verify_incoming` would reject."""
         now = self._clock.monotonic()
         if now - self._plain_since >= PLAIN_WINDOW_S:
             self._plain_hosts.clear()
@@ -130,7 +132,7 @@ class Acceptor:
     async def _inner(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str, timeout_s: float
     ) -> Accepted | None:
-        """The byte inside TLS, which says what is spoken."""
+        """Read the protocol byte inside TLS, and accept the connection if the peer may use that protocol."""
         try:
             async with timeout(timeout_s):
                 inner = (await reader.readexactly(1))[0]
@@ -145,7 +147,7 @@ class Acceptor:
         return None
 
     def _named(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str) -> Accepted | None:
-        """A connection without any byte in clear: ALPN says what is spoken."""
+        """Accept a connection that started directly with TLS, where ALPN selects the protocol."""
         name = writer.get_extra_info("ssl_object").selected_alpn_protocol()
         protocol = RPC_PROTOCOLS.get(name or "")
         if protocol is None:
@@ -162,9 +164,9 @@ class Acceptor:
         return protocol != FirstByte.RAFT or self._may_be_peer(writer, peer)
 
     def _may_be_peer(self, writer: asyncio.StreamWriter, peer: str) -> bool:
-        """Whether raft is accepted: with names verified, of servers of this datacenter alone.
+        """Return whether the peer may use raft. If hostnames are verified, it must be a server of this datacenter.
 
-        Else whoever has stolen a client's certificate could lead the cluster.
+        Otherwise an attacker with a client's certificate could become the leader.
         """
         settings = self._tls.now.rpc_settings
         shown = writer.get_extra_info("ssl_object").getpeercert()

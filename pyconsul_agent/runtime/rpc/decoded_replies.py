@@ -17,22 +17,22 @@ from pyconsul_agent.wire.sliced import decode_in_steps
 ReplyT = TypeVar("ReplyT")
 
 REPLY_BYTES_MIN = 512
-"""Shorter ones are decoded faster than they are kept."""
+"""Decoding a shorter reply is faster than caching it."""
 REPLY_BYTES_MAX = 64 * 1024
 REPLIES_MAX = 64
 EQUAL_BYTES_MIN = 4096
 EQUAL_BYTES_MAX = 4 * 1024 * 1024
-"""Of all replies to blocking queries that are kept, as they came. A longer one is decoded for each caller."""
+"""The limit on the encoded size of all cached replies to blocking queries. A longer one is not shared."""
 
 
 class DecodedReplies:
-    """The last reply of each call. Every request still goes to a server."""
+    """Caches the last decoded reply of each call. Every request still goes to a server."""
 
     def __init__(self) -> None:
         self._replies: BoundedCache[tuple[str, bytes], tuple[KeptReply, Any]] = BoundedCache(REPLIES_MAX)
 
     def decode(self, method: Method[Any, ReplyT], body: bytes, data: bytes) -> ReplyT:
-        """The reply `data` to the call `body`. Raises DecodeError."""
+        """Decode `data`, the reply to the call `body`. Raises DecodeError."""
         if not REPLY_BYTES_MIN <= len(data) <= REPLY_BYTES_MAX or len(body) > REPLY_BYTES_MAX:
             return msgpack.decode(method.reply, data)
         reply: ReplyT
@@ -48,13 +48,13 @@ class DecodedReplies:
 
 
 class EqualReplies:
-    """Replies to blocking queries, by their bytes: one change answers the calls of many tokens at the same time."""
+    """Caches replies to blocking queries by their bytes, since one change wakes the calls of many tokens."""
 
     def __init__(self) -> None:
         self._replies = ShortLivedCache[tuple[str, bytes], Any](EQUAL_BYTES_MAX)
 
     async def decode(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
-        """The reply `data` to `request`, in slices if it is large. Raises DecodeError."""
+        """Decode `data`, the reply to `request`, in slices if it is large. Raises DecodeError."""
         blocks = method.is_shared and bool(getattr(request, "min_query_index", 0))
         if not (blocks or self.has(method, data)) or not EQUAL_BYTES_MIN <= len(data) <= EQUAL_BYTES_MAX:
             return await paced(decode_in_steps(method.reply, data))
@@ -64,10 +64,10 @@ class EqualReplies:
         return reply
 
     def has(self, method: Method[Any, Any], data: bytes) -> bool:
-        """Whether this reply is kept, as it mostly is when `shared_waits` asks a second time."""
+        """Return whether this reply is cached, as it usually is when `shared_waits` makes its second call."""
         is_likely = self._replies.size and EQUAL_BYTES_MIN <= len(data) <= EQUAL_BYTES_MAX
         return bool(is_likely) and (method.name, data) in self._replies
 
     def clear(self) -> None:
-        """Keep nothing."""
+        """Empty the cache."""
         self._replies.clear()

@@ -21,9 +21,9 @@ REFUSAL_S = 0.5
 
 
 class ServerDialer:
-    """Opens connections from one agent: in clear or by TLS, as `tls` says at that moment.
+    """Opens one agent's connections to servers, with or without TLS according to the current settings.
 
-    `datacenter` is the agent's own; `local_host` is the source address, None for any.
+    `datacenter` is the agent's own. `local_host` is the source address, or None for any.
     """
 
     def __init__(
@@ -44,9 +44,9 @@ class ServerDialer:
         timeout_s: float = DIAL_TIMEOUT_S,
         kind: type[asyncio.StreamReader] = asyncio.StreamReader,
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """A connection on which the server expects `protocol`, read by a reader of a `kind`. Raises NetError.
+        """Open a connection for `protocol`, with a reader of class `kind`. Raises NetError.
 
-        `datacenter` is the server's, if it is another one. TLS_INSECURE is net/rpc for who has no certificate yet.
+        `datacenter` is the server's, if it differs. TLS_INSECURE is net/rpc for an agent that has no certificate yet.
         """
         streams = await open_stream(self._net, host, port, local_host=self._local_host, timeout_s=timeout_s, kind=kind)
         contexts = self._tls.now
@@ -76,9 +76,10 @@ class ServerDialer:
         return streams
 
     async def refusal(self, host: str, port: int, datacenter: str) -> str:
-        """Why a server refuses this agent's certificate; empty if it does not say so at once. Raises NetError.
+        """Connect once to learn why a server rejects this agent's certificate. Raises NetError.
 
-        From TLS 1.3 on that comes after the handshake, so a call only sees its connection end.
+        Returns "" if no alert arrives promptly. In TLS 1.3, the alert follows the handshake, so a call only sees its
+        connection close.
         """
         if self._tls.now.rpc_calls is None:
             return ""

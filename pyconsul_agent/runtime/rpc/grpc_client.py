@@ -1,6 +1,6 @@
-"""Calls to the gRPC of servers (first byte 8): one HTTP/2 connection per server, one stream per call.
+"""Makes gRPC calls to servers (first byte 8), with one HTTP/2 connection per server and one stream per call.
 
-Which server to ask, and what to do when none offers it, is the caller's.
+The caller decides which server to ask, and what to do if none offers gRPC.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from pyconsul_agent.wire.netrpc import FirstByte
 
 GREETING_TIMEOUT_S = 10.0
 WAITING_MESSAGES_MAX = 64
-"""Replies that nobody has taken yet; with more the server is given no room."""
+"""The limit on unread replies. Beyond it, the server receives no more flow-control credit."""
 CLOSING_S = 1.0
 
 Headers = Sequence[tuple[str, str]]
 
 
 class GRPCPool:
-    """Connections to servers, dialed at need and closed when idle."""
+    """Connections to servers, which are opened on demand and closed when idle."""
 
     def __init__(self, dialer: ServerDialer, clock: Clock, log: Log) -> None:
         self._dialer = dialer
@@ -55,16 +55,15 @@ class GRPCPool:
 
     @property
     def connection_count(self) -> int:
-        """Connections that are open."""
+        """The number of open connections."""
         return len(self._connections)
 
     async def call(
         self, server: ServerAddress, path: str, request: bytes, token: str = "", metadata: Headers = ()
     ) -> AsyncGenerator[bytes, None]:
-        """The replies, message by message, until the server ends the call well.
+        """Make a call, and yield its replies until the server ends it. Closing the iterator cancels the call.
 
-        Raises GRPCError with its status, NotOffered, RPCError when there is no connection. Closing the iterator
-        cancels the call.
+        Raises GRPCError with the server's status, NotOffered, or RPCError if there is no connection.
         """
         connection = await self._connection(server)
         headers = [*metadata, *([("x-consul-token", token)] if token else [])]
@@ -77,7 +76,7 @@ class GRPCPool:
             await connection.end(call)
 
     def forget(self, server: ServerAddress) -> None:
-        """Cut the connection to a server that left; its calls fail."""
+        """Abort the connection to a server that left. Its calls fail."""
         connection = self._connections.pop(server, None)
         if connection is not None:
             connection.http.abort()
@@ -125,12 +124,13 @@ class GRPCPool:
         except (ConnectionLost, DecodeError, OSError) as error:
             self._log.debug("gRPC connection lost", server=str(server), error=str(error))
         finally:
+            # A new connection may have replaced this one while it was closing, and must stay in the pool.
             if self._connections.get(server) is connection:
                 del self._connections[server]
 
 
 class DuplexCall:
-    """A call whose requests and replies both keep coming. Its methods raise GRPCError."""
+    """A bidirectional streaming call. Its methods raise GRPCError."""
 
     def __init__(self, connection: _Connection, call: _Call) -> None:
         self._connection = connection
@@ -182,7 +182,7 @@ async def duplex_call(
 
 
 class _Call:
-    """The replies of a call that have come, and how it ended."""
+    """The unread replies of a call, and how it ended."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -247,7 +247,7 @@ class _Connection:
             raise call.error or GRPCError(Status.UNAVAILABLE, str(error)) from error
 
     async def next(self, call: _Call) -> bytes | None:
-        """The next reply, None after the last. Raises GRPCError."""
+        """Return the next reply, or None after the last. Raises GRPCError."""
         while not call.waiting:
             if call.error is not None:
                 raise call.error.with_traceback(None)
@@ -263,7 +263,7 @@ class _Connection:
         return message
 
     async def end(self, call: _Call) -> None:
-        """The caller wants no more."""
+        """Release a call, and cancel it if it is still running."""
         self._calls.pop(call.number, None)
         if self.http.closed:
             return

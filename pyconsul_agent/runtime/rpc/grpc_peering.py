@@ -1,4 +1,4 @@
-"""Makes the calls of peering at a server of Consul, which offers them only by gRPC."""
+"""Makes peering calls to a Consul server, which offers them only over gRPC."""
 
 from __future__ import annotations
 
@@ -59,7 +59,10 @@ _CALLS: dict[str, tuple[str, Callable[[Any], bytes], Callable[[bytes], Any]]] = 
 async def at_consul(
     unknown: UnknownMethod, method: Method[Any, Any], request: Any, pool: GRPCPool, server: ServerAddress | None
 ) -> Any:
-    """Repeat a call by gRPC that a server has not known as an RPC. Raises RPCError, and `unknown` if that fails too."""
+    """Retry over gRPC a call that the server did not recognize as an RPC.
+
+    Raises RPCError, or `unknown` if the server does not offer it over gRPC either.
+    """
     if method.name not in _CALLS or server is None or request.datacenter not in ("", server.datacenter):
         raise unknown
     path, encode, decode = _CALLS[method.name]

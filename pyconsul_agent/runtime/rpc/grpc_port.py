@@ -1,4 +1,4 @@
-"""Listeners that speak nothing but gRPC, in clear or over TLS. HTTP/2 is not loaded before the first connection."""
+"""Listeners that serve only gRPC, with or without TLS. HTTP/2 is imported at the first connection."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ TLS_HANDSHAKE, RECORD_HEADER_BYTES = 0x16, 5
 
 ContextNow = Callable[[], ssl.SSLContext | None]
 Claim = Callable[[bytes], "tuple[ssl.SSLContext, GRPCServer] | None"]
-"""From the first record of a TLS connection to another certificate and server for it, if it is not for this port's."""
+"""Inspects the first TLS record, and returns another context and server if the connection is meant for them."""
 
 
 class GRPCPort:
-    """`make_server` is called once, for the first connection."""
+    """A gRPC port. `make_server` is called once, for the first connection."""
 
     def __init__(self, net: Net, clock: Clock, log: Log, make_server: Callable[[], GRPCServer]) -> None:
         self.claim: Claim | None = None
@@ -48,11 +48,11 @@ class GRPCPort:
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
-        """Where it listens."""
+        """The addresses that the port listens on."""
         return [listener.local for listener in self._listeners]
 
     async def listen(self, host: str, port: int, tls: ContextNow | None, *, mode: int, owner: tuple[int, int]) -> int:
-        """On TCP, or with `mode` and `owner` on a host `unix:///path`; returns the port. Raises NetError."""
+        """Listen on TCP, or on a host `unix:///path` with `mode` and `owner`, and return the port. Raises NetError."""
 
         def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             address = peer_of(writer)[0]

@@ -1,7 +1,7 @@
-"""gRPC over HTTP/2: calls with one request or a stream of them, and any number of replies.
+"""Serves gRPC over HTTP/2: calls with one request or a stream of them, and any number of replies.
 
-Knows no method: each is a function that gets the request's bytes and a way to send. Whatever is wrong with a call ends
-that call with a status; whatever is wrong with the frames ends the connection.
+Each method is a function that receives the request's bytes and a way to send replies. An error in a call ends that call
+with a status. An error in the framing closes the connection.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ Send = Callable[[bytes], Awaitable[None]]
 StreamMethod = Callable[[bytes, Send], Awaitable[None]]
 """Serves one call until it is over; a GRPCError is its status. It is cancelled when the caller has gone."""
 Receive = Callable[[], Awaitable[bytes | None]]
-"""The next request, None after the last. Raises GRPCError and ConnectionLost."""
+"""Returns the next request, or None after the last. Raises GRPCError or ConnectionLost."""
 DuplexMethod = Callable[[Mapping[str, str], Receive, Send], Awaitable[None]]
-"""As a StreamMethod, for a call whose requests keep coming; it begins with the headers."""
+"""Like StreamMethod, for a call with a stream of requests. It starts when the headers arrive."""
 Metadata = Mapping[str, str]
 UnaryMethod = Callable[[bytes, Metadata], Awaitable[tuple[bytes, Metadata]]]
-"""From a request and its headers to the one reply and its headers; a GRPCError is its status."""
+"""Takes a request and its headers, and returns the reply and its headers. A GRPCError sets the status."""
 
 CALLS_MAX = 16_384
-"""Of all connections together."""
+"""The limit on calls across all connections."""
 REQUEST_BYTES_MAX = 16 * 1024
 DUPLEX_REQUEST_BYTES_MAX = 512 * 1024
 """Envoy lists all its extensions in a request."""
@@ -45,7 +45,7 @@ REQUEST_TIMEOUT_S = 30.0
 
 
 class GRPCServer:
-    """Serves connections with the methods by path."""
+    """Serves gRPC connections, looking up methods by path."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class GRPCServer:
         duplex_bytes_max: int = DUPLEX_REQUEST_BYTES_MAX,
     ) -> None:
         self.duplex_bytes_max = duplex_bytes_max
-        """It applies once a call has been sent a message. Until then the caller may not be authenticated."""
+        """The request limit after a call has been sent a message. Before that, it may be unauthenticated."""
         self.clock = clock
         self.log = log
         self.methods = methods
@@ -69,16 +69,16 @@ class GRPCServer:
 
     @property
     def calls(self) -> int:
-        """How many are open."""
+        """The number of open calls."""
         return self.shares.total
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
-        """One connection, after its first byte. Raises DecodeError and ConnectionLost."""
+        """Serve one connection, after its first byte. Raises DecodeError or ConnectionLost."""
         await _Connection(self, reader, writer, peer).run()
 
 
 class _Inbox:
-    """Requests of a duplex call. The peer's window opens only for what was taken, which bounds `unread`."""
+    """The requests of a duplex call. The peer gets credit only for what was consumed, which bounds `unread`."""
 
     def __init__(self, headers: Mapping[str, str]) -> None:
         self.headers = headers
@@ -90,7 +90,7 @@ class _Inbox:
 
 
 class _Call:
-    """A request that is coming in, then one that is being served."""
+    """A call, from its first header until it has been served."""
 
     def __init__(self, path: str, metadata: Metadata, timer: asyncio.TimerHandle) -> None:
         self.metadata = metadata
@@ -162,7 +162,7 @@ class _Connection:
         call.task = self._tasks.start_task(self._serve(number, call), f"grpc {self._peer} stream {number}")
 
     def _admit(self, path: str) -> GRPCError | None:
-        """Count a new call, or say why it is refused."""
+        """Count a new call, or return the error that rejects it."""
         paths = (*self._server.methods, *self._server.duplex, *self._server.unary)
         if path in paths:
             if self._server.shares.take(self._address):
@@ -237,7 +237,7 @@ class _Connection:
             self._server.log.debug("gRPC connection lost", peer=self._peer, error=str(error))
 
     def _gone(self, number: int) -> None:
-        """The call is over, whoever ended it."""
+        """Release a call and cancel its task, whichever side ended it."""
         call = self._calls.pop(number, None)
         if call is None:
             return
@@ -280,7 +280,7 @@ class _Connection:
             await self._over(number)
             return
         except Exception as error:
-            # The edge of a call: a fault of ours must not take the caller's other calls with it.
+            # A bug in one method must not fail the caller's other calls.
             self._server.log.error("gRPC call failed", peer=self._peer, error=f"{type(error).__name__}: {error}")
             status, text = Status.INTERNAL, "internal error"
         self._finish(number, status, text, began=call.began_answer)
@@ -293,7 +293,7 @@ class _Connection:
         await self._flush()
 
     def _refuse(self, number: int, error: GRPCError) -> None:
-        """Answer a request that will not be served."""
+        """Respond to a request with an error, without serving it."""
         self._finish(number, error.status, error.text, began=False)
         self._gone(number)
 

@@ -1,4 +1,4 @@
-"""Requests a leadership transfer: by our own RPC, or by Consul's gRPC call `OperatorService.TransferLeader`."""
+"""Requests a leadership transfer, with pyconsul's RPC or Consul's gRPC call `OperatorService.TransferLeader`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def transfer(
     pool: GRPCPool,
     server: Callable[[], ServerAddress | None],
 ) -> None:
-    """Try `by_rpc`; if a server of Consul does not know that method, ask `server` by gRPC. Raises RPCError."""
+    """Try `by_rpc`. If a Consul server does not know that method, call `server` over gRPC. Raises RPCError."""
     try:
         await by_rpc
         return

@@ -1,8 +1,8 @@
-"""One HTTP/2 connection under gRPC, either side: reading, writing within the peer's windows, keepalive and limits.
+"""One HTTP/2 connection for gRPC, on either side: reading, flow-controlled writing, keepalive and limits.
 
-What frames mean is `h2`'s; what streams are for is `grpc_server`'s and `grpc_client`'s. A peer pays for frames that
-move nothing (pings, settings, resets, updates) from a budget that time and our own messages refill, so that floods end
-the connection while the window update and ping that real clients send after each message do not.
+`h2` interprets the frames, and `grpc_server` and `grpc_client` handle the streams. Frames without data (pings,
+settings, resets, window updates) are charged to a budget, which time and outgoing messages refill. A flood therefore
+closes the connection, while the window update and ping that real clients send after each message do not.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from pyconsul_agent.errors import ConnectionLost, DecodeError
 from pyconsul_agent.runtime.rpc.mux import close_writer
 
 READ_BYTES = 4096
-"""Of one turn: so many small frames take a few milliseconds."""
+"""How much is read in one loop iteration. This many bytes of small frames take a few milliseconds."""
 PREFACE_BYTES = 24
 FRAME_HEADER_BYTES = 9
 FRAME_BYTES_MAX = 16384
@@ -42,7 +42,7 @@ FRAMES_BURST = 4096.0
 FRAMES_PER_S = 200.0
 FRAMES_PER_MESSAGE = 4.0
 CONNECTION_WINDOW_BYTES = 1024 * 1024
-"""What servers may send a client ahead, of all streams together."""
+"""How much a server may send ahead to a client, across all streams."""
 SEND_TIMEOUT_S = 60.0
 """How long a peer may take to make room for one message."""
 SILENCE_S = 60.0
@@ -51,7 +51,7 @@ PING_DATA = b"consulpy"
 
 
 class HTTP2Connection:
-    """A connection over a pair of streams. `on_event` gets what concerns streams, in order."""
+    """An HTTP/2 connection over a reader and a writer. `on_event` receives stream events in order."""
 
     def __init__(
         self,
@@ -88,9 +88,9 @@ class HTTP2Connection:
     # --- reading ----------------------------------------------------------------------------------------------
 
     async def run(self, busy: Callable[[], bool]) -> None:
-        """Read until the connection is over. Without a stream (`busy`), a client ends it after a while of silence.
+        """Read until the connection closes. A client closes it after a period of silence, unless it is `busy`.
 
-        Raises DecodeError when the peer breaks the protocol or a limit, ConnectionLost when it does not answer.
+        Raises DecodeError if the peer violates the protocol or a limit, and ConnectionLost if it stops responding.
         """
         try:
             self.h2.initiate_connection()
@@ -157,7 +157,7 @@ class HTTP2Connection:
         self._budget -= sum(1 for event in events if not (isinstance(event, DataReceived) and event.data))
 
     async def _farewell(self) -> None:
-        """Send what says why, to a peer that may not read."""
+        """Try to send the GOAWAY frame with the reason. The peer may not be reading."""
         self._said_why = True
         try:
             await self.flush()
@@ -167,7 +167,7 @@ class HTTP2Connection:
     # --- writing ----------------------------------------------------------------------------------------------
 
     async def flush(self) -> None:
-        """Write what is to be written. Raises ConnectionLost when the peer does not take it."""
+        """Write all pending frames. Raises ConnectionLost if the peer does not read them."""
         if data := self.h2.data_to_send():
             if self._writer.transport.is_closing():
                 raise ConnectionLost("connection closed")
@@ -212,7 +212,7 @@ class HTTP2Connection:
             self._waiting.pop(stream, None)
 
     def _wake(self, stream: int) -> None:
-        """The window of a stream, or with 0 of the connection, has grown (or the stream is over)."""
+        """Wake the sender of a stream whose window grew or that ended. Stream 0 means the connection's window."""
         if stream == 0:
             self._pass_on()
             return
@@ -221,7 +221,7 @@ class HTTP2Connection:
             waiting.set_result(None)
 
     def _pass_on(self) -> None:
-        """Room of the connection goes to one that waits for it; who has sent passes on what is left."""
+        """Wake one sender that waits for the connection's window. After sending, it passes on what is left."""
         if not self._waiting or self.h2.outbound_flow_control_window <= 0:
             return
         for number, waiting in self._waiting.items():
@@ -236,14 +236,14 @@ class HTTP2Connection:
             return 1  # reset: the sender finds out by itself
 
     def reset(self, stream: int, code: ErrorCodes = ErrorCodes.CANCEL) -> None:
-        """Give a stream up; what says so leaves with the next flush."""
+        """Reset a stream. The frame is sent with the next flush."""
         try:
             self.h2.reset_stream(stream, code)
         except ProtocolError:
             return  # it is over already
 
     def credit(self, stream: int, size: int) -> None:
-        """`size` bytes of a stream have been used: the peer may send as many again."""
+        """Let the peer send another `size` bytes on a stream, because that many were consumed."""
         if size and not self.closed:
             try:
                 self.h2.acknowledge_received_data(size, stream)
@@ -253,11 +253,11 @@ class HTTP2Connection:
     # --- end --------------------------------------------------------------------------------------------------
 
     def abort(self) -> None:
-        """Cut it."""
+        """Abort the connection."""
         self._writer.transport.abort()
 
     async def close(self) -> None:
-        """Say goodbye and close."""
+        """Send GOAWAY and close the connection."""
         if not self._writer.transport.is_closing() and not self._said_why:
             self.h2.close_connection()
             self._writer.write(self.h2.data_to_send())
@@ -272,14 +272,14 @@ class HTTP2Connection:
 
 
 class _Lengths:
-    """Refuses frames by their announced length: h2 looks at it only when it has buffered all of them."""
+    """Rejects frames by their declared length. h2 checks it only after buffering the whole frame."""
 
     def __init__(self, skip: int) -> None:
         self._skip = skip
         self._head = bytearray()
 
     def feed(self, data: bytes) -> None:
-        """Raises FrameTooLargeError."""
+        """Check the frame headers in the next bytes. Raises FrameTooLargeError."""
         at = 0
         while at < len(data):
             if self._skip:
@@ -298,5 +298,5 @@ class _Lengths:
 
 
 def text_headers(headers: Sequence[tuple[bytes, bytes]]) -> dict[str, str]:
-    """Headers as text, of a repeated one the last."""
+    """Decode headers to text. If a header is repeated, the last value wins."""
     return {bytes(name).decode("latin-1"): bytes(value).decode("latin-1") for name, value in headers}

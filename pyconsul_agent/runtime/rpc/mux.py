@@ -1,6 +1,6 @@
-"""Runs a yamux session on a connection: bytes in, bytes out, one timer; streams with awaitable reads.
+"""Runs a yamux session on a connection, and provides its streams with awaitable reads.
 
-It knows nothing of what the streams carry. Used by both sides, `rpc_server` and `rpc_pool`.
+It does not know what the streams carry. Both `served_streams` and `pool` use it.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from pyconsul_agent.wire import yamux, yamux_frames
 
 READ_BYTES = 128 * 1024
 WRITE_TIMEOUT_S = 10.0
-"""A peer that takes nothing off the connection for so long is gone."""
+"""A peer that reads nothing for this long is considered gone."""
 CLOSE_TIMEOUT_S = 10.0
 BUFFERED_BYTES_MAX = 1024 * 1024
 """More than a reader with STREAM_BUFFER_BYTES ever holds."""
 UNSENT_BYTES_MAX = 32 * 1024
-"""Of the connection: beyond it nothing is written at once. Less than what makes a writer's `drain` wait."""
+"""With more buffered in the transport, writes are deferred. It is below the level at which `drain` waits."""
 
 
 class DirectReader(asyncio.StreamReader):
-    """A stream reader that hands on what comes as it comes, once it has a `tap`; the end is still read."""
+    """A stream reader that passes incoming data straight to `tap`, once that is set. EOF is still read as usual."""
 
     tap: Callable[[bytes], None] | None = None
 
     def feed_data(self, data: Iterable[SupportsIndex]) -> None:
-        """As the transport does."""
+        """Receive data from the transport."""
         if self.tap is None:
             super().feed_data(data)
         else:
@@ -40,7 +40,7 @@ class DirectReader(asyncio.StreamReader):
 
 
 class MuxStream:
-    """One stream. One coroutine at a time waits for it."""
+    """One yamux stream. Only one coroutine may wait on it at a time."""
 
     def __init__(self, connection: MuxConnection, number: int) -> None:
         self._connection = connection
@@ -52,20 +52,20 @@ class MuxStream:
         self.on_lost: Callable[[], object] | None = None
         """Called once when the stream or its session breaks."""
         self.tap: Callable[[bytes], None] | None = None
-        """Set on an idle stream, it is given what comes in place of `read`; no bytes when nothing more will come."""
+        """If set on an idle stream, receives incoming data instead of `read`, and b"" at the end of the stream."""
 
     @property
     def broken(self) -> str | None:
-        """Why nothing more comes or goes, None while it works."""
+        """Why the stream failed, or None while it works."""
         return self._error
 
     @property
     def idle(self) -> bool:
-        """Whether nothing was received that was not read, and the peer has not finished."""
+        """Whether the stream is open and has no unread data."""
         return not self._pieces and not self._finished and self._error is None
 
     async def read(self) -> bytes:
-        """What has come, waiting for at least a byte; nothing at the peer's FIN. Raises ConnectionLost."""
+        """Return the received bytes, waiting for at least one, or b"" after the peer's FIN. Raises ConnectionLost."""
         while not self._pieces:
             if self._error is not None:
                 raise ConnectionLost(self._error)
@@ -84,7 +84,7 @@ class MuxStream:
         self._connection.wake()
 
     def answer(self, data: bytes) -> bool:
-        """As `write`; whether the stream is ready for the next request, idle and with no need to `drain`."""
+        """Like `write`, but return whether the stream is ready for the next request: idle, with no need to `drain`."""
         session = self._connection.session
         has_room = session.send_short(self.number, data) or not session.congested(self.number)
         self._connection.wake()
@@ -129,7 +129,7 @@ class MuxStream:
         self.on_changed()
 
     def on_finished(self) -> None:
-        """The peer sends no more."""
+        """Handle the peer's FIN."""
         self._finished = True
         if self.tap is None:
             self.on_changed()
@@ -137,13 +137,13 @@ class MuxStream:
             self.tap(b"")
 
     def on_changed(self) -> None:
-        """Wake whoever waits."""
+        """Wake the waiting coroutine, if any."""
         changed, self._changed = self._changed, None
         if changed is not None:
             changed.set(None)
 
     def on_broken(self, reason: str) -> None:
-        """Nothing more comes or goes."""
+        """Mark the stream as failed, and notify its user."""
         if self._error is None:
             self._error = reason
             if self.on_lost is not None:
@@ -155,7 +155,7 @@ class MuxStream:
 
 
 class MuxConnection:
-    """A session and its connection. `run` does all the work and returns when it is over."""
+    """A yamux session and its connection. `run` drives it until it ends."""
 
     def __init__(
         self,
@@ -180,7 +180,7 @@ class MuxConnection:
         self._sent_in_turn = False
 
     def open(self, first: bytes) -> MuxStream:
-        """Open a stream with its first bytes, while `session.can_open`; they leave with the next `wake`, or soon."""
+        """Open a stream and queue its first bytes, which the next `wake` sends. Requires `session.can_open`."""
         stream = MuxStream(self, self.session.open(first, self._clock.monotonic()))
         self._streams[stream.number] = stream
         self._wake.set()  # there may be an earlier deadline
@@ -192,10 +192,10 @@ class MuxConnection:
         self.wake()
 
     def wake(self) -> None:
-        """Send what there is to send: at once, or with the rest of this turn of the loop if it sent something before.
+        """Send pending output: immediately the first time in a loop iteration, and otherwise at its end.
 
-        One caller after the other gets the shortest way; of many at once, most share a system call. What is
-        written while events are told leaves after the last of them.
+        Sequential callers get the lowest latency, while concurrent ones mostly share a system call. Output that is
+        written while events are being dispatched is sent after the last event.
         """
         if not self._dispatching and not self._sent_in_turn and self.session.has_output:
             self._sent_in_turn = True
@@ -207,7 +207,7 @@ class MuxConnection:
         self.flush()
 
     def flush(self) -> None:
-        """Write as far as the connection takes it; `run` does the rest."""
+        """Write as much as the connection accepts now. `run` writes the rest."""
         session, transport = self.session, self._writer.transport
         while session.has_output:
             if not self._running or transport.is_closing() or transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
@@ -220,7 +220,7 @@ class MuxConnection:
             self._dispatch()
 
     def discard(self, stream: MuxStream) -> None:
-        """Forget a stream; what still comes for it is thrown away."""
+        """Forget a stream. Data that still arrives for it is dropped."""
         self._streams.pop(stream.number, None)
         self.wake()
         self._wake.set()
@@ -231,7 +231,7 @@ class MuxConnection:
         self._dispatch()
 
     def abort(self) -> None:
-        """Cut the connection, if it is still open."""
+        """Abort the connection, if it is still open."""
         self.session.end()
         self._dispatch()
         if not self._writer.transport.is_closing():
@@ -257,11 +257,13 @@ class MuxConnection:
         return self.session.ended or ""
 
     async def _receive(self) -> None:
-        """Read on whatever happens to output: windows bound what comes, and pings must be answered."""
+        """Keep reading even if output is blocked. Windows bound the input, and pings must be acknowledged."""
         try:
             data = await self._reader.read(BUFFERED_BYTES_MAX)
             if isinstance(self._reader, DirectReader):
-                self._reader.tap = self._on_bytes  # nothing is left in the reader, and from now on nothing gets into it
+                # The read above emptied the reader, and nothing has been awaited since. So no buffered bytes can be
+                # overtaken by those that now go straight to the tap.
+                self._reader.tap = self._on_bytes
             while data and self.session.ended is None:
                 self._on_bytes(data)
                 data = await self._reader.read(READ_BYTES)
@@ -296,7 +298,7 @@ class MuxConnection:
             await self._sleep()
 
     async def _sleep(self) -> None:
-        """Until there is output or a deadline has passed."""
+        """Wait until there is output or a deadline has passed."""
         self._wake.clear()
         if self.session.has_output or self.session.ended is not None:
             return
@@ -310,7 +312,8 @@ class MuxConnection:
 
     def _dispatch(self) -> None:
         if self._dispatching:
-            return  # what an event leads to comes after it
+            # Called from an event handler. The outer call delivers any new events after the current ones, in order.
+            return
         self._dispatching = True
         try:
             while events := self.session.take_events():
@@ -359,7 +362,7 @@ class MuxConnection:
 
 
 async def close_writer(writer: asyncio.StreamWriter) -> None:
-    """Close a connection; a peer that does not take what was written is cut off after a while."""
+    """Close a connection gracefully, and abort it if the peer does not read the remaining data in time."""
     writer.close()
     try:
         async with timeout(CLOSE_TIMEOUT_S):

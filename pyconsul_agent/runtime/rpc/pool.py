@@ -1,7 +1,7 @@
-"""Calls to servers: one yamux session per server, one request in flight per stream (docs/internals/rpc.md#pooling).
+"""Calls servers, with one yamux session per server and one request per stream at a time
+(docs/internals/rpc.md#pooling).
 
-The pool does what it is told with the server it is given; which server to ask, and whether to ask again, is decided
-by `client.router` and `server.dispatch`.
+The pool calls the server that it is given. `client.router` and `server.dispatch` choose servers and decide on retries.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ CALL_TIMEOUT_S = 700.0
 
 
 def call_timeout_for(wait_s: float) -> float:
-    """`CALL_TIMEOUT_S`, longer in proportion where a blocking query may wait longer than usual."""
+    """Return `CALL_TIMEOUT_S`, scaled up if a blocking query may wait longer than the usual maximum."""
     return CALL_TIMEOUT_S * max(1.0, wait_s / seconds(WAIT_MAX))
 
 
@@ -59,10 +59,10 @@ class ServerAddress(NamedTuple):
 
 
 class RPCPool:
-    """Sessions to servers, dialed at need and closed when idle.
+    """Sessions to servers, which are opened on demand and closed when idle.
 
-    Errors are RPCErrors with the texts of the original: `rpc error making call: <error of the server>`,
-    `rpc error getting client: failed to get conn: <why not>`. Cancelling a call resets its stream.
+    Errors are RPCErrors with Consul's texts: `rpc error making call: <server's error>` and `rpc error getting client:
+    failed to get conn: <reason>`. Cancelling a call resets its stream.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class RPCPool:
         self._idle_streams_max = idle_streams_max
         self.call_timeout_s = call_timeout_s
         self.prompt_timeout_s = 0.0
-        """If positive, how long a `call` may take that is no blocking query."""
+        """If positive, the timeout of a `call` that is not a blocking query."""
         self._sessions: dict[ServerAddress, ServerSession] = {}
         self._dials: dict[ServerAddress, asyncio.Future[ServerSession]] = {}
         self._tasks = TaskOwner(log)
@@ -93,16 +93,16 @@ class RPCPool:
 
     @cached_property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """The loop that it is used in."""
+        """The event loop that the pool runs in."""
         return asyncio.get_running_loop()
 
     @property
     def session_count(self) -> int:
-        """Sessions that are open."""
+        """The number of open sessions."""
         return len(self._sessions)
 
     async def call(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """Call one method of one server. Others may be given the same reply. Raises RPCError."""
+        """Call a method on one server. The reply may be shared with other callers. Raises RPCError."""
         blocks, body = getattr(request, "min_query_index", 0), msgpack.encode(request)
         timeout_s = self.prompt_timeout_s
         if blocks:
@@ -125,9 +125,9 @@ class RPCPool:
     async def call_raw(
         self, server: ServerAddress, method_name: str, body: bytes, timeout_s: float = 0.0, *, shared: bool = False
     ) -> bytes:
-        """Call with a body already encoded; the reply's bytes come back as they were received. Raises RPCError.
+        """Call with an encoded body, and return the encoded reply. Raises RPCError.
 
-        `shared`: equal calls of this turn of the loop are one call.
+        If `shared`, equal calls in the same loop iteration are sent as one.
         """
         session = self.open_session(server) or await self._session(server)
         pending: Pending[bytes | RPCError] = Pending(session.loop)
@@ -143,7 +143,10 @@ class RPCPool:
         return outcome
 
     async def probe(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """As `call`, but a connection that ends is followed by the question why. Raises RPCError or NetError."""
+        """Like `call`, but if the server drops the connection, reconnect once to report the reason (usually TLS).
+
+        Raises RPCError or NetError.
+        """
         try:
             return await self.call(server, method, request)
         except Disconnected:
@@ -152,7 +155,7 @@ class RPCPool:
             raise
 
     def open_session(self, server: ServerAddress) -> ServerSession | None:
-        """The session to `server`, unless it would have to be dialed."""
+        """Return the session to `server` if it is already open, or else None."""
         session = self._sessions.get(server)
         return session if session is not None and session.usable else None
 
@@ -163,13 +166,13 @@ class RPCPool:
             session.connection.end()
 
     def abort_if_silent(self, address: str) -> None:
-        """Fail the calls that wait at `ip:port`, unless that server answers a ping within `SILENT_AFTER_S`."""
+        """Fail the calls that wait at `ip:port`, unless that server responds to a ping within `SILENT_AFTER_S`."""
         for server, session in self._sessions.items():
             if endpoint(server.host, server.port) == address and session.in_flight and not self._closed:
                 self._tasks.start(self._ping_or_abort(server, session), f"ping {server}")
 
     def forget_other_addresses(self, server: ServerAddress) -> None:
-        """Drop sessions to where `server` was before it moved."""
+        """Drop the sessions to earlier addresses of `server`."""
         for known in list(self._sessions):
             if (known.name, known.datacenter) == (server.name, server.datacenter) and known != server:
                 self.forget(known)
@@ -186,7 +189,7 @@ class RPCPool:
     # --- sessions -------------------------------------------------------------------------------------------------
 
     async def _session(self, server: ServerAddress) -> ServerSession:
-        """The session to `server`; callers that come while it is dialed share the dial."""
+        """Connect to `server` and return the session. Concurrent callers share one connection attempt."""
         if self._closed:
             raise RPCError(netrpc.dial_failed("rpc error: conn pool is shut down"))
         dial = self._dials.get(server)
@@ -196,6 +199,7 @@ class RPCPool:
             task = self._tasks.start_task(self._dial(server, dial), f"dial {server}")
             task.add_done_callback(lambda _: self._dialed(server, dial))
         try:
+            # If one caller is cancelled while the dial is in progress, the others must still get the session.
             return await asyncio.shield(dial)
         except NetError as error:
             raise RPCError(netrpc.dial_failed(str(error))) from error
@@ -218,7 +222,10 @@ class RPCPool:
             dial.set_exception(error)
 
     def _dialed(self, server: ServerAddress, dial: asyncio.Future[ServerSession]) -> None:
-        """In a callback, since a task that is cancelled before it ran never reaches its `finally`."""
+        """Clean up after a dial.
+
+        This is a callback, because a task cancelled before it starts never runs its `finally`.
+        """
         del self._dials[server]
         if not dial.done():
             dial.set_exception(ConnectionLost("conn pool is shut down"))
@@ -228,6 +235,7 @@ class RPCPool:
             reason = await session.connection.run()
             self._log.debug("RPC session over", server=str(server), reason=reason)
         finally:
+            # A retired session keeps running until its last call ends. A new one may have replaced it by then.
             if self._sessions.get(server) is session:
                 del self._sessions[server]
 
@@ -238,7 +246,8 @@ class RPCPool:
         except TimeoutError:
             self._log.warn("ending calls to a server that is silent", server=str(server), calls=session.in_flight)
             session.abort()
-        except RPCError as error:  # an answer, or a broken connection, which has failed its calls already
+        # Either the server responded, or the connection broke and has already failed its calls.
+        except RPCError as error:
             self._log.debug("pinging server failed", server=str(server), error=str(error))
 
     async def _reap(self) -> None:

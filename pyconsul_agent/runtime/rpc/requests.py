@@ -1,4 +1,4 @@
-"""Requests of net/rpc at the server port: read within limits, and answered one after another."""
+"""Reads net/rpc requests on the server port, within limits, and serves them one at a time."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ Read = Callable[[], Awaitable[bytes]]
 
 
 class RPCService(Protocol):
-    """What answers requests: `server.dispatch.Dispatcher`."""
+    """Serves requests. Implemented by `server.dispatch.Dispatcher`."""
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
-        """The encoded reply. Raises RPCError or RaftError, whose text is the answer."""
+        """Return the encoded reply. Raises RPCError or RaftError, whose text is sent to the caller."""
 
 
 class RPCLimits(Record):
-    """Bounds of the port. Seconds and bytes."""
+    """The limits of the server port, in seconds and bytes."""
 
     handshake_timeout_s: float = 5.0
     connections_per_client_max: int = 100
@@ -34,19 +34,19 @@ class RPCLimits(Record):
     streams_per_session_max: int = 4096
     """Requests in flight on one session; further streams wait in the backlog unacknowledged."""
     streams_max: int = 65536
-    """Of all sessions together; a stream above it is reset."""
+    """Streams across all sessions. A stream beyond the limit is reset."""
     request_timeout_s: float = 30.0
     """From the first byte of a request to its last."""
     reply_stall_s: float = 60.0
-    """How long a caller may leave a reply without taking a byte of it."""
+    """How long a caller may go without reading any of its reply."""
     write_timeout_s: float = 30.0
     body_bytes_max: int = netrpc.BODY_BYTES_MAX
     incomplete_bytes_max: int = 512 * 1024 * 1024
-    """Of all requests together that are not complete yet."""
+    """The total size of all partially received requests."""
 
 
 class Requests:
-    """What all connections and streams of a port share."""
+    """The request handling and limits that all connections and streams of a port share."""
 
     def __init__(self, limits: RPCLimits, log: Log) -> None:
         self.limits = limits
@@ -62,7 +62,10 @@ class Requests:
         peer: Address,
         data: bytes = b"",
     ) -> None:
-        """Until the caller finishes, or with `data` until what it begins is over. Raises DecodeError, TimeoutError."""
+        """Serve requests until the caller finishes or, if `data` is given, until the requests that it starts are done.
+
+        Raises DecodeError or TimeoutError.
+        """
         messages = MessageReader(RequestHeader, body_bytes_max=self.limits.body_bytes_max)
         while first := data or await read():
             messages.feed(first)
@@ -94,13 +97,13 @@ class Requests:
         return request
 
     async def answer(self, service: RPCService, method: str, body: bytes, peer: Address) -> bytes | RPCError:
-        """The encoded reply, or the error that is the answer."""
+        """Return the encoded reply, or the error to send instead."""
         try:
             return await service.serve(method, body, peer)
         except (RPCError, RaftError) as error:
             return RPCError(str(error))
         except Exception as error:
-            # The edge of a request: a fault of ours must not take the caller's other requests with it.
+            # A bug in one handler must not fail the caller's other requests.
             cause = f"{type(error).__name__}: {error}"
             self.log.error("RPC handler failed", method=method, peer=f"{peer[0]}:{peer[1]}", error=cause)
             return RPCError(f"rpc: internal error in {method}")

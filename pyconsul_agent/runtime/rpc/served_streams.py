@@ -1,4 +1,4 @@
-"""The answering side of a yamux session: each request of a stream is a job (`env.inline`), an idle stream has none."""
+"""The server side of a yamux session. Each request runs as a job (`env.inline`), and an idle stream has none."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from pyconsul_agent.wire.read_shortcuts import Answered
 from pyconsul_agent.wire.sliced import LARGE_BYTES
 
 ServePlain = Callable[[str, bytes, Answered], None]
-"""The hook of the shortcuts: serve(method name, body, answered). The body may be cut off or followed by more."""
+"""The hook for the shortcuts: serve(method name, body, answered). The body may be truncated or have extra bytes."""
 
 
 class ServedSession:
-    """The streams of one connection. Whatever goes wrong in one ends this stream only."""
+    """Serves the streams of one connection. An error in a stream ends only that stream."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class ServedSession:
         self._connection = MuxConnection(reader, writer, is_client=False, clock=clock, on_stream=self._opened)
 
     async def run(self) -> None:
-        """Until the session is over, and its requests with it."""
+        """Serve the session until it ends, then wait for its cancelled requests."""
         try:
             self.requests.log.debug("RPC session over", peer=self.name, reason=await self._connection.run())
         finally:
@@ -66,7 +66,7 @@ class ServedSession:
             stream.reset()
 
     def over(self, served: _ServedStream, job: inline.Job | None = None) -> None:
-        """A stream has ended; `job` is its request, if that still waits."""
+        """Release a stream that has ended, and cancel `job`, its request in progress."""
         if job is not None and job.cancel():
             self._ending[job] = None
             job.add_done_callback(self._ending.pop)
@@ -82,7 +82,7 @@ class ServedSession:
 
 
 class _ServedStream:
-    """One request after another, as the original serves them."""
+    """Serves the requests of one stream sequentially, as Consul does."""
 
     __slots__ = ("_echoed", "_job", "_request", "_session", "_stream")
 
@@ -94,14 +94,15 @@ class _ServedStream:
         stream.on_lost = self._lost
 
     def listen(self) -> None:
-        """Take the next request, when it comes or now."""
+        """Serve the next request, now or when it arrives."""
         if self._stream.idle:
             self._stream.tap = self._received
         elif self._stream.broken is None:
             self._start(b"")
 
     def _received(self, data: bytes) -> None:
-        self._stream.tap = None  # what comes before the answer waits in the stream
+        # Anything that arrives before the response is sent waits in the stream, which keeps requests in order.
+        self._stream.tap = None
         shortcut = self._session.shortcut
         if shortcut is None or (call := netrpc.split_request(data)) is None:
             self._start(data)
@@ -129,7 +130,7 @@ class _ServedStream:
         self._session.over(self, job)
 
     async def _serve(self, data: bytes) -> None:
-        """Answer what has come, until the stream is idle or over."""
+        """Serve the requests that have arrived, until the stream is idle or closed."""
         session, stream = self._session, self._stream
         requests, log = session.requests, session.requests.log
         try:

@@ -1,9 +1,8 @@
-"""The listener of the server port (8300), which picks a connection's protocol by its first byte.
+"""The listener of the server port (8300), which selects a connection's protocol by its first byte.
 
-See docs/internals/rpc.md#connection-types.
-
-Serves net/rpc directly (0) and inside yamux (4), and hands raft (1), snapshots (5) and gRPC (8) to whoever was given
-for them. It knows no method and no cluster: a request goes to `RPCService.serve` as name and bytes.
+It serves net/rpc directly (0) and inside yamux (4), and passes raft (1), snapshots (5) and gRPC (8) to their handlers.
+It knows nothing about methods or the cluster: a request goes to `RPCService.serve` as a name and bytes. See
+docs/internals/rpc.md#connection-types.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ READ_BYTES = 128 * 1024
 
 
 class RPCServer:
-    """Listens, admits, and serves until closed.
+    """Accepts and serves connections until it is closed.
 
-    `raft`, `snapshot` and `grpc` are optional: without one its byte is answered by closing, at once, because a
-    silent connection is worse for the clients than a closed one.
+    The handlers for raft, snapshots and gRPC are optional. A connection for a missing handler is closed immediately,
+    because clients cope better with a closed connection than with a silent one.
     """
 
     def __init__(
@@ -56,7 +55,7 @@ class RPCServer:
         datacenter: str = "",
         anonymous: RPCService | None = None,
     ) -> None:
-        """`accepted` hears of each connection that is served; `anonymous` answers agents without a certificate."""
+        """Create a server. `accepted` is called for each connection. `anonymous` serves peers with no certificate."""
         self._accepted = accepted
         self._net = net
         self._clock = clock
@@ -82,7 +81,7 @@ class RPCServer:
 
     @property
     def connection_count(self) -> int:
-        """Connections that are open, of every kind."""
+        """The number of open connections of all kinds."""
         return self._connections.total
 
     @property
@@ -93,11 +92,11 @@ class RPCServer:
         return self._listener.local
 
     async def start(self, host: str, port: int) -> None:
-        """Listen. Raises NetError when the port cannot be had."""
+        """Start listening. Raises NetError if the port cannot be bound."""
         self._listener = await self._net.listen(self._protocol, host, port)
 
     async def close(self) -> None:
-        """Stop listening and cut every connection."""
+        """Stop listening and abort every connection."""
         if self._listener is not None:
             await self._listener.close()
         await self._tasks.close()
@@ -105,11 +104,11 @@ class RPCServer:
     # --- connections ----------------------------------------------------------------------------------------------
 
     def set_connections_per_client(self, count: int) -> None:
-        """Take so many connections of one address from now on (reload); 0 is no limit."""
+        """Change the limit on connections from one address, on reload. 0 means no limit."""
         self._connections.each_max = count
 
     def cut_callers(self) -> None:
-        """End the connections that carry calls or subscriptions. Those of raft stay."""
+        """Abort the connections that carry calls or subscriptions. Raft connections stay open."""
         for writer in list(self._callers):
             writer.transport.abort()
 
@@ -127,7 +126,7 @@ class RPCServer:
         task.add_done_callback(lambda _: self._on_over(writer, peer))
 
     def _on_over(self, writer: asyncio.StreamWriter, peer: Address) -> None:
-        """In a callback of the task, since a task that is cancelled before it ran never reaches its `finally`."""
+        """Release a connection. It is a callback, since a task cancelled before it starts never runs its `finally`."""
         self._connections.release(peer[0])
         if not writer.transport.is_closing():
             writer.transport.abort()

@@ -1,7 +1,11 @@
-"""Calls on one connection to a server, each on a stream of its own and ended by a callback.
+"""Makes calls on one connection to a server. Each call has its own stream, and completes through a callback.
 
-The calls of one turn of the loop leave in few writes, and equal reads among them as one call. Equal bytes mean the same
-token. Nobody joins a call that has left, so each reply was computed after its question: reads stay linearizable.
+The calls of one loop iteration are sent in few writes, and equal reads among them are merged. Equal bytes imply the
+same token.
+
+A caller never joins a call that has already been sent. Otherwise, the server could compute the reply, a write could
+then be acknowledged, and a read that started after that write could receive the older reply. Merging only unsent calls
+keeps reads linearizable.
 """
 
 from __future__ import annotations
@@ -17,18 +21,18 @@ from pyconsul_agent.wire.netrpc import MessageReader, ResponseHeader
 
 IN_FLIGHT_PER_SERVER_MAX = 8192
 BATCH_CALLS_MAX = 16
-"""So many different calls leave before the turn is over: the server works on them while more requests are read here."""
+"""A batch of this many calls is sent early, so that the server can work while more requests are read."""
 BURST_STREAMS_MAX = 256
 BURST_S = 2.0
-"""Calls end in batches, and opening a stream costs more than a call: so many idle streams stay for so long."""
+"""How many extra idle streams are kept, and for how long. Calls finish in batches, and new streams are costly."""
 
 Done = Callable[[bytes | RPCError], None]
-"""Is told the encoded reply or the error, once. It must not raise."""
+"""Receives the encoded reply or the error, exactly once. It must not raise."""
 Failure = TimeoutError | ConnectionLost | DecodeError
 
 
 class ServerSession:
-    """A connection to one server, its calls, and its idle streams, the last used on top."""
+    """A connection to one server, with its calls and a stack of idle streams."""
 
     def __init__(self, connection: MuxConnection, clock: Clock, idle_streams_max: int) -> None:
         self.connection = connection
@@ -45,7 +49,7 @@ class ServerSession:
         self._is_due = False
         self._deadlines: dict[Call, float] = {}
         self._timer: asyncio.TimerHandle | None = None
-        """One for all calls; it is left running when they are answered."""
+        """One timer for all calls. It keeps running when they complete."""
         self._timer_due = 0.0
         self._burst_end: asyncio.TimerHandle | None = None
         connection.on_room = self._send_soon
@@ -56,7 +60,7 @@ class ServerSession:
         return not self._retired and self.connection.session.accepts_new_streams
 
     def abort(self) -> None:
-        """Cut the connection; calls in flight fail."""
+        """Abort the connection. Calls in flight fail."""
         self.connection.abort()
         self._send()
         for timer in (self._timer, self._burst_end):
@@ -64,7 +68,7 @@ class ServerSession:
                 timer.cancel()
 
     def call(self, name: str, body: bytes, timeout_s: float, done: Done, *, shared: bool) -> Call:
-        """Queue a call; `done` is told in a later callback. `shared`: it may be one with equal calls."""
+        """Queue a call. `done` is invoked in a later callback. If `shared`, it may be merged with equal calls."""
         unsent = self._unsent
         if shared and (call := unsent.get((name, body))) is not None:
             call.askers.append(done)
@@ -88,7 +92,7 @@ class ServerSession:
             self._send()
 
     def _send(self) -> None:
-        """Send what is queued, as far as the server takes new streams; `on_room` goes on."""
+        """Send the queued calls while the server accepts new streams. `on_room` resumes sending the rest."""
         unsent, usable, now = self._unsent, self.usable, self.loop.time()
         refused: list[tuple[Call, str]] = []
         for key, call in list(unsent.items()):
@@ -120,9 +124,9 @@ class ServerSession:
         return True
 
     def answered(self, call: Call, stream: MuxStream, error: str, body: bytes) -> None:
-        """A call has its whole answer."""
+        """Complete a call whose whole reply has arrived."""
         stream.tap = None
-        # compat: a stream that carried an error is closed although it is sound; so the original does.
+        # compat: like Consul, close a stream that carried an error, although it is still usable.
         if error or len(self._idle) >= BURST_STREAMS_MAX or not stream.idle:
             stream.finish()
         else:
@@ -133,7 +137,7 @@ class ServerSession:
         call.tell(RPCError(netrpc.call_failed(error)) if error else body)
 
     def failed(self, call: Call, failure: Failure | None) -> None:
-        """A call will get no answer; None: nobody waits for it any more."""
+        """Fail a call that will get no reply. A `failure` of None means that all its callers have left."""
         if call.stream is None or call not in self._deadlines:
             return
         call.stream.tap = None
@@ -186,7 +190,7 @@ class ServerSession:
 
 
 class Call:
-    """One request on the wire and those who wait for its reply."""
+    """One request, and the callers that wait for its reply."""
 
     __slots__ = ("_messages", "_session", "_success", "askers", "body", "name", "stream", "timeout_s")
 
@@ -200,19 +204,19 @@ class Call:
         self.askers = [done]
 
     def sent(self, stream: MuxStream, success: bytes) -> None:
-        """It has left; `success` is the header of a successful answer."""
+        """Record that the request was sent on `stream`. `success` is the header that a successful reply starts with."""
         self.stream, self._success, self.body = stream, success, b""
         stream.tap = self._received
 
     def leave(self, done: Done) -> None:
-        """An asker waits no longer. With the last one the stream is reset, which ends a blocking query."""
+        """Remove a caller. When the last one leaves, the stream is reset, which ends a blocking query on the server."""
         if done in self.askers:
             self.askers.remove(done)
             if not self.askers:
                 self._session.failed(self, None)
 
     def tell(self, outcome: bytes | RPCError) -> None:
-        """Give every asker the outcome."""
+        """Deliver the outcome to every caller."""
         askers, self.askers = self.askers, []
         for done in askers:
             done(outcome)

@@ -1,8 +1,7 @@
 """Merges an agent's equal blocking queries into one call to the servers.
 
-The first one makes the call. Those that come while it is under way only wait for its end. Its reply may have been
-computed before they asked, so they are given that of a second call, which begins after the last of them came and does
-not block. A thousand watchers cost the servers two calls.
+The first caller makes the call. Callers that arrive while it is in flight, the *followers*, wait for it to end. They
+then share the reply of a second, non-blocking call. A thousand watchers therefore cost the servers two calls.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class _NoReply(Enum):
 
 
 class _Follower:
-    """`woken` is the reply; or True when it is to read for itself, False when the first one has left without news."""
+    """A caller that waits for an equal call. `woken` receives the reply, or a `_NoReply`."""
 
     __slots__ = ("woken",)
 
@@ -48,23 +47,23 @@ class _Follower:
         self.woken: Pending[Any] = Pending(asyncio.get_running_loop())
 
     def late(self) -> None:
-        """Its own wait is over."""
+        """Wake the follower when its own wait time is over."""
         self.woken.set(_NoReply.READ_NOW)
 
 
 class SharedWaits:
-    """In front of `call`."""
+    """Wraps `call`, and merges equal blocking queries."""
 
     def __init__(self, call: Call, draw: random.Random) -> None:
         self._call = call
         self._draw = draw
         self._followers: dict[tuple[str, bytes], dict[_Follower, None]] = {}
-        """By the call that is under way."""
+        """The followers of each call in flight."""
         self._deadlines = Deadlines()
         self._wakes = WakeQueue()
 
     def call(self, method: Method[Any, Any], request: Any) -> Coroutine[Any, Any, Any]:
-        """As the `call` behind it."""
+        """Make a call, sharing it if it is a blocking query."""
         if method.is_shared and request.min_query_index:
             return self._blocking(method, request)
         return self._call(method, request)
@@ -93,12 +92,16 @@ class SharedWaits:
                 reply = await self._call(method, request)
             finally:
                 del self._followers[key]
-            # One that ends early with the same index tells of a restore, or of servers that wait less long.
+            # A call that returns early with the same index indicates a restore, or servers with a shorter wait limit.
             has_news = getattr(reply, "index", 0) != request.min_query_index or now() < deadline
             if not has_news:
                 outcome = _NoReply.KEEP_WAITING
             elif followers:
-                with suppress(RPCError):  # each of them meets it again
+                # Followers must not get the first reply. The server may have computed it, a write may then have been
+                # acknowledged, and a follower may have arrived after that write while the reply was still in transit.
+                # It would miss a write that preceded its request. The second call starts after the last follower
+                # joined. If it fails, each follower makes its own call.
+                with suppress(RPCError):
                     outcome = await self._call(method, _at_once(request))
             return reply
         except asyncio.CancelledError:

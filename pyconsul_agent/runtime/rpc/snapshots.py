@@ -1,7 +1,7 @@
-"""Snapshots between servers and from client agents: one request per connection (docs/internals/rpc.md, byte 5).
+"""Transfers snapshots to and from servers, with one request per connection (docs/internals/rpc.md, byte 5).
 
-The caller sends a SnapshotRequest and, for a restore, the archive, and half-closes; the server answers with a
-SnapshotResponse and, for a save, the archive. Archives pass in pieces: neither side holds one in memory.
+The caller sends a SnapshotRequest, followed by the archive for a restore, and half-closes. The server responds with a
+SnapshotResponse, followed by the archive for a save. Archives are streamed, so neither side holds one in memory.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ HEAD_TIMEOUT_S = 30.0
 """From the first byte of a request to the end of its head."""
 READ_BYTES = 64 * 1024
 STALL_TIMEOUT_S = 60.0
-"""How long a peer may send, or take, no byte of an archive."""
+"""How long a peer may go without sending or reading any of an archive."""
 ANSWER_TIMEOUT_S = 600.0
-"""A restore is answered when it is applied."""
+"""The response to a restore comes only after it has been applied."""
 LINGER_S = 5.0
 LINGER_BYTES_MAX = 64 * 1024 * 1024
-"""So much of a refused archive is read that its sender is likely to find the refusal."""
+"""How much of a rejected archive is read, so that its sender is likely to receive the error."""
 
 Answer = Callable[[SnapshotRequest, Archive], Awaitable[SnapshotAnswer]]
 
@@ -47,7 +47,7 @@ class SnapshotPort:
         self._log = log
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
-        """One connection, its first byte read. Raises DecodeError for a head that is none: closed without answer."""
+        """Serve one connection, after its first byte. Raises DecodeError, without responding, for an invalid head."""
         async with timeout(HEAD_TIMEOUT_S):
             head, rest = await _head(reader)
         request = msgpack.decode(SnapshotRequest, head)
@@ -66,7 +66,8 @@ class SnapshotPort:
             async for piece in answer.archive:
                 await _write(writer, piece)
         except (ConsulError, TimeoutError) as error:
-            # Nothing can be said any more; a connection that is cut is not taken for the end of an archive.
+            # It is too late to send an error. Abort, so that the receiver cannot mistake this for the end of the
+            # archive.
             reason = str(error) or "the receiver takes nothing"
             self._log.error("snapshot not sent", peer=f"{peer[0]}:{peer[1]}", error=reason)
             writer.transport.abort()
@@ -77,7 +78,10 @@ class SnapshotPort:
 async def call(
     dialer: ServerDialer, log: Log, server: ServerAddress, request: SnapshotRequest, archive: Archive
 ) -> SnapshotAnswer:
-    """Ask one server. `archive` is sent for a restore only. Raises RPCError with the server's own text, NetError."""
+    """Send a snapshot request to one server. `archive` is sent only for a restore.
+
+    Raises NetError, or RPCError with the server's own text.
+    """
     reader, writer = await dialer.open(FirstByte.SNAPSHOT, server.host, server.port, datacenter=server.datacenter)
     tasks = TaskOwner(log)
     failures: list[ConsulError] = []
@@ -118,7 +122,8 @@ async def _send(
         if writer.can_write_eof():
             writer.write_eof()
     except ConnectionLost:
-        return  # a server that refused has closed its side; its words are still to be read
+        # A server that rejects the request closes its side. Its error can still be read.
+        return
     except TimeoutError:
         failures.append(RPCError("failed to copy snapshot in: i/o timeout"))
     except ConsulError as error:
@@ -128,7 +133,7 @@ async def _send(
 async def _response(
     reader: asyncio.StreamReader, sending: asyncio.Task[None], failures: list[ConsulError]
 ) -> tuple[bytes, bytes]:
-    """The head of the answer; it may come before everything is sent. Raises what ended the sending."""
+    """Read the head of the response, which may arrive before sending is done. Raises any error from sending."""
     answered = asyncio.ensure_future(_head(reader))
     try:
         await asyncio.wait({answered, sending}, return_when=asyncio.FIRST_COMPLETED)
@@ -145,7 +150,7 @@ async def _response(
 
 
 async def _head(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
-    """One msgpack value from the start of a stream, and the bytes read beyond it. DecodeError, ConnectionLost."""
+    """Read one msgpack value, and return it with the bytes read beyond it. Raises DecodeError or ConnectionLost."""
     buffer, scanner = bytearray(), ValueScanner(HEAD_BYTES_MAX)
     while (end := scanner.end(buffer)) is None:
         try:
@@ -159,7 +164,7 @@ async def _head(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
 
 
 async def _pieces(reader: asyncio.StreamReader, first: bytes) -> AsyncGenerator[bytes, None]:
-    """The rest of a stream, until the sender has half-closed."""
+    """Yield the rest of a stream, until the sender half-closes."""
     if first:
         yield first
     while True:
@@ -185,7 +190,7 @@ async def _write(writer: asyncio.StreamWriter, data: bytes) -> None:
 
 
 async def _linger(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Let a caller that is still sending find the answer: closing at once would reset the connection under it."""
+    """Drain a caller that is still sending. Closing now would reset the connection before it reads the response."""
     if writer.can_write_eof():
         writer.write_eof()
     left = LINGER_BYTES_MAX

@@ -1,5 +1,5 @@
-"""The HTTP/1 server under the API's routes.
+"""The HTTP/1 server that carries the API's routes.
 
-A request goes from `transport` through `connection` and `reader` to `pipeline`, which runs its handler; begin there.
-`message` and `routes` are what handlers see. `shortcuts` and `request_cache` are fast paths.
+A request goes from `transport` through `connection` and `reader` to `pipeline`, which runs its handler. Start there.
+Handlers see only `message` and `routes`. `shortcuts` and `request_cache` are fast paths.
 """

@@ -1,7 +1,8 @@
 """Batches the writes of HTTP responses that are ready at the same time.
 
-Making several answers and then writing them costs less processor time than a system call after each; for answers that
-are only repeated it does not. A connection is busy until its answer is written, so no later answer overtakes it.
+Building several responses and then writing them takes less processor time than a system call after each one. Cached
+responses gain nothing, and are not batched. A connection stays busy until its response is written, so a later response
+cannot overtake it.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.interfaces.http.server.forwarded import Done
 
 ANSWERS_MAX = 12
-"""So many leave before the turn of the loop is over: their clients go on while more requests are read here."""
+"""A batch of this size is written early, so that its clients can continue while more requests are read."""
 
 
 class AnswerBatch:
@@ -24,7 +25,7 @@ class AnswerBatch:
         self._unsent: list[tuple[Done, bytes]] = []
 
     def add(self, done: Done, answer: bytes) -> None:
-        """`done` gets the answer after this call, in the next turn of the loop at the latest."""
+        """Queue a response. `done` receives it after this call returns, at the latest in the next loop iteration."""
         if len(self._unsent) >= ANSWERS_MAX:
             self._send()
         if not self._unsent:
@@ -32,7 +33,7 @@ class AnswerBatch:
         self._unsent.append((done, answer))
 
     def its_turn(self, loop: asyncio.AbstractEventLoop) -> Pending[object]:
-        """For a job that writes its answer itself: ends when the group is written."""
+        """Return an awaitable that completes when the batch is written, for a job that writes its own response."""
         turn: Pending[object] = Pending(loop)
         self.add(turn.set, b"")
         return turn
@@ -42,5 +43,6 @@ class AnswerBatch:
         for done, answer in answers:
             try:
                 done(answer)
-            except Exception as error:  # a fault of one connection must not leave the others without their answers
+            # A failure on one connection must not leave the others without their responses.
+            except Exception as error:
                 self._log.error("Request failed", error=f"{type(error).__name__}: {error}")

@@ -9,12 +9,12 @@ from collections.abc import Callable
 from pyconsul_agent.errors import ConnectionLost, ConsulError
 
 WAITING_BYTES_MAX = 256 * 1024
-"""Beyond it the client is not read until the handler has taken some."""
+"""With more than this buffered, reading from the client pauses until the handler catches up."""
 BODY_UNREAD = "failed to read the request body: "
 
 
 class BodyStream:
-    """Fed by the connection, iterated by one handler. `pause` and `resume` stop and start the reading."""
+    """A request body that the connection feeds and one handler iterates. `pause` and `resume` control reading."""
 
     def __init__(self, pause: Callable[[], None], resume: Callable[[], None]) -> None:
         self._pause = pause
@@ -25,10 +25,10 @@ class BodyStream:
         self._wake = asyncio.Event()
         self._error: ConsulError | None = None
         self.complete = False
-        """All of it has arrived."""
+        """Whether the whole body has arrived."""
 
     def feed(self, data: bytes) -> None:
-        """The next bytes."""
+        """Buffer the next bytes of the body."""
         self._pieces.append(data)
         self._size += len(data)
         self._wake.set()
@@ -37,18 +37,18 @@ class BodyStream:
             self._pause()
 
     def finish(self) -> None:
-        """The body is complete."""
+        """Mark the body as complete."""
         self.complete = True
         self._wake.set()
 
     def fail(self, error: ConsulError) -> None:
-        """The rest will not come."""
+        """Make the handler raise `error` after the buffered bytes, unless the body is already complete."""
         if not self.complete:
             self._error = error
             self._wake.set()
 
     def discard(self) -> None:
-        """The handler wants no more."""
+        """Drop the buffered bytes, because the handler will not read them."""
         self._pieces.clear()
         self._size = 0
         self._unpause()
@@ -77,5 +77,5 @@ class BodyStream:
 
 
 def cut_off() -> ConsulError:
-    """The client went away in the middle of its body."""
+    """Return the error for a client that disconnected in the middle of its body."""
     return ConnectionLost("unexpected EOF")

@@ -1,16 +1,15 @@
-"""The protocol of one HTTP connection: reads its requests and answers them in order, one at a time.
+"""The protocol of one HTTP connection: reads its requests and responds to them in order, one at a time.
 
-Every request goes into a queue, which one job (`env.inline`) empties through the pipeline: it starts in the callback
-that has read the request, and has no task unless a handler needs one. In front of that, for a connection with nothing
-else under way, stand the cache of answers (`request_cache`) and the hook of the `shortcuts`.
+Requests go into a queue, which one job (`env.inline`) drains through the pipeline. The job starts in the callback that
+read the request, and has no task unless a handler needs one. If the connection is otherwise idle, a request is first
+offered to the response cache (`request_cache`) and to the `shortcuts`.
 
-The rules:
-
-* The head of a request and each part of its body must come in time, and the client must take its answers in time
-  (`Timeouts`). One timer serves all connections, and deadlines are moved lazily.
-* A handler whose connection is lost is cancelled. After a request that was refused nothing more is read.
-* A client that has closed its sending half looks like one that has gone: its requests are run, but none may block.
-* Ten thousand connections may wait for an answer at a time, so a waiting one holds no more than it must.
+* The head of a request and each part of its body must arrive in time, and the client must read its responses in time
+  (`Timeouts`). One timer serves all connections, and deadlines are updated lazily.
+* A handler is cancelled when its connection is lost. Nothing more is read after a rejected request.
+* A client that has closed its sending side cannot be distinguished from one that has disconnected. Its requests are
+  run, but none may block.
+* Ten thousand connections may be waiting for a response at once, so a waiting connection holds as little as possible.
 """
 
 from __future__ import annotations
@@ -53,17 +52,17 @@ LINGER_S = 0.5
 LINGER_BYTES_MAX = 8 * 1024 * 1024
 EOF_GRACE_S = 0.5
 EOF_READ_GRACE_S = 10.0
-"""How long a last read may take when the client sends no more; the longer time is for one that does not block."""
+"""How long a read may take after the client's EOF. The longer limit is for a non-blocking read."""
 PIPELINED_MAX = 16
 _CONTINUE = Response(100)
-"""Stands in the queue until the earlier requests are answered."""
+"""A placeholder in the queue for a `100 Continue` that must wait for earlier responses."""
 
 Recorder = Callable[[Request], Callable[[int], None]]
-"""Is told of a request; what it returns is told the status of the answer."""
+"""Receives a request, and returns a function that receives the status of the response."""
 
 
 class Shared(Protocol):
-    """What the connections of a server have in common."""
+    """The state that all connections of a server share."""
 
     pipeline: Pipeline
     recorder: Recorder | None
@@ -79,20 +78,20 @@ class Shared(Protocol):
     stopped: bool
 
     def admit(self, connection: Connection, client: str) -> bool:
-        """Count a new connection of `client`; False when it has too many."""
+        """Count a new connection from `client`. Returns False if the client has too many."""
 
     def release(self, connection: Connection, client: str) -> None:
-        """A counted connection has ended."""
+        """Stop counting a connection that has closed."""
 
     def cached_answer(self, head: Head) -> bytes | None:
-        """The last answer to this request under the present date, if it would be the same now; counted as a hit."""
+        """Return the cached response with the current date, if it is still valid, and count the hit."""
 
     def date(self) -> bytes:
-        """The Date header's value."""
+        """Return the value of the Date header."""
 
 
 class Connection(TimedProtocol):
-    """The asyncio protocol between the reader of requests and the pipeline that answers them."""
+    """The asyncio protocol that connects the request reader to the pipeline."""
 
     __slots__ = (
         "_admitted",
@@ -120,30 +119,32 @@ class Connection(TimedProtocol):
         self._transport: asyncio.Transport | None = None
         self._client = ""
         self._reader: RequestReader | None = None
-        """Only while a request is read."""
+        """Exists only while a request is being read."""
         self._admitted = False
         self._waiting: list[Head | Response] = []
         self._job: inline.Job | None = None
         self._answering: Head | Response | None = None
-        """The request of the job, then its response."""
+        """The request that the job is handling, and then its response."""
         self._busy = False
-        """Whether the job runs, or a shortcut has a request."""
+        """Whether the job is running, or a shortcut has a request."""
         self._log_finished: Finished | None = None
-        """Logs the request that a shortcut has."""
+        """Logs the request that a shortcut is handling."""
         self._refused = False
         self._dropped = 0
         self._closing = False
         self._paused = False
         self._writable = True
         self._drained: asyncio.Future[None] | None = None
-        """Waited for until the client has read enough."""
+        """Completes when the client has read enough for writing to resume."""
         self._ending: asyncio.TimerHandle | None = None
 
     # --- asyncio ----------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        if self._server.stopped:  # accepted before the listener was closed
+        # The listener may accept a connection just before `stop` closes it, and this callback then runs after `stop`
+        # has ended all known connections. Nothing would ever close this one.
+        if self._server.stopped:
             self._closing = True
             self._transport.abort()
             return
@@ -168,7 +169,10 @@ class Connection(TimedProtocol):
             self._job.cancel()
 
     def end(self, answer: bytes = b"") -> inline.Job | None:
-        """Close now; the handler in flight, cancelled. A request that has no answer yet gets this one."""
+        """Close the connection now, and return the cancelled job, if any.
+
+        If a request is waiting for its response, send `answer` first.
+        """
         self._cancel_timers()
         if self._transport is not None:
             if answer and self._busy and self._writable and not isinstance(self._answering, Response):
@@ -197,7 +201,10 @@ class Connection(TimedProtocol):
             self._answer()
 
     def _without_parser(self, data: bytes) -> bool:
-        """Take a request that is cached, whose header block is, or may be without its headers of tracing."""
+        """Try to handle a request without the parser, and return whether that worked.
+
+        This is possible if the request or its header block is cached, if necessary after removing tracing headers.
+        """
         server = self._server
         head = server.cache.find(data)
         if self._writable and self._transport is not None:
@@ -233,7 +240,7 @@ class Connection(TimedProtocol):
         return untraced is not None
 
     def _log_shortcut(self, answer: bytes | Head) -> None:
-        """Log the request that a shortcut had. If it leaves the request to the pipeline, that logs it instead."""
+        """Log the request that a shortcut handled. If the shortcut handed it back, the pipeline logs it instead."""
         finished, self._log_finished = self._log_finished, None
         if finished is not None and isinstance(answer, bytes):
             finished(status_of_rendered(answer))
@@ -250,7 +257,8 @@ class Connection(TimedProtocol):
         if refusal is not None:
             self._refuse(refusal, RPCError(BODY_UNREAD + "malformed chunked encoding"))
         elif reader.between:
-            if first and not reader.complete:  # only line ends, as some clients send behind a body
+            # Only line endings arrived, which some clients send after a body.
+            if first and not reader.complete:
                 self._expect(server.timeouts.idle_s)
             if alone and reader.complete == 1:
                 server.cache.keep_headers(data, reader.head)
@@ -264,7 +272,7 @@ class Connection(TimedProtocol):
             reader.close()
 
     def _cache_request(self, data: bytes, head: Head) -> None:
-        """Cache a whole request that came in one piece, and came before, if its answer may be cached."""
+        """Cache a repeated request that arrived in one piece, if its response is cacheable."""
         target, server = head.target, self._server
         if head.method != "GET" or not head.keep_alive or not isinstance(target, Target) or "expect" in head.headers:
             return
@@ -285,13 +293,13 @@ class Connection(TimedProtocol):
         return answer
 
     def _drop(self, size: int) -> None:
-        """Bytes behind a request that was refused; so many are read that a client is likely to find the answer."""
+        """Discard bytes that follow a rejected request. Reading them lets the client see the response."""
         self._dropped += size
         if self._dropped > LINGER_BYTES_MAX and self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
 
     def eof_received(self) -> bool:
-        """The client sends no more. It may still read."""
+        """Handle the client closing its sending side. It may still be reading."""
         if self._reader is not None and not self._reader.between and not self._refused:
             self._refuse(bad().response, cut_off())
         if self._busy:
@@ -300,7 +308,10 @@ class Connection(TimedProtocol):
         return self._busy
 
     def _limit_reads(self, seen: Head | Response | None, waited_s: float) -> None:
-        """After EOF, again and again. `seen` was in work at the last look, and would have been for `waited_s` now."""
+        """Check periodically, after EOF, that no request keeps the connection open indefinitely.
+
+        `seen` was in progress at the previous check. If it still is, it has been for `waited_s`.
+        """
         now, job = self._answering, self._job
         if now is not seen or now is None or job is None:
             waited_s = 0.0
@@ -317,7 +328,7 @@ class Connection(TimedProtocol):
             self._ending = self._loop.call_later(EOF_GRACE_S, self._limit_reads, now, waited_s + EOF_GRACE_S)
 
     def _fail_body(self, error: ConsulError) -> bool:
-        """Tell the handler that takes a body as it arrives that no more comes; whether there is one."""
+        """Report an error to the handler that is streaming a request body. Returns whether there is one."""
         stream = None if self._reader is None else self._reader.head.stream
         if stream is None or stream.complete:
             return False
@@ -361,7 +372,7 @@ class Connection(TimedProtocol):
     # --- answering --------------------------------------------------------------------------------------------
 
     def _answer(self) -> None:
-        """Something waits for its answer."""
+        """Start the job for the queued requests, and pause reading if too many are queued."""
         if not self._busy:
             self._busy = True
             self._job = inline.start(self._loop, self._answer_all())
@@ -370,7 +381,7 @@ class Connection(TimedProtocol):
             self._transport.pause_reading()
 
     def _refuse(self, response: Response, error: ConsulError) -> None:
-        """No further request is read; what came before is answered first. A handler of the body gets `error`."""
+        """Stop reading, and send `response` after the earlier ones. A handler streaming the body gets `error`."""
         self._refused = True
         if not self._fail_body(error) and response.status:
             response.close = True
@@ -378,7 +389,7 @@ class Connection(TimedProtocol):
             self._answer()
 
     async def _answer_all(self) -> None:
-        """Answer what waits, in order, until nothing does."""
+        """Respond to the queued requests in order, until the queue is empty."""
         server = self._server
         try:
             while self._waiting and not self._closing:
@@ -400,6 +411,8 @@ class Connection(TimedProtocol):
                         answered(response.status)
                     if finished is not None:
                         finished(response.status)
+                    # If a write was committed or the caller's rights changed while the handler ran, the response may
+                    # show either state. Cached under the wrong stamp, it would be served to later requests as current.
                     if stamp is not None and stamp != stamp_of(target, item.headers):
                         stamp = None
                     if item.uses_agent_cache and response.is_current is None:
@@ -409,7 +422,8 @@ class Connection(TimedProtocol):
                 assert isinstance(response, Response)
                 self._answering = response
                 if self._job is not None and response.stream is None:
-                    await server.answers.its_turn(self._loop)  # it has waited, and is most often one of several
+                    # The job had to wait, so other responses are probably ready at the same time.
+                    await server.answers.its_turn(self._loop)
                 keep_alive = self._write(item, response, stamp)
                 if response.stream is not None:
                     await self._send_stream(item, response)
@@ -429,7 +443,7 @@ class Connection(TimedProtocol):
             self._server.log.debug("Client does not read its answer", from_=self._client)
             self.end()
         except Exception as error:
-            # Cut off without the last chunk, an answer is not taken for whole.
+            # Aborting omits the last chunk, so the client cannot mistake the response for a complete one.
             self._server.log.error("Answer not completed", from_=self._client, error=str(error))
             self.end()
         finally:
@@ -438,13 +452,14 @@ class Connection(TimedProtocol):
                 self._expect(self._server.timeouts.idle_s)
 
     def _done(self, answer: bytes | Head) -> None:
-        """A shortcut has the answer, or leaves the request to the pipeline after all: a `forwarded.Done`."""
+        """Receive a shortcut's response, or the request if it needs the pipeline after all. A `forwarded.Done`."""
         self._busy = False
         if self._log_finished is not None:
             self._log_shortcut(answer)
         if self._closing or self._transport is None or self._transport.is_closing():
             return
         if isinstance(answer, Head):
+            # Pipelined requests may have been queued while the shortcut waited. This one arrived before them.
             self._waiting.insert(0, answer)
         else:
             self._transport.write(answer)
@@ -457,7 +472,10 @@ class Connection(TimedProtocol):
             self._expect(self._server.timeouts.idle_s)
 
     def _write(self, item: Head | Response, response: Response, stamp: Hashable | None) -> bool:
-        """Write an answer, or the head of a stream, and cache it under `stamp`; whether the connection goes on."""
+        """Write a response, or the head of a stream, and cache it under `stamp`.
+
+        Returns whether to keep the connection.
+        """
         keep_alive, accepts, method = False, "", "GET"
         if isinstance(item, Head):
             response.http10 = item.http10
@@ -505,7 +523,7 @@ class Connection(TimedProtocol):
                 self._drained = None
 
     def _linger(self) -> None:
-        """Close, but let a client that is still sending a refused body find its answer first."""
+        """Close the connection, but give a client still sending a rejected body time to read the response."""
         if not self._refused or self._transport is None or self._ending is not None:
             self._close()
             return
@@ -530,7 +548,8 @@ class Connection(TimedProtocol):
     def _timed_out(self) -> None:
         reader = self._reader
         if self._closing or (self._busy and (reader is None or reader.between or reader.head is not self._answering)):
-            return  # a pipelined request waits for the server, not the server for it
+            # A pipelined request is waiting for the server, so the delay is not the client's fault.
+            return
         if reader is not None and not reader.between:
             self._refuse(Response(408, b"408 Request Timeout", TEXT), RPCError(BODY_UNREAD + "i/o timeout"))
         else:

@@ -1,4 +1,4 @@
-"""HTTP requests that are forwarded as plain reads (`agent.read_shortcuts`), and their answers."""
+"""Forwards HTTP requests as plain reads (`agent.read_shortcuts`), and renders their responses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from pyconsul_agent.wire.read_shortcuts import KeptReply
 from pyconsul_agent.wire.sliced import LARGE_BYTES
 
 Done = Callable[[bytes | Head], None]
-"""Is told the answer, or the request if that must take the general path after all."""
+"""Receives the response, or the request if it must take the general path after all."""
 
 PARAMETERS = CACHED_PARAMETERS | {"consistent"}
 
@@ -39,13 +39,16 @@ DECLINED: Final = Outcome.DECLINED
 
 
 class LastAnswer(bytes):
-    """An answer after which the connection is closed."""
+    """A response after which the connection is closed."""
 
     __slots__ = ()
 
 
 class ForwardedReads:
-    """`handlers` are those of GET by their routes' patterns, with `agent.read_shortcuts.SUSPENDING` as their caller."""
+    """Forwards plain reads to a server.
+
+    `handlers` maps route patterns to GET handlers that use `agent.read_shortcuts.SUSPENDING` as their caller.
+    """
 
     def __init__(
         self,
@@ -62,7 +65,7 @@ class ForwardedReads:
         self._date = date
 
     def plain_read(self, head: Head) -> PlainRead[Response] | None:
-        """The request as a plain read, if it is one. It has no client: it is that of all who send its bytes."""
+        """Return the request as a plain read, or None. It has no client address, since all senders share it."""
         pipeline, target = self._pipeline, head.target
         if head.read is not None and head.reloads == pipeline.reloads:
             return head.read
@@ -83,7 +86,7 @@ class ForwardedReads:
         return head.read
 
     def forward(self, head: Head, done: Done) -> Outcome:
-        """Send the call of a request, if it is a plain read that another agent answers."""
+        """Send the request's RPC if it is a plain read that another agent serves."""
         read = self.plain_read(head)
         if read is None:
             return DECLINED
@@ -93,7 +96,7 @@ class ForwardedReads:
     def answered(
         self, head: Head, read: PlainRead[Response], began: float, done: Done, outcome: bytes | RPCError | None
     ) -> None:
-        """Tell `done` what the outcome of its call means."""
+        """Turn the outcome of the RPC into a response, or hand the request back, and pass that to `done`."""
         answer, last_contact = head.answer, None
         if isinstance(outcome, bytes) and answer is not None and answer.reply is not None:
             last_contact = answer.reply.last_contact_of(outcome)
@@ -109,7 +112,7 @@ class ForwardedReads:
     def _render(
         self, head: Head, read: PlainRead[Response], outcome: bytes | RPCError
     ) -> tuple[CachedAnswer | None, int]:
-        """The handler's answer, kept if the request is; and the reply's `LastContact`."""
+        """Return the handler's response and the reply's `LastContact`. Cache the response if the request is cached."""
         if isinstance(outcome, bytes) and len(outcome) > LARGE_BYTES:
             return None, 0
         kept: KeptReply | None = None

@@ -1,4 +1,4 @@
-"""Enforces ACLs on the HTTP routes that an agent answers itself. Servers judge the calls that they are sent."""
+"""Enforces ACLs on the HTTP routes that an agent serves itself. Servers authorize the RPCs that they receive."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from pyconsul_agent.record import replace
 
 
 class Gate:
-    """Stands before the handlers while ACLs are on."""
+    """Authorizes requests before their handlers run, if ACLs are enabled."""
 
     def __init__(
         self,
@@ -27,7 +27,7 @@ class Gate:
         servers: Caller,
         datacenter: str,
     ) -> None:
-        """`refused` hears of refusals: what was asked, and the accessor of the token (empty: there is none)."""
+        """Create a gate. `refused` receives the route of each denied request and the token's accessor ID, or ""."""
         self._tokens = tokens
         self._own = own
         self._servers = servers
@@ -35,7 +35,7 @@ class Gate:
         self._refused = refused
 
     async def identify(self, request: Request) -> ResolvedToken:
-        """Who asks. Raises TokenNotFound or RPCError."""
+        """Resolve the request's token. Raises TokenNotFound or RPCError."""
         secret = self._secret(request)
         return self._tokens.at_once(secret) or await self._tokens.resolve(secret)
 
@@ -45,14 +45,19 @@ class Gate:
     async def attend(
         self, route: Route, request: Request, handler: Callable[[Request], Awaitable[Response]]
     ) -> Response:
-        """Run the handler of an admitted request. What waits or streams goes on only while the caller's right does."""
+        """Run the handler of an authorized request.
+
+        A token may be deleted or lose a permission while its request blocks or streams. So a blocking query is
+        authorized again when the rights change, and a stream ends when they no longer allow it.
+        """
         if request.method == "GET" and request.query.waits:
             rights, secret = request.rights, self._secret(request)
             try:
                 response = await self._tokens.while_holds(
                     secret, lambda who: who.authorizer is rights, handler(request)
                 )
-            except RightEnded:  # judged anew, and answered without a wait
+            # The rights changed. Authorize again, and respond without blocking.
+            except RightEnded:
                 request = replace(request, query=request.query.without_wait(), who=await self.identify(request))
                 enforce(route.access, request.rights, request)
                 response = await handler(request)
@@ -77,9 +82,10 @@ class Gate:
         return piece
 
     async def admit_large(self, access: Access, request: Request) -> None:
-        """Before a large body is decoded. Raises TokenNotFound, PermissionDenied or RPCError.
+        """Authorize a large body before it is decoded. Raises TokenNotFound, PermissionDenied or RPCError.
 
-        A token that is too new for this agent, or is meant for another datacenter, passes if the leader there knows it.
+        A token that this agent does not know yet, or that belongs to another datacenter, passes if the leader there
+        knows it.
         """
         secret = secret_of(request.query, request.headers) or self._own.default
         datacenter = request.query.get("dc") or request.query.get("datacenter") or self._datacenter
@@ -108,14 +114,14 @@ class Gate:
             return False
 
     async def admits(self, access: Access, request: Request) -> bool:
-        """Whether the caller may; not with a token that nobody knows either."""
+        """Return whether the caller has this access. An unknown token has none."""
         try:
             return is_allowed(access, (await self.identify(request)).authorizer, request)
         except RPCError:
             return False
 
     def rights_at_once(self, query: Query, headers: Mapping[str, str]) -> Authorizer | None:
-        """What the caller may do; None if somebody must be asked for it, or the secret is not good."""
+        """Return the caller's rights without waiting, or None if the token must be fetched or is invalid."""
         try:
             who = self._tokens.at_once(secret_of(query, headers) or self._own.default)
         except RPCError:
@@ -123,13 +129,16 @@ class Gate:
         return None if who is None else who.authorizer
 
     def refused(self, route: Route, request: Request) -> None:
-        """The agent has refused a request; what servers refuse, they count."""
+        """Report a request that this agent denied. Servers count their own denials."""
         if route.access.looks_at_token:
             self._refused(route.pattern, "" if request.who is None else request.who.accessor_id)
 
 
 class _Stream:
-    """A streamed body whose pieces each pass a judge. No generator, which could not close a source before its start."""
+    """A streamed body whose pieces are each authorized.
+
+    This is not a generator, because a generator that is closed before it starts could not close its source.
+    """
 
     def __init__(self, source: AsyncIterator[bytes], judged: Callable[[Awaitable[bytes]], Awaitable[bytes]]) -> None:
         self._source = source

@@ -1,4 +1,4 @@
-"""The TLS handshakes of HTTPS connections, bounded in time and number; a failure is logged."""
+"""Runs the TLS handshakes of HTTPS connections, limits their duration and number, and logs failures."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ PLAIN_HTTP = (
     b"Client sent an HTTP request to an HTTPS server.\n"
 )  # fmt: skip
 HANDSHAKES_MAX = 4096
-"""So many may be under way, of all clients together."""
+"""The limit on concurrent handshakes across all clients."""
 
 
 class Handshakes:
-    """Runs the TLS handshakes of one listener. `limit` tells how many one client may have under way."""
+    """Runs the TLS handshakes of one listener. `limit` returns how many one client may have in progress."""
 
     def __init__(self, tls: AgentTLS, log: Log, clock: Clock, *, timeout_s: float, limit: Callable[[], int]) -> None:
         self._tls = tls
@@ -35,20 +35,20 @@ class Handshakes:
         self._clients = PeerQuotas(HANDSHAKES_MAX)
 
     def before(self, above: asyncio.BaseProtocol) -> asyncio.BaseProtocol:
-        """The protocol of a new connection; `above` gets it when the handshake was a success."""
+        """Return the protocol for a new connection, which hands over to `above` after a successful handshake."""
         context = self._tls.now.https
         if context is None:
             return _NoCertificate(self._timeout_s)
         return _Counted(self, above, context, self._finished, server_side=True)
 
     def close(self) -> None:
-        """Cut those that are under way."""
+        """Abort the handshakes in progress."""
         for layer in list(self._under_way):
             self._forget(layer)
             layer.abort()
 
     def begun(self, layer: TLSLayer, transport: asyncio.BaseTransport) -> bool:
-        """Count a new connection; False when its client has too many."""
+        """Count a new handshake. Returns False if its client has too many."""
         client = peer_of(transport)[0]
         self._clients.each_max = self._limit()
         if not self._clients.take(client):
@@ -59,7 +59,7 @@ class Handshakes:
         return True
 
     def _forget(self, layer: TLSLayer) -> bool:
-        """It is not under way any more; False when it was not."""
+        """Stop tracking a handshake. Returns False if it was no longer tracked."""
         client, timer = self._under_way.pop(layer, (None, None))
         if client is None or timer is None:
             return False
@@ -90,7 +90,7 @@ class Handshakes:
 
 
 class _Counted(TLSLayer):
-    """Tells of its beginning."""
+    """A TLS layer that registers with `Handshakes` when its connection is made."""
 
     __slots__ = ("_handshakes",)
 
@@ -106,7 +106,7 @@ class _Counted(TLSLayer):
 
 
 class _NoCertificate(asyncio.Protocol):
-    """HTTPS is on, but no certificate is configured: clients are told so by the alert that says it."""
+    """Responds with a TLS alert when HTTPS is enabled but no certificate is configured."""
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s

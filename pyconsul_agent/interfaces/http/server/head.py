@@ -1,4 +1,4 @@
-"""The head of an HTTP request while it is parsed, the rules of its framing, and the responses that refuse it. Pure."""
+"""The head of an HTTP request, the rules for its framing, and the responses that reject it. Pure."""
 
 from __future__ import annotations
 
@@ -14,37 +14,38 @@ from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.wire.read_shortcuts import KeptReply
 
 STREAMED_BYTES_MAX = 1 << 34
-"""Of a body that its handler takes as it arrives; snapshots go to the disk, which bounds them further."""
+"""The limit for a body that its handler streams. Snapshots go to disk, which limits them further."""
 STREAMED_METHODS = frozenset({"PUT", "POST"})
 UNROUTED_BYTES_MAX = 512 * 1024
-"""A body sent to an unknown path is read, so that its sender finds the 404."""
+"""A body sent to an unknown path is read up to this size, so that its sender receives the 404."""
 
 ODD_METHOD = patterns.pattern(rb"^([!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32}) (\S{1,8192}) HTTP/1\.[01]\r?\n")
-"""A request line in order, but with a method that the parser does not know."""
+"""A well-formed request line with a method that the parser does not know."""
 OTHER_VERSION = patterns.pattern(rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32} \S{1,8192} HTTP/(?!1\.[01])\d\.\d\r?\n")
-"""A request line in order, but of a version that the parser does not take."""
+"""A well-formed request line with a version that the parser does not accept."""
 
 BLANKS = b" \t"
 _BEYOND_ASCII = patterns.pattern(rb"[\x80-\xff]")
 _FOLD = patterns.pattern(rb"\r\n[ \t]+")
 
 _UNREAD = Response(400)
-"""The target of a request whose head is not complete; never sent."""
+"""The placeholder target of a request whose head is incomplete. It is never sent."""
 
 CACHED_STATUSES = frozenset({200, 404})
-"""Statuses of answers that may be cached."""
+"""The statuses of cacheable responses."""
 _LAST_CONTACT = b"\r\nX-Consul-Lastcontact: "
 
 
 def milliseconds(last_contact: int) -> int:
-    """`LastContact` as its header has it."""
+    """Convert `LastContact` to the unit of its header."""
     return int(seconds(Duration(last_contact)) * 1000)
 
 
 class CachedAnswer:
-    """A response's bytes before and after its date.
+    """A cached response, as the bytes before and after its date.
 
-    It shows the state of `stamp`, a server's `reply`, or the entry of the agent's cache that `is_current` checks.
+    It is valid for the state that `stamp` identifies, for a server's `reply`, or for the entry of the agent's cache
+    that `is_current` checks.
     """
 
     __slots__ = ("_contact_ms", "after", "before", "is_current", "reply", "size", "stamp", "status")
@@ -60,7 +61,7 @@ class CachedAnswer:
         self._contact_ms = -1
 
     def dated(self, date: bytes, last_contact: int) -> bytes:
-        """The answer under another date and `LastContact`."""
+        """Return the response with this date and `LastContact`."""
         contact_ms = last_contact and milliseconds(last_contact)
         if contact_ms != self._contact_ms:
             self._contact_ms = contact_ms
@@ -71,7 +72,7 @@ class CachedAnswer:
 
 
 class Head:
-    """A request while it is read. Afterwards only `answer` changes, the last one to it, and `read` with `reloads`."""
+    """A parsed request. Once it is complete, only `answer` (its cached response), `read` and `reloads` change."""
 
     __slots__ = (
         "answer",
@@ -103,7 +104,7 @@ class Head:
         self.reloads = 0
         self.cacheable = self.uses_agent_cache = False
         self.of_one_key = self.stale = False
-        """Set when it is cached: whether `key_reads` may take it, and whether it has `?stale`."""
+        """Set when the request is cached: whether `key_reads` may handle it, and whether it has `?stale`."""
         self.headers: Mapping[str, str] = {}
         self.head_size = 0
         self.hosts = 0
@@ -118,7 +119,7 @@ class Head:
         self.target: Target | Response = _UNREAD
 
     def request(self, target: Target, client: str) -> Request:
-        """As its handler sees it."""
+        """Return the request as its handler sees it."""
         body, query = self.body[0] if len(self.body) == 1 else b"".join(self.body), target.query or Query("")
         return Request(self.method, target.path, query, self.headers, body, client, self.length, self.stream)
 
@@ -129,14 +130,14 @@ class Head:
         return self.method == "GET" and query is not None and query.waits
 
     def without_wait(self) -> Head:
-        """Make this blocking query one that is answered at once."""
+        """Turn this blocking query into one that responds immediately."""
         assert isinstance(self.target, Target) and self.target.query is not None
         self.target = replace(self.target, query=self.target.query.without_wait())
         return self
 
 
 class Refused(Exception):
-    """The request cannot be taken; the response says why and the connection ends."""
+    """The request is rejected. `response` says why, and the connection is closed."""
 
     def __init__(self, response: Response) -> None:
         super().__init__(response.status)
@@ -144,22 +145,25 @@ class Refused(Exception):
 
 
 def bad(text: str = "400 Bad Request", status: int = 400) -> Refused:
-    """What is no HTTP, or none that can be taken."""
+    """Return the error for input that is not valid or acceptable HTTP."""
     return Refused(Response(status, text.encode(), TEXT, close=True, bare=True))
 
 
 def bad_version() -> Refused:
-    """Another version of HTTP."""
+    """Return the error for an unsupported HTTP version."""
     return bad("505 HTTP Version Not Supported: unsupported protocol version", 505)
 
 
 def head_too_large() -> Refused:
-    """More headers, or longer ones, than are taken."""
+    """Return the error for too many or too long headers."""
     return bad("431 Request Header Fields Too Large", 431)
 
 
 def framing(head: Head) -> None:
-    """Set how the body's end is known. Both ways at once would let two readers disagree. Raises Refused."""
+    """Determine how the end of the body is marked. Raises Refused.
+
+    A request with both a length and a transfer encoding is rejected, because a proxy might use the other one.
+    """
     length, coding = head.headers.get("content-length"), head.headers.get("transfer-encoding")
     if coding is not None:
         if length is not None:
@@ -183,7 +187,7 @@ def body_limit(target: Target, method: str) -> int:
 
 
 def taken_whole(target: Target | Response, length: int) -> bool:
-    """Whether a body of this length goes to a route that takes it in one piece and within its limit."""
+    """Return whether the route accepts a body of this length, and takes it in one piece."""
     if isinstance(target, Response) or target.route is None:
         return False
     limit = target.route.body_bytes_max
@@ -191,7 +195,7 @@ def taken_whole(target: Target | Response, length: int) -> bool:
 
 
 def body_too_large(size: int, limit: int, setting: str, *, later: bool = False) -> Response:
-    """The answer to a body over the limit that `setting` sets."""
+    """Return the response to a body that exceeds the limit configured by `setting`."""
     page = "config/config-files" if later else "options.html"
     response = text_response(
         f"Request body({size} bytes) too large, max size: {limit} bytes. "
@@ -203,10 +207,10 @@ def body_too_large(size: int, limit: int, setting: str, *, later: bool = False) 
 
 
 def in_strict_form(data: bytes) -> bytes | None:
-    """A request that Go takes and the parser does not, as the parser takes it; None if nothing of that is in its head.
+    """Rewrite a request that Go accepts but the parser does not. Returns None if its head needs no change.
 
-    These are: lines that all end in bare LF, bytes beyond ASCII in the target, folded lines, tabs behind a value, and
-    an equal Content-Length twice.
+    Go tolerates lines that all end in a bare LF, non-ASCII bytes in the target, folded lines, tabs after a value, and a
+    repeated, equal Content-Length.
     """
     head, end, body = data.partition(b"\n\n")
     if end and b"\r" not in head:

@@ -1,8 +1,9 @@
-"""The shortcut for `GET /v1/kv/KEY` (`agent.read_shortcuts`): answers from the request's bytes, without the handler.
+"""The shortcut for `GET /v1/kv/KEY` (`agent.read_shortcuts`), which responds without running the handler.
 
-Programs read more keys than could be cached, but in few *forms*: what follows the key (parameters and headers). For
-each form the real handler is run on a sample; that gives the call and the heads of the answers as templates, and shows
-whether `_json` writes what the handler writes. Only keys are taken that need no escaping in a path or in JSON.
+Programs read more keys than could be cached, but they use few *forms*. A form is everything after the key: parameters
+and headers. For each form, the real handler runs once on a sample. That yields templates for the RPC and the response
+heads, and confirms that `_json` produces the same body as the handler. The shortcut only accepts keys that need no
+escaping in a path or in JSON.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ from pyconsul_agent.wire.read_shortcuts import decode_key_reply, key_call, split
 
 ROUTE = "/v1/kv/"
 ENTRIES_MAX = 512
-"""Of forms, and of recent requests."""
+"""The limit on cached forms, and on recent requests."""
 BODY_BYTES_MAX = 8 * 1024
-"""Longer answers are cached as those of other routes are."""
+"""Longer responses use the general response cache."""
 
 _SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
 _PARAMETER = rb"(?:raw|stale|consistent|dc|token)(?:=[\w-]*+)?"
@@ -44,12 +45,12 @@ _SAMPLE = DirEntry(lock_index=1, key=b"k", flags=2, value=b"v", session="s", cre
 
 
 def names_one_key(data: bytes) -> bool:
-    """Whether the request line is one for this path."""
+    """Return whether the request line is one that this shortcut can handle."""
     return _KEY.match(data) is not None
 
 
 class _Form(Record):
-    """`found` and `absent` take index, milliseconds of last contact, date, length and body."""
+    """The templates of a form. `found` and `absent` take the index, last contact (ms), date, length and body."""
 
     sample: Head
     secret: str
@@ -65,7 +66,7 @@ class _Form(Record):
 
 
 class _KeyRead:
-    """A request; `body` shows the row `shown`, and `decoded` is what `reply` says."""
+    """A recent request. `body` is the rendering of the row `shown`, and `decoded` is the decoded `reply`."""
 
     __slots__ = ("body", "decoded", "form", "key", "reply", "shown")
 
@@ -78,7 +79,7 @@ class _KeyRead:
 
 
 class KeyReads:
-    """Answers one HTTP server's reads of single keys without running their handler."""
+    """Serves one HTTP server's reads of single keys without running their handler."""
 
     def __init__(
         self,
@@ -99,10 +100,10 @@ class KeyReads:
         # In both caches, DECLINED marks what this shortcut cannot handle.
         self._forms = BoundedCache[bytes, _Form | Outcome](ENTRIES_MAX)
         self._recent: dict[bytes, _KeyRead | Outcome] = {}
-        """No `BoundedCache`: every read of a new key writes here, and emptying a full dict is four times as cheap."""
+        """Not a `BoundedCache`: every read of a new key writes here, and clearing a full dict is four times cheaper."""
 
     def try_handle(self, data: bytes, done: Done) -> bytes | Outcome:
-        """The answer to a request; else whether it was taken, for `done` to be told later."""
+        """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
         pipeline, reads = self._pipeline, self._reads
         if self._reloads != pipeline.reloads:
             self._reloads = pipeline.reloads
@@ -130,11 +131,13 @@ class KeyReads:
         return answer
 
     def _answer(self, data: bytes, read: _KeyRead, found: DirEntry | int, last_contact: int) -> bytes | None:
-        """None for a value that is too long."""
+        """Render the response for a row, or for the index of a missing key. Returns None if the value is too long."""
         form, contact_ms = read.form, last_contact and milliseconds(last_contact)
         if isinstance(found, int):
             answer = form.absent % (found, contact_ms, self._date(), 0, b"")
         else:
+            # Compare by identity, not by index. After a restore, the key may have a lower or even the same index with
+            # another value.
             if found is not read.shown:
                 body = found.value or b"" if form.raw else _json(found)
                 if len(body) > form.body_bytes_max or found.key != read.key:
@@ -207,7 +210,7 @@ class KeyReads:
         return _Form(head, secret, stale, consistent, closes, raw, before_key, after_key, found, absent, limit)
 
     def _template(self, response: Response, closes: bool) -> bytes:
-        """Empty if configured headers stand in the way."""
+        """Return the template for a response like this one, or b"" if configured headers interfere."""
         before, _ = rendered(self._pipeline.with_common_headers(response), keep_alive=True, accepts="", method="GET")
         if _NUMBERS.findall(before) != [b"\r\nX-Consul-Index: ", b"\r\nX-Consul-Lastcontact: "]:
             return b""

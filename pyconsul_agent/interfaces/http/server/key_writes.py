@@ -1,8 +1,9 @@
-"""`PUT /v1/kv/KEY` as a plain write (`agent.write_shortcuts`): from the request's bytes to those of the RPC.
+"""The shortcut for `PUT /v1/kv/KEY` (`agent.write_shortcuts`), which turns the request's bytes directly into an RPC.
 
-As in `key_reads`, requests come in few *forms*: what stands between key and value (parameters and headers, with the
-length). For each form that `RequestCache` can parse, the real handler runs with a caller that does nothing. That gives
-templates of the RPC and of the responses. The shortcut only accepts keys that no path or key rule changes or refuses.
+As in `key_reads`, requests come in few *forms*. A form is everything between the key and the value: parameters and
+headers, including the length. For each form that `RequestCache` can parse, the real handler runs once with a caller
+that does nothing. That yields templates for the RPC and the responses. The shortcut only accepts keys that no path or
+key rule changes or rejects.
 """
 
 from __future__ import annotations
@@ -78,10 +79,10 @@ class KeyWrites:
         self._date = date
         self._reloads = pipeline.reloads
         self._forms = BoundedCache[bytes, _Form | None](FORMS_MAX)
-        """None: not for this path."""
+        """None marks a form that this shortcut cannot handle."""
 
     def try_handle(self, data: bytes, done: Done) -> Outcome:
-        """Start the write if `data` is one whole plain write, and return whether it is. `done` is called later."""
+        """Start the write and return PENDING if `data` is one complete plain write. Otherwise return DECLINED."""
         head = _HEAD.match(data, 0, self._cache.bytes_max)
         if head is None or not self._writes.is_open():
             return DECLINED

@@ -1,4 +1,4 @@
-"""Refuses the parameters of later versions that cannot be obeyed."""
+"""Rejects the query parameters of later Consul versions that this agent cannot honor."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pyconsul_agent.interfaces.http.server.message import Query
 from pyconsul_agent.version import Presented
 
 NAMESPACED = ("/v1/session/", "/v1/catalog/gateway-services/", "/v1/operator/usage", "/v1/agent/connect/ca/leaf/")
-"""Paths of rows with a namespace, not all of whose handlers refuse one."""
+"""Paths of namespaced objects where some handlers do not reject a namespace themselves."""
 OF_PEERS = (
     *(f"/v1/catalog/{start}" for start in ("node", "service", "connect/")),
     *(f"/v1/health/{name}/" for name in ("node", "checks", "state", "service", "connect", "ingress")),

@@ -19,7 +19,7 @@ JSON = "application/json"
 TEXT = "text/plain; charset=utf-8"
 
 WAITING = ("index", "hash")
-"""Parameters that make a read wait."""
+"""Parameters that make a read block."""
 
 
 class BadQuery(ValueError):
@@ -48,7 +48,7 @@ class Query:
         return False
 
     def get(self, name: str) -> str:
-        """The first value of `name`, empty if absent."""
+        """Return the first value of `name`, or "" if it is absent."""
         for key, text in self.pairs:
             if key == name:
                 return text
@@ -56,21 +56,21 @@ class Query:
 
     @property
     def waits(self) -> bool:
-        """Whether it is that of a blocking query."""
+        """Whether this is the query string of a blocking query."""
         return any(name in WAITING for name, _ in self.pairs)
 
     def without_wait(self) -> Query:
-        """The same, but not blocking."""
+        """Return a copy without the parameters that make it block."""
         query = Query("")
         query.pairs = [pair for pair in self.pairs if pair[0] not in WAITING]
         return query
 
     def all(self, name: str) -> list[str]:
-        """Every value of `name`."""
+        """Return every value of `name`."""
         return [value for key, value in self.pairs if key == name]
 
     def encode(self) -> str:
-        """As Go's url.Values.Encode prints it: sorted by name."""
+        """Encode the query as Go's url.Values.Encode does, sorted by name."""
         return "&".join(
             f"{_escape(key)}={_escape(value)}" for key, value in sorted(self.pairs, key=lambda pair: pair[0])
         )
@@ -82,7 +82,7 @@ def _unescape(text: str) -> str:
 
 
 def percent_decode(text: str) -> str:
-    """`text` with its percent escapes resolved. Raises BadQuery when one is broken."""
+    """Resolve the percent escapes in `text`. Raises BadQuery if one is malformed."""
     position = text.find("%")
     while position >= 0:
         digits = text[position + 1 : position + 3]
@@ -108,7 +108,7 @@ def _escape(text: str) -> str:
 
 
 def secret_of(query: Query, headers: Mapping[str, str]) -> str:
-    """The caller's secret: parameter, header, bearer; empty if there is none."""
+    """Return the caller's token secret from the parameter, header or bearer token, in that order, or ""."""
     if query.pairs and (secret := query.get("token")):
         return secret
     if secret := headers.get("x-consul-token", ""):
@@ -117,7 +117,7 @@ def secret_of(query: Query, headers: Mapping[str, str]) -> str:
 
 
 def has_password(headers: Mapping[str, str]) -> bool:
-    """Whether `Authorization` holds anything but a token."""
+    """Return whether `Authorization` contains anything other than a bearer token."""
     return "authorization" in headers and not _bearer(headers["authorization"])
 
 
@@ -127,7 +127,7 @@ def _bearer(given: str) -> str:
 
 
 class Request(Record, eq=False):
-    """`path` is percent-decoded and clean; `headers` has lower-case names; `remote` is the client's ip."""
+    """An HTTP request. `path` is decoded and clean, `headers` has lowercase names, `remote` is the client IP."""
 
     method: str
     path: str
@@ -138,11 +138,11 @@ class Request(Record, eq=False):
     body_length: int | None = None
     """The declared Content-Length, None when chunked or absent."""
     body_stream: AsyncIterator[bytes] | None = None
-    """The body as it arrives, for routes that ask for it so; `body` is empty then."""
+    """The body as it arrives, for routes that stream it. `body` is then empty."""
     who: ResolvedToken | None = None
-    """Who asks. Known only for routes whose callers this agent judges itself."""
+    """The caller's resolved token. Set only for routes that this agent authorizes itself."""
     shared: SharedJSON | None = None
-    """For a blocking query, which others may be woken with."""
+    """The JSON cache, set for a blocking query because others may be woken by the same change."""
 
     def __repr__(self) -> str:
         return f"Request({self.method} from {self.remote})"  # path, parameters, headers and body may hold secrets
@@ -156,7 +156,7 @@ class Request(Record, eq=False):
 
 
 class Response(MutableRecord):
-    """What goes back. With `stream`, the body is what it yields and `body` is ignored."""
+    """An HTTP response. If `stream` is set, it supplies the body, and `body` is ignored."""
 
     status: int = 200
     body: bytes = b""
@@ -164,20 +164,20 @@ class Response(MutableRecord):
     headers: dict[str, str] = field(default_factory=dict)
     stream: AsyncIterator[bytes] | None = None
     finite: bool = False
-    """The stream is one answer in pieces, worth nothing without its end; else it follows events, as a log does."""
+    """Whether the stream is one document that is useless without its end, as opposed to a feed of events."""
     close: bool = False
     bare: bool = False
-    """Without a Date, as Go answers what is no HTTP; the body is the status line's text too."""
+    """Omit the Date and use the body as the reason phrase, as Go does when the request is not valid HTTP."""
     http10: bool = False
-    """For a request of HTTP/1.0, which Go answers in kind."""
+    """Respond with HTTP/1.0, as Go does to a request of that version."""
     packed: bytes = b""
-    """The body as gzip, if that has been made."""
+    """The gzip-compressed body, if it has been computed."""
     is_current: Callable[[], bool] | None = None
     """For a response from the agent's cache: returns whether the same request would get the same response now."""
 
 
 class HTTPError(Exception):
-    """Ends a handler with this status and text. `prefixed`: 1.10.11 puts `Bad request: ` before the text."""
+    """Ends a handler with this status and text. If `prefixed`, Consul 1.10.11 puts `Bad request: ` before the text."""
 
     def __init__(
         self, status: int, text: str, *, headers: dict[str, str] | None = None, prefixed: bool = False
@@ -195,12 +195,15 @@ class HTTPError(Exception):
 
 
 def bad_request(text: str) -> HTTPError:
-    """A 400 whose text begins with `Bad request: ` in 1.10.11."""
+    """Return a 400 error whose text starts with `Bad request: ` in Consul 1.10.11."""
     return HTTPError(400, text, prefixed=True)
 
 
 def text_response(text: str, *, status: int = 200, headers: dict[str, str] | None = None) -> Response:
-    """Plain text, no newline added. Bytes that were not UTF-8 come back as they were. That of an error is bounded."""
+    """Return a plain-text response, without adding a newline.
+
+    Bytes that were not valid UTF-8 are restored. The text of an error is truncated.
+    """
     text = text if status < 400 else bounded(text)
     return Response(status, text.encode("utf-8", "surrogateescape"), TEXT, dict(headers or {}))
 
@@ -214,9 +217,9 @@ def json_response(
     pretty: bool = False,
     each: Callable[[Any], object] | None = None,
 ) -> Response:
-    """`shown` as JSON in Go's exact form, indented when the request or the agent asks for it.
+    """Return `shown` as JSON in Go's exact format, indented if the request or the agent asks for that.
 
-    `each` says how a row of a list is shown. A large answer is a stream, rendered in slices as the client takes it.
+    `each` converts each row of a list. A large response is streamed, and rendered in slices as the client reads it.
     """
     pretty, headers = pretty or "pretty" in request.query, dict(headers) if headers else {}
     size, index = rows_in(shown), headers.get("X-Consul-Index")

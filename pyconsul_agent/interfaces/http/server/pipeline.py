@@ -1,11 +1,11 @@
-"""The pipeline of every HTTP request: path rules, routing, refusals, its handler, errors, common headers.
+"""The pipeline of every HTTP request: path rules, routing, rejections, the handler, errors and common headers.
 
-* `locate` runs when a request's head is complete, before its body is read: it cleans the path as Go's mux does and
+* `locate` runs when a request's head is complete, before its body is read. It cleans the path as Go's mux does, and
   finds the route.
-* `answer` defines what is answered. The order of its steps decides which refusal a client sees first, and is Consul's.
-* An answer may be cached under a `stamp`, if its route names the state that it shows (`Route.state`, `Route.shows`) and
-  the request has none but CACHED_PARAMETERS. A response from the agent's cache (`?cached`) may be cached under a
-  `caller_stamp`, for as long as its `is_current` holds.
+* `answer` produces the response. The order of its steps decides which error a client sees first, and matches Consul.
+* A response may be cached under a `stamp` if its route declares the state that it shows (`Route.state`,
+  `Route.shows`) and the request has only CACHED_PARAMETERS. A response from the agent's cache (`?cached`) may be
+  cached under a `caller_stamp` for as long as its `is_current` holds.
 """
 
 from __future__ import annotations
@@ -48,18 +48,18 @@ from pyconsul_agent.record import Record, field, fill
 from pyconsul_agent.version import REFERENCE, Presented
 
 READING = frozenset({"GET", "HEAD", "OPTIONS"})
-"""Methods that `allow_write_http_from` lets everybody use."""
+"""Methods that `allow_write_http_from` does not restrict."""
 
 
 CACHED_PARAMETERS = frozenset({
     "filter", "keys", "leader", "merge-central-config", "near", "node-meta", "passing", "pretty", "raw", "recurse",
     "separator", "seperator", "stale", "tag", "token", "wait",
 })  # fmt: skip
-"""Parameters with which an answer is still a function of the request, the caller's rights and the state."""
+"""Parameters with which a response still depends only on the request, the caller's rights and the state."""
 AGENT_CACHE_PARAMETERS = CACHED_PARAMETERS | {"cached"}
 DATACENTER_PARAMETERS = frozenset({"dc", "datacenter"})
 SECRET_PATHS = ("/v1/acl/info/", "/v1/acl/clone/", "/v1/acl/destroy/")
-"""Routes of before 1.4, whose paths end with a secret."""
+"""Routes from before Consul 1.4, whose paths end with a secret."""
 SECRET_PARAMETERS = frozenset({"token", "secret", "code"})
 
 Observe = Callable[[str, str, int, float], None]
@@ -67,7 +67,7 @@ Observe = Callable[[str, str, int, float], None]
 
 
 class Rules(Record):
-    """The agent's `http_config` and the like."""
+    """The agent's `http_config` and related settings."""
 
     response_headers: Mapping[str, str] = field(default_factory=dict)
     block_endpoints: Sequence[str] = ()
@@ -79,7 +79,7 @@ class Rules(Record):
 
 
 class Target(Record, eq=False):
-    """A request line's target, taken apart: `route` is None where nothing is registered."""
+    """The parsed target of a request. `route` is None if no route matches, and `query` is None if it is malformed."""
 
     path: str
     query: Query | None
@@ -87,7 +87,7 @@ class Target(Record, eq=False):
 
 
 class Pipeline:
-    """Applies the rules around the handlers. `fallback` answers paths outside `/v1/` (root, UI)."""
+    """Applies the rules that surround all handlers. `fallback` serves paths outside `/v1/`, such as the UI."""
 
     def __init__(
         self,
@@ -103,7 +103,10 @@ class Pipeline:
         now: Callable[[], float] = lambda: 0.0,
         cache_hits: dict[str, int] | None = None,
     ) -> None:
-        """`gate` None: ACLs are off. `stamp` is `Delegate.stamp`; `cache_hits` counts, by pattern, cached answers."""
+        """Create a pipeline. `gate` is None if ACLs are disabled.
+
+        `stamp` is `Delegate.stamp`. `cache_hits` counts cached responses by route pattern.
+        """
         self._gate = gate
         self._observe = observe
         self.cache_hits: dict[str, int] = {} if cache_hits is None else cache_hits
@@ -124,19 +127,19 @@ class Pipeline:
         self.shared = SharedJSON()
 
     def set_response_headers(self, headers: Mapping[str, str]) -> None:
-        """Send these with every answer from now on (reload)."""
+        """Send these headers with every response from now on. Used on reload."""
         self._common = dict(headers)
         self._v1 = self._v1_headers()
         self.forget_answers()
 
     def forget_answers(self) -> None:
-        """Cached answers count no more: something else than the state has changed."""
+        """Invalidate all cached responses, because something other than the state has changed."""
         self.reloads += 1
 
     def stamp(self, target: Target, headers: Mapping[str, str]) -> Hashable | None:
-        """While this stays equal, the cacheable request is answered alike; None when that is not certain.
+        """Return a value that stays equal for as long as a cacheable request gets the same response, or None.
 
-        It names the rights of the caller too, so nobody is given what was made for somebody who may see more.
+        It includes the caller's rights, so no caller receives a response that was made for one with more permissions.
         """
         if target.route is None or target.query is None:
             return None
@@ -160,7 +163,7 @@ class Pipeline:
         return None if rights is None else (rights, self.reloads)
 
     def is_cacheable(self, target: Target, request: Request, allowed: frozenset[str] = CACHED_PARAMETERS) -> bool:
-        """Whether the answer depends on nothing but the request and the state that its route names."""
+        """Return whether the response depends only on the request and on the state that its route declares."""
         route = target.route
         if route is None or not (route.state or route.shows) or request.method != "GET" or request.body:
             return False
@@ -170,16 +173,16 @@ class Pipeline:
         return "cache-control" not in request.headers and not has_password(request.headers)
 
     def blocks_any_of(self, prefix: str) -> bool:
-        """Whether `block_endpoints` bars any path that begins so."""
+        """Return whether `block_endpoints` blocks any path with this prefix."""
         return any(each.startswith(prefix) or prefix.startswith(each) for each in self._blocked)
 
     def measure(self, pattern: str, status: int, began: float, method: str = "GET") -> None:
-        """Record a request that came at `began`, and that a shortcut has served."""
+        """Record the metrics of a request that arrived at `began` and was served by a shortcut."""
         if self._observe is not None:
             self._observe(pattern, method, status, self.now() - began)
 
     def locate(self, raw_target: str, method: str) -> Target | Response:
-        """Decode, clean and route a raw target before its body is read; a Response ends the matter."""
+        """Decode, clean and route a raw target, before the body is read. A redirect or error is a Response."""
         if raw_target == "*" and method == "OPTIONS":
             return Response(200)
         raw_path, _, raw_query = raw_target.partition("?")
@@ -204,7 +207,7 @@ class Pipeline:
         return Target(path, query, self._table.find(path))
 
     def _is_name(self, raw_path: str, path: str) -> bool:
-        """Whether the slashes that are too many belong to what is asked for: they came encoded, behind a route."""
+        """Return whether the extra slashes are part of a name: they were encoded, and follow a route's prefix."""
         route = self._table.find(path)
         return (
             route is not None
@@ -226,14 +229,14 @@ class Pipeline:
         return response
 
     def refuse(self, target: Target, method: str, remote: str) -> Response | None:
-        """What ends a request to a route before its body is read: a Response, or None to go on."""
+        """Return the response that rejects a request before its body is read, or None to continue."""
         if target.route is None:
             return None
         response = self._refusal(target, target.route, method, remote)
         return None if response is None else self.with_common_headers(response)
 
     def with_common_headers(self, response: Response) -> Response:
-        """A response of a route with the headers that all of them carry."""
+        """Add the headers that every response of a route carries, and return the response."""
         response.headers = {**self._v1, **response.headers}
         return response
 
@@ -302,7 +305,7 @@ class Pipeline:
         return None
 
     def failed(self, request: Request, error: Exception) -> Response:
-        """The answer to a request whose handler raised."""
+        """Return the response to a request whose handler raised `error`."""
         if isinstance(error, HTTPError):
             return error.response(later=self.later_errors)
         if isinstance(error, ConsulError):
@@ -321,13 +324,13 @@ class Pipeline:
 
 
 def _needs_admission(route: Route, request: Request) -> bool:
-    """Whether a large body is about to be decoded for a caller whose permission is not settled."""
+    """Return whether a large body is about to be decoded for a caller that is not yet authorized."""
     is_settled = route.access.looks_at_token and route.access.allows is not None
     return route.decodes_body and not is_settled and request.method not in READING and is_large_json(request.body)
 
 
 def status_of(error: ConsulError) -> int:
-    """The status that an error would have after an RPC, so that it is the same at every agent."""
+    """Return the HTTP status that an error would have after crossing an RPC, so that all agents agree on it."""
     crossed = RPCError(str(error))
     if isinstance(crossed, Refused):
         return 403
@@ -337,7 +340,7 @@ def status_of(error: ConsulError) -> int:
 
 
 def redact(request: Request | Target) -> str:
-    """The request's path and parameters for a log line, secrets hidden."""
+    """Return the request's path and parameters for a log line, with secrets hidden."""
     pairs = request.query.pairs if request.query is not None else ()
     parts = [f"{key}={'<hidden>' if key.lower() in SECRET_PARAMETERS else value}" for key, value in pairs]
     path = next((f"{start}<hidden>" for start in SECRET_PATHS if request.path.startswith(start)), request.path)
@@ -346,7 +349,7 @@ def redact(request: Request | Target) -> str:
 
 
 def clean_path(path: str) -> str:
-    """`path` without `//`, `.` and `..`, a final slash kept; what Go's mux redirects to."""
+    """Return `path` without `//`, `.` and `..`, keeping a final slash. Go's mux redirects to this path."""
     if not path.startswith("/"):
         path = "/" + path
     if "//" not in path and "/." not in path:

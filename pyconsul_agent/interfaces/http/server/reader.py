@@ -1,12 +1,12 @@
-"""Parses HTTP requests with httptools, and adds the rules that it does not know.
+"""Parses HTTP requests with httptools, and adds the rules that it lacks.
 
-httptools calls the `on_...` methods while `feed` runs. What was read goes to a `Sink`, in order. The rules:
+httptools calls the `on_...` methods while `feed` runs. The results go to a `Sink`, in order.
 
-* A request is judged when its head is complete: framing, size and route are settled before any of the body is kept.
-* No other reader may see another end of a request (smuggling): two ways to tell the length are refused, and a request
-  in a lax form that Go takes (`in_strict_form`) is the last of its connection.
-* What is refused is answered as Go answers it, and ends the connection.
-* An offer to change protocols (`Upgrade`) is ignored, as Go ignores it.
+* A request is validated when its head is complete. Framing, size and route are settled before any body is buffered.
+* To prevent request smuggling, no proxy may see a request end elsewhere. A request that states its length in two ways
+  is rejected, and one in a lenient form that Go accepts (`in_strict_form`) is the last on its connection.
+* A rejected request gets the same response as from Go, and closes the connection.
+* An offer to switch protocols (`Upgrade`) is ignored, as in Go.
 """
 
 from __future__ import annotations
@@ -41,25 +41,25 @@ HEADERS_MAX = 256
 
 
 class Sink(Protocol):
-    """The connection that a request comes over."""
+    """The connection that receives the parsed requests."""
 
     def continues(self) -> None:
-        """The client waits for `100 Continue` before it sends the body."""
+        """Send `100 Continue`, which the client waits for before it sends the body."""
 
     def body_begins(self) -> None:
-        """A head is complete."""
+        """Called when a head is complete."""
 
     def body_stream(self) -> BodyStream:
-        """For a body that is taken as it arrives."""
+        """Return a stream for a body that the handler reads as it arrives."""
 
     def body_overflows(self) -> None:
-        """A streamed body is too long: its handler has got the error, nothing further is read."""
+        """Called when a streamed body is too long. Its handler has received the error, and reading must stop."""
 
     def received(self, head: Head) -> None:
-        """A request is complete, or one whose body streams begins."""
+        """Called when a request is complete, or when the head of a request with a streamed body is."""
 
     def stream_ends(self) -> None:
-        """All of a streamed body is there."""
+        """Called when a streamed body is complete."""
 
 
 class RequestReader:
@@ -90,23 +90,23 @@ class RequestReader:
         self._head_bytes_max = head_bytes_max
         self._parser: Any = httptools.HttpRequestParser(self)
         self._last = False
-        """The request in work is the last one, whatever it says."""
+        """Whether the current request is the last on this connection, regardless of its headers."""
         self._upgrading = False
-        """The parser is about to stop behind a head with `Upgrade`, or is being replaced for that reason."""
+        """Whether the parser is about to stop after a head with `Upgrade`, or is being replaced for that reason."""
         self.head = Head()
         self._headers: dict[str, str] = {}
         self.head_bytes = 0
         self.in_body = False
         self.between = True
-        """No byte of a further request has come."""
+        """Whether no byte of the next request has arrived yet."""
         self.complete = 0
-        """Requests that the last `feed` completed."""
+        """How many requests the last `feed` completed."""
 
     def feed(self, data: bytes, *, first: bool) -> Response | None:
-        """Read on; the answer to what cannot be taken, after which nothing more may be fed.
+        """Parse more bytes. Returns a response if the input is rejected, after which nothing more may be fed.
 
-        `first` says that nothing is in work or waits. A response with status 0 stands for none: a request was handed
-        over as the last one.
+        `first` says that no request is in progress or queued. A response with status 0 is not sent: it means that a
+        request was passed to the sink as the last one.
         """
         self.complete, begins = 0, self.between
         if not self.in_body:
@@ -129,7 +129,10 @@ class RequestReader:
         return None
 
     def close(self) -> None:
-        """Let go of the parser, which refers back to us. A cycle that `env.heap` has frozen would stay for hours."""
+        """Release the parser, which refers back to this reader.
+
+        A cycle that `env.heap` has frozen would last for hours.
+        """
         self._parser = None
 
     def _parse(self, data: bytes | memoryview) -> None:
@@ -144,7 +147,10 @@ class RequestReader:
             self._resume_at_body()
 
     def _resume_at_body(self) -> None:
-        """The parser skips the body of a request with `Upgrade`. A head of equal framing leads a new one to it."""
+        """Start a new parser at the body of a request with `Upgrade`, which httptools would skip.
+
+        The new parser is fed a synthetic head with the same framing.
+        """
         head, headers = self.head, self._headers
         is_chunked = "transfer-encoding" in headers
         length = b"Transfer-Encoding: chunked" if is_chunked else b"Content-Length: %d" % (head.length or 0)
@@ -156,7 +162,7 @@ class RequestReader:
             self.on_message_complete()
 
     def _malformed(self, data: bytes, error: str, first: bool) -> Response | None:
-        """`first` only if `data` begins a request: the rest of another one's head must not be run."""
+        """Handle a parse error. `first` must be true only if `data` starts a request, not if it continues a head."""
         self._log.debug("Malformed request", from_=self._client, error=error[:200])
         if (whole := self._as_go_reads(data, first)) is not None:
             return self.feed(whole, first=first)
@@ -166,7 +172,7 @@ class RequestReader:
         return bad("400 Bad Request: invalid header name" if named else "400 Bad Request").response
 
     def _as_go_reads(self, data: bytes, first: bool) -> bytes | None:
-        """A request in a lax form, as Go reads it, but as the last one: nothing can be smuggled behind it."""
+        """Rewrite a lenient request as Go reads it, and make it the last, so that nothing can be smuggled after it."""
         whole = None if not first or self._last else in_strict_form(data)
         if whole is None or self.head_bytes != len(data):
             return None
@@ -176,9 +182,9 @@ class RequestReader:
         return whole
 
     def _odd_method(self, data: bytes, *, at_start: bool) -> Response:
-        """A well-formed request line with an unknown method gets the answer of its route.
+        """Pass a well-formed request line with an unknown method on to its route.
 
-        Only `at_start`: else `data` begins with an earlier request, or with its body, which must not be run.
+        This requires `at_start`. Otherwise `data` starts with an earlier request or its body, which must not be run.
         """
         line = ODD_METHOD.match(data) if at_start else None
         if line is None:
@@ -208,7 +214,8 @@ class RequestReader:
         self.head.head_size += len(name) + len(value)
         if len(headers) >= HEADERS_MAX or self.head.head_size > self._head_bytes_max:
             raise head_too_large()
-        if self.in_body:  # a trailer is no header: a proxy in front has not judged it
+        # Ignore trailers. A proxy in front of the agent has not checked them as it checks headers.
+        if self.in_body:
             return
         key = name.decode("latin-1").lower()
         if key == "host":
@@ -251,7 +258,7 @@ class RequestReader:
             self._sink.received(head)
 
     def _is_streamed(self, head: Head) -> bool:
-        """Whether the handler takes the body as it arrives; a request that is refused anyway never gets that far."""
+        """Return whether the handler streams the body. A request that will be rejected is never streamed."""
         target = head.target
         if head.method not in STREAMED_METHODS or not isinstance(target, Target) or target.route is None:
             return False
@@ -273,7 +280,7 @@ class RequestReader:
             head.body.append(body)
 
     def _too_large(self, head: Head, size: int) -> Response:
-        """The answer to a body over its limit. The refusals of the route come first, such as that of a wrong method."""
+        """Return the response to an oversized body. The route's own rejections, such as a wrong method, come first."""
         target = head.target
         if isinstance(target, Response) or target.route is None:
             return target if isinstance(target, Response) else Response(404, close=True)

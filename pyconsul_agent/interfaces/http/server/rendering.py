@@ -1,4 +1,4 @@
-"""Encodes responses as bytes of HTTP/1. Pure but for the body of a stream."""
+"""Encodes responses as HTTP/1 bytes. Pure, except for reading the body of a stream."""
 
 from __future__ import annotations
 
@@ -30,25 +30,25 @@ REASONS[413] = "Request Entity Too Large"
 
 HEADS_MAX = 256
 HEAD_BYTES_MAX = 1024
-"""Few heads differ; so many are kept, longer ones are not."""
+"""The limits of the cache of response heads. There are few distinct heads."""
 CHANGING = "X-Consul-Index"
-"""Heads with this one differ each time that the state has changed, and are not kept."""
+"""Heads with this header differ after every change of the state, so they are not cached."""
 
 _heads = BoundedCache[Hashable, bytes](HEADS_MAX)
-"""Heads by all that decides their bytes."""
+"""Encoded heads, keyed by everything that determines their bytes."""
 
 
 def is_packed(response: Response, accepts: str) -> bool:
-    """Whether a response goes out as gzip. `accepts` is the request's Accept-Encoding."""
+    """Return whether a response is sent with gzip. `accepts` is the request's Accept-Encoding."""
     if not accepts or (response.stream is None and len(response.body) < GZIP_BYTES_MIN):
         return False
     return accepts_gzip(accepts) and "Content-Encoding" not in response.headers
 
 
 def rendered(response: Response, *, keep_alive: bool, accepts: str, method: str) -> tuple[bytes, bytes]:
-    """An answer before and after the value of its Date header; of a stream all but the body.
+    """Return the bytes of a response before and after the value of its Date header, without a streamed body.
 
-    A bare response has no date: it is all in the first part. `accepts` is the request's Accept-Encoding.
+    A bare response has no date, and is entirely in the first part. `accepts` is the request's Accept-Encoding.
     """
     body = response.body if method != "HEAD" else b""
     if response.stream is not None:
@@ -72,7 +72,7 @@ def rendered(response: Response, *, keep_alive: bool, accepts: str, method: str)
 
 
 async def chunks(response: Response, accepts: str, compressor: Compressor) -> AsyncGenerator[bytes, None]:
-    """The body of a stream as it goes onto the wire, its end included; the stream is closed with this generator."""
+    """Yield a streamed body in its wire format, including its end. Closing this generator closes the stream."""
     assert response.stream is not None
     packer: GzipPieces | GzipStream | None = None
     if is_packed(response, accepts):
@@ -98,7 +98,7 @@ async def close_stream(response: Response) -> None:
 
 
 def _status_line(response: Response) -> str:
-    """Version, code and reason; for what is no HTTP the text of the error, as Go does."""
+    """Return the status line. For invalid HTTP, the reason phrase is the error text, as in Go."""
     reason = REASONS.get(response.status, "")
     if response.bare and response.body.startswith(b"%d " % response.status):
         reason = response.body[4:].decode("latin-1")
@@ -106,7 +106,7 @@ def _status_line(response: Response) -> str:
 
 
 def _head_of(response: Response) -> bytes:
-    """Status line and headers up to the value of the date, without those on length and connection."""
+    """Return the status line and headers up to the date's value, without the length and connection headers."""
     headers = response.headers
     if response.bare or CHANGING in headers:
         return _made_head(response)

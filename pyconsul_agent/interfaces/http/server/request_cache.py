@@ -1,21 +1,21 @@
 """A cache of parsed HTTP requests and header blocks, keyed by their bytes.
 
-A client that repeats a request sends the same bytes. One that asks for another key, or writes another value, changes
-the request line and the body, hardly ever the headers. So:
+A client that repeats a request sends the same bytes. A client that asks for another key or writes another value changes
+the request line and the body, but rarely the headers. So there are two lookups:
 
-* `find` gives a whole request as it was parsed, together with the last answer to it. Whether that answer is still right
-  is not decided here: it carries the stamp of the state that it shows, and whoever repeats it compares the stamps.
-* `parse` takes apart a request with a known header block by one expression: only its line and body are new.
+* `find` returns a whole parsed request with its last response. The cache does not decide whether that response is
+  still valid. The response carries the stamp of the state that it shows, and the caller compares stamps.
+* `parse` parses a request with a known header block using one regular expression. Only its line and body are new.
 
 The rules:
 
-* The parser defines what a request is. An entry is made only of what it took in full and alone in one piece, and a
-  line with any but plain characters is left to it.
-* The header block of a PUT or POST tells the length of the body, and what follows the block must be exactly as long.
-* Blocks with passwords are not kept: whoever can measure how long an answer took must not learn of them. Secrets of
-  tokens are too long to be guessed, and who has one is told by the answer that it is good.
-* Entries are made the second time that something comes. When there are too many, the oldest header block goes; whole
-  requests go all at once, since only the sum of their answers' bytes is known.
+* The parser defines what a request is. An entry is made only from a request that it parsed completely, alone and in
+  one piece. A request line with unusual characters is always left to the parser.
+* The header block of a PUT or POST states the length of the body, and what follows must have exactly that length.
+* Blocks with passwords are not cached, because response times would reveal them. Token secrets are too long to guess,
+  and the response tells their holder whether they are valid anyway.
+* An entry is made when the same bytes arrive for the second time. When the cache is full, the oldest header block is
+  evicted. Whole requests are evicted all at once, because only the total size of their responses is tracked.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from pyconsul_agent.interfaces.http.server.head import CachedAnswer, Head
 from pyconsul_agent.interfaces.http.server.message import has_password
 
 ENTRIES_MAX = 512
-"""Of whole requests, of header blocks without a body and of those with one: many lengths do not drive out reads."""
+"""The limit for each of: whole requests, header blocks without a body, and header blocks with one."""
 SEEN_MAX = 2048
-"""Hashes of what came once."""
+"""The limit on hashes of bytes that were seen once."""
 REQUEST_BYTES_MAX = 1024
-"""Of a whole request, and of what stands before the body of one that has a body."""
+"""The size limit for a whole request, or for the head of a request with a body."""
 BODY_BYTES_MAX = 1024
 ANSWER_BYTES_MAX = 256 * 1024
 ANSWERS_BYTES_MAX = 8 * 1024 * 1024
@@ -40,25 +40,25 @@ ANSWERS_BYTES_MAX = 8 * 1024 * 1024
 _LINE = re.compile(rb"(GET|PUT|POST) (/[A-Za-z0-9/_.~%?&=,:@+*!$'()-]*) HTTP/1\.1\r\n")
 _END = b"\r\n\r\n"
 _NOT_CACHED = ("cookie", "transfer-encoding", "expect", "upgrade")
-"""Headers that may hold passwords, and those that change how the rest is read."""
+"""Headers that may contain passwords, or that change how the rest of the request is read."""
 
 
 class RequestCache:
-    """What the connections of one server have read."""
+    """Caches the requests of all connections of one server."""
 
     def __init__(self, head_bytes_max: int) -> None:
         self.bytes_max = min(REQUEST_BYTES_MAX, head_bytes_max)
         self._requests: dict[bytes, Head] = {}
         self._headers = BoundedCache[bytes, tuple[Mapping[str, str], bool]](ENTRIES_MAX)
-        """With whether the connection is kept."""
+        """The parsed headers of each block, and whether the connection is kept alive."""
         self._headers_with_length = BoundedCache[bytes, tuple[Mapping[str, str], int | None]](ENTRIES_MAX)
         self._seen: set[int] = set()
         self._answer_bytes = 0
         self.find = self._requests.get
-        """The parsed request of these bytes, or None."""
+        """Returns the parsed request for these bytes, or None."""
 
     def __len__(self) -> int:
-        """How many whole requests are kept."""
+        """Return how many whole requests are cached."""
         return len(self._requests)
 
     @property
@@ -67,7 +67,10 @@ class RequestCache:
         return len(self._headers) + len(self._headers_with_length)
 
     def came_before(self, data: bytes) -> bool:
-        """Whether these bytes came before (or others of the same hash). Long ones never did."""
+        """Record these bytes, and return whether they (or others with the same hash) were seen before.
+
+        Always returns False for long requests.
+        """
         if len(data) > REQUEST_BYTES_MAX:
             return False
         mark = hash(data)
@@ -87,7 +90,7 @@ class RequestCache:
         self._requests[data] = head
 
     def admits(self, answer: CachedAnswer, replaced: CachedAnswer | None) -> bool:
-        """Whether there is room for a request's answer in place of the one before; counts it if so."""
+        """Reserve room for a response that replaces `replaced`. Returns False if it does not fit."""
         if len(answer.after) > ANSWER_BYTES_MAX:
             return False
         self._answer_bytes += answer.size - (0 if replaced is None else replaced.size)
@@ -103,9 +106,9 @@ class RequestCache:
     # --- header blocks --------------------------------------------------------------------------------------------
 
     def parse(self, data: bytes) -> tuple[Head, str] | None:
-        """A request in one piece and its raw target; its head is complete but for `target`. None: ask the parser.
+        """Return the head (without `target`) and raw target of a request in one piece, or None to use the parser.
 
-        Whether the target of a PUT or POST takes such a body has not been asked.
+        The caller must still check that the route of a PUT or POST accepts such a body.
         """
         line = _LINE.match(data)
         if line is None:
@@ -132,7 +135,7 @@ class RequestCache:
         return head, target.decode("ascii")
 
     def keep_headers(self, data: bytes, head: Head) -> None:
-        """The parser has read `data`, which was one whole request and nothing else: keep its header block."""
+        """Cache the header block of `data`, which the parser has read as exactly one whole request."""
         line = _LINE.match(data)
         if line is None or head.hosts != 1 or head.stream is not None:
             return
@@ -155,6 +158,6 @@ class RequestCache:
             self._headers_with_length.put(block, (head.headers, head.length))
 
     def _body_begins(self, data: bytes, begin: int) -> int:
-        """Where the block that begins at `begin` has ended; 0 if it is too long or has no end."""
+        """Return the offset after the header block that starts at `begin`, or 0 if it is too long or incomplete."""
         end = data.find(_END, begin, self.bytes_max)
         return 0 if end < 0 else end + len(_END)

@@ -1,7 +1,7 @@
 """HTTP routes, and the table that matches a path to one.
 
-A pattern is exact, or a prefix when it ends in `/`; the longest match wins. A prefix asked for without its slash is
-redirected to the one with it. The methods stand in the order in which `Allow` names them.
+A pattern matches exactly, or as a prefix if it ends in `/`. The longest match wins. A request for a prefix without its
+slash is redirected. Methods are listed in the order in which `Allow` names them.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 def by_servers(permission: str) -> Access:
-    """What servers ask of the caller, whose secret goes to them with the call; the agent itself asks for nothing."""
+    """Declare a permission that the servers check when they receive the RPC. The agent itself checks nothing."""
     return Access(permission, looks_at_token=False)
 
 
 class Route(Record):
-    """One endpoint. `access` says what is asked of its callers, so none exists without an answer to that question.
+    """One endpoint. `access` is required, so that no route can be added without deciding who may call it.
 
-    `body_bytes_max` bounds the request's body (None: streamed by the handler).
+    `body_bytes_max` limits the request body. None means that the handler streams it.
     """
 
     pattern: str
@@ -33,21 +33,23 @@ class Route(Record):
     blocking: bool = False
     body_bytes_max: int | None = 512 * 1024
     body_setting: str = "kv_max_value_size"
-    """The setting that a refusal of a longer body names."""
+    """The setting to name when a body is too long."""
     state: str = ""
-    """The part of the state (see `Delegate.stamp`) that a GET without unusual consistency is a function of,
-    with the request and its rights; its answer may be cached while that part is unchanged. Empty: never."""
+    """The part of the state (see `Delegate.stamp`) that determines a GET's response, with the request and its rights.
+
+    The response may be cached while that part is unchanged. If empty, it is never cached.
+    """
     shows: Callable[[], Hashable] | None = None
-    """In place of `state`, for what the agent itself has: the rows that a GET is a function of."""
+    """Replaces `state` for the agent's own data: returns the rows that determine a GET's response."""
     keeps_slashes: bool = True
-    """An ID or name behind the prefix may have `//`, if it comes encoded. compat: keys are cleaned all the same."""
+    """Whether an ID or name after the prefix may contain an encoded `//`. compat: keys are cleaned regardless."""
     decodes_body: bool = True
-    """False where the body is a value that is passed on as it is."""
+    """False if the body is a value that is passed on unchanged."""
     any_method: Handler | None = None
-    """Takes requests of every method and refuses by itself; `methods` then only documents."""
+    """Handles requests with any method, and rejects them itself. `methods` is then only documentation."""
 
     def handler(self, method: str) -> Handler | None:
-        """The handler of `method`, if there is one."""
+        """Return the handler for `method`, or None."""
         if self.any_method is not None:
             return self.any_method
         for name, handler in self.methods:
@@ -80,12 +82,12 @@ class RouteTable:
         assert len({route.pattern for route in routes}) == len(routes), "two routes share a pattern"
 
     def find(self, path: str) -> Route | None:
-        """The route of a decoded, clean path."""
+        """Return the route for a decoded, clean path."""
         route, end = self._exact.get(path), self._prefix_length_max
         while route is None and (end := path.rfind("/", 0, end)) >= 0:
             route = self._prefixes.get(path[: end + 1])
         return route
 
     def redirect(self, path: str) -> str | None:
-        """Where a path that misses only its final slash should go."""
+        """Return the redirect target for a path that only lacks its final slash, or None."""
         return path + "/" if path in self._without_slash else None

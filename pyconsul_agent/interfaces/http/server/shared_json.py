@@ -1,7 +1,7 @@
-"""The JSON of blocking queries: equal rows are rendered once for all their watchers.
+"""Shares the JSON of blocking queries: equal rows are rendered once for all their watchers.
 
-Each watcher brings the rows that its own token was given. It gets another's bytes only if its rows are equal to those
-that the bytes were made of, so the cache needs to know nothing of tokens.
+Each watcher supplies the rows that its own token may see. It receives cached bytes only if they were rendered from
+equal rows, so the cache does not need to know about tokens.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from pyconsul_agent.structs.slices import LARGE
 from pyconsul_agent.wire.go import gojson
 
 ROWS_MIN = 8
-"""Fewer are rendered faster than they are kept. Rows are counted by `structs.slices.rows_in`."""
+"""Rendering fewer rows is faster than caching them. Rows are counted by `structs.slices.rows_in`."""
 ROWS_MAX = 16_384
-"""Of all that is kept after its readers have it."""
+"""The limit on all rows that stay cached after their responses are sent."""
 TREE_ROWS_MAX = 262_144
-"""Of all larger responses, which are only kept while they are being sent. Beyond it, each watcher renders its own."""
+"""The limit on all larger responses, which are shared only while they are being sent."""
 VIEWS_MAX = 4
-"""Lists of one length that are kept for a question; tokens with other rights may see other rows."""
+"""How many lists of one length are cached for a query. Tokens with different rights may see different rows."""
 
 
 class _Pieces:
-    """A large answer. The reader that is ahead renders the next piece."""
+    """A large response that several readers share. The reader that is furthest ahead renders the next piece."""
 
     def __init__(self, source: Iterator[bytes]) -> None:
         self._source = source
@@ -35,7 +35,11 @@ class _Pieces:
         self._failure: Exception | None = None
 
     def piece(self, number: int) -> bytes | None:
-        """None behind the last one. Raises what rendering raised, to every reader: none may take a part for all."""
+        """Return a piece, or None after the last one.
+
+        A rendering error is raised to every reader. Otherwise later readers would find the source exhausted, and
+        mistake a part of the response for all of it.
+        """
         if number == len(self._made):
             if self._failure is not None:
                 raise self._failure.with_traceback(None)
@@ -62,7 +66,7 @@ _View = tuple[tuple[Any, ...], bytes | _Pieces]
 
 
 class SharedJSON:
-    """One pipeline's cache of rendered JSON, found by the rows that it was made of."""
+    """One pipeline's cache of rendered JSON, keyed by the rows that it was rendered from."""
 
     def __init__(self) -> None:
         self._views = ShortLivedCache[Hashable, tuple[_View, ...]](ROWS_MAX)
@@ -72,7 +76,10 @@ class SharedJSON:
     def render(
         self, question: Hashable, rows: Sequence[Any], size: int, pretty: bool, each: Callable[[Any], object] | None
     ) -> bytes | AsyncIterator[bytes]:
-        """The JSON of rows, or a stream of it. `question` is what was read at which index, `size` their count."""
+        """Return the JSON of `rows`, or a stream of it.
+
+        `question` identifies the read and its index, `size` counts rows.
+        """
         key, rows = (question, size, pretty, each), tuple(rows)
         views = self._views.get(key) or ()
         made = next((made for shown, made in views if shown == rows), None)
@@ -96,7 +103,7 @@ class SharedJSON:
         return self._stream(tree) if tree is not None and tree.rows == rows else None
 
     def clear(self) -> None:
-        """Keep nothing."""
+        """Empty the cache."""
         self._views.clear()
 
     async def _stream(self, pieces: _Pieces) -> AsyncIterator[bytes]:

@@ -1,7 +1,8 @@
-"""The one hook for the fast paths of HTTP, which answer requests without running their handler.
+"""The single entry point of the HTTP fast paths, which respond to requests without running their handler.
 
-Each gives the answer of the general path (`agent.read_shortcuts`, `agent.write_shortcuts`) and leaves to it whatever it
-cannot do exactly. `PYCONSUL_SHORTCUTS=0` switches them off (docs/internals/decisions/0016-plain-reads.md).
+Each gives the same response as the general path (`agent.read_shortcuts`, `agent.write_shortcuts`), and declines
+anything that it cannot reproduce exactly. `PYCONSUL_SHORTCUTS=0` disables them
+(docs/internals/decisions/0016-plain-reads.md).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from pyconsul_agent.record import Record
 
 
 class ShortcutParts(Record):
-    """What a node offers them. `handlers` are for `ForwardedReads`."""
+    """What a node provides to the shortcuts. `handlers` are for `ForwardedReads`."""
 
     reads: Reads
     handlers: Mapping[str, Handler]
@@ -44,12 +45,16 @@ class Shortcuts:
         self._writes = KeyWrites(parts.writes, pipeline, cache, date)
 
     def try_handle(self, data: bytes, head: Head | None, done: Done) -> bytes | Outcome:
-        """The answer to a request; else whether it was taken, for `done` to be told later. `head`: it is cached."""
+        """Return the response to a request, PENDING if `done` will receive it later, or DECLINED.
+
+        `head` is the parsed request, if it is cached.
+        """
         if head is None:
             if data.startswith(b"GET"):
                 return self._keys.try_handle(data, done)
             return self._writes.try_handle(data, done)
         if head.of_one_key and (answer := self._keys.try_handle(data, done)) is not DECLINED:
-            head.answer = None  # it would only be found outdated, each time
+            # Drop the cached response, which would only be found outdated on every request.
+            head.answer = None
             return answer
         return self._forwarded.forward(head, done)

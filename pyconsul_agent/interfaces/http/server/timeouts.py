@@ -1,4 +1,4 @@
-"""The time-outs of HTTP connections: how long a client may keep the server waiting."""
+"""The timeouts of HTTP connections: how long a client may keep the server waiting."""
 
 from __future__ import annotations
 
@@ -12,20 +12,23 @@ NEVER = float("inf")
 
 
 class Timeouts(Record):
-    """None of them limits a handler, so a blocking query waits as long as it asks to."""
+    """Limits on a client's delays. None applies to a handler, so a blocking query waits as long as it asks to."""
 
     head_s: float = 10.0
     """For the whole head of a request."""
     body_s: float = 60.0
-    """From one part of a body to the next."""
+    """Between two parts of a body."""
     write_s: float = 60.0
-    """Until the client takes more of its answer."""
+    """For the client to read more of its response."""
     idle_s: float = 120.0
     """Between requests."""
 
 
 class TimedProtocol(asyncio.Protocol, ABC):
-    """A connection with one deadline, by the client's clock. It is filed lazily: most deadlines are only put off."""
+    """A connection with one deadline, on the client's clock.
+
+    Most deadlines are only ever postponed, so the shared timer is updated lazily.
+    """
 
     __slots__ = ("_deadline", "_deadlines", "_filed", "_instant", "_loop", "_now")
 
@@ -35,15 +38,15 @@ class TimedProtocol(asyncio.Protocol, ABC):
         self._now = outside_clock(self._loop)
         self._deadline = NEVER
         self._filed = NEVER
-        """The deadline that `deadlines` knows of, at `instant`; it may be earlier than the real one."""
+        """The deadline that is registered with `deadlines`, at `instant`. It may be earlier than the real one."""
         self._instant = 0
 
     @abstractmethod
     def _timed_out(self) -> None:
-        """What was expected has not come."""
+        """Called when the deadline has passed."""
 
     def late(self) -> None:
-        """The filed deadline has come; it need not be the real one."""
+        """Called at the registered deadline. Time out, or register the real deadline if it was postponed."""
         self._instant, self._filed = 0, NEVER
         if self._now() >= self._deadline:
             self._timed_out()
@@ -51,7 +54,7 @@ class TimedProtocol(asyncio.Protocol, ABC):
             self._file()
 
     def _expect(self, timeout_s: float) -> None:
-        """Something must come within `timeout_s`."""
+        """Set the deadline to `timeout_s` from now."""
         self._deadline = self._now() + timeout_s
         if self._filed > self._deadline:
             self._file()

@@ -1,6 +1,6 @@
-"""Strips the headers of distributed tracing, which differ in every request and would defeat `request_cache`.
+"""Strips distributed tracing headers, which differ in every request and would defeat `request_cache`.
 
-No handler of KV, catalog, health or status reads them: a request to these means the same without them.
+No KV, catalog, health or status handler reads them, so removing them does not change the response.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ _TRACING = patterns.pattern(
 
 
 def without_tracing(data: bytes, head_bytes_max: int) -> bytes | None:
-    """`data`, which begins a request, less such headers; None unless its head is whole, plain and has one."""
+    """Return `data`, which starts a request, without tracing headers.
+
+    Returns None unless the head is complete, has only plain characters, and contains such a header.
+    """
     found = _HEAD.match(data, 0, min(HEAD_BYTES_MAX, head_bytes_max))
     if found is None:
         return None

@@ -1,7 +1,7 @@
-"""The HTTP server: its listeners, the admission of connections, and the state that they share.
+"""The HTTP server: its listeners, its connection limits, and the state that its connections share.
 
-Everything above sees frozen requests and plain responses; what the bytes are is the business of `reader`, `connection`
-and `rendering`. A client over its connection limit gets a 429 and is closed.
+Higher layers see only frozen requests and plain responses. `reader`, `connection` and `rendering` handle the bytes. A
+client over its connection limit receives a 429 and is disconnected.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ HANDSHAKE_TIMEOUT_S = 5.0
 
 
 class HTTPServer:
-    """Listens on any number of addresses and feeds one pipeline. `clock` dates the answers."""
+    """Listens on any number of addresses and feeds one pipeline. `clock` supplies the Date header."""
 
     def __init__(
         self,
@@ -52,7 +52,10 @@ class HTTPServer:
         shortcuts: ShortcutParts | None = None,
         worker: OffLoop | None = None,
     ) -> None:
-        """`head_bytes_max` 0 is HEAD_BYTES_MAX. `worker` compresses large answers; without one the loop does."""
+        """Create a server. A `head_bytes_max` of 0 means HEAD_BYTES_MAX.
+
+        `worker` compresses large responses. Without one, that happens on the event loop.
+        """
         self.compressor = Compressor(worker)
         self.pipeline = pipeline
         self.recorder: Recorder | None = None
@@ -84,9 +87,9 @@ class HTTPServer:
         unix_mode: int = UNIX_MODE,
         unix_owner: tuple[int, int] = (-1, -1),
     ) -> None:
-        """Listen on TCP, or for a host `unix:///path` on that socket; with `tls`, for HTTPS.
+        """Listen on TCP addresses, or on a socket for a host `unix:///path`. Serve HTTPS if `tls` is given.
 
-        Raises NetError when one cannot be had.
+        Raises NetError if an address cannot be bound.
         """
         self.stopped = False
 
@@ -128,11 +131,11 @@ class HTTPServer:
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
-        """Where it listens."""
+        """The addresses that the server listens on."""
         return [listener.local for listener in self._listeners]
 
     def admit(self, connection: Connection, client: str) -> bool:
-        """Count a new connection of `client`; False when it has too many."""
+        """Count a new connection from `client`. Returns False if the client has too many."""
         if not self._clients.take(client):
             self._refused_client = client
             self.limit_log.met(client, "limits.http_max_conns_per_client", open=self._clients.total)
@@ -146,7 +149,7 @@ class HTTPServer:
         return self._refused_client is not None and self._clients.is_full(self._refused_client)
 
     def release(self, connection: Connection, client: str) -> None:
-        """A counted connection has ended."""
+        """Stop counting a connection that has closed."""
         self._connections.pop(connection, None)
         self._clients.release(client)
 
@@ -155,11 +158,11 @@ class HTTPServer:
         self.request_log = RequestLog(self.pipeline, self.log) if is_wanted else None
 
     def set_connections_per_client(self, limit: int) -> None:
-        """Another limit from now on (reload); 0 is none for each, but the bound on all of them stays."""
+        """Change the limit for each client, on reload. 0 removes it, but the total limit still applies."""
         self._clients.each_max = limit
 
     def cached_answer(self, head: Head) -> bytes | None:
-        """The last answer to this request under the present date, if it would be the same now; counted as a hit."""
+        """Return the cached response with the current date, if it is still valid, and count the hit."""
         answer, target = head.answer, head.target
         if answer is None or answer.stamp is None or not isinstance(target, Target):
             return None
@@ -176,7 +179,7 @@ class HTTPServer:
         return b"".join((answer.before, self.date(), answer.after))
 
     def date(self) -> bytes:
-        """The Date header's value, made once a second."""
+        """Return the value of the Date header, which is formatted once a second."""
         second = self._clock.wall_ns() // 1_000_000_000
         if second != self._date[0]:
             self._date = (second, format_date_time(second).encode())
