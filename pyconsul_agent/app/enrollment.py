@@ -1,4 +1,4 @@
-"""Wires enrollment into an agent: its credentials for TLS, gossip and ACLs, and a server's admission and backups."""
+"""Connects enrollment to an agent: its credentials for TLS, gossip and ACLs, and a server's admission and backups."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ STORED_POLL_S = 0.5
 
 
 class Enrollment:
-    """`show` is handed each certificate, the first one at once. Raises ConfigError."""
+    """An agent's enrollment. `show` receives each certificate, the first immediately. Raises ConfigError."""
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class Enrollment:
         return _keyring(self._identity_store.trust)
 
     def service(self, core: Core, remote: Remote, is_ready: Callable[[], bool]) -> EnrollmentService:
-        """The part of a server."""
+        """Create the server's side of enrollment."""
         self._backups = make_backups(self._options, core, self._identity_store)
         self._service = EnrollmentService(
             core,
@@ -114,7 +114,7 @@ class Enrollment:
         return self._service
 
     def backup_status(self) -> BackupStatus:
-        """For the findings."""
+        """Return the state of the backups, for findings."""
         return BackupStatus() if self._backups is None else self._backups.status()
 
     def takeover_status(self) -> TakeoverStatus:
@@ -168,7 +168,7 @@ class Enrollment:
         fatal(StartAgain("the servers have recorded this client's promotion, so it becomes a server"))
 
     def stop_as_copy(self, cause: str, fatal: Callable[[BaseException], None]) -> None:
-        """Stop this agent for good, because a living one has the same identity."""
+        """Stop this agent permanently, because a running agent has the same identity."""
         data_dir = self._options.data_dir
         advice = (
             f"On a copy, empty {data_dir} and enroll it under another name. "
@@ -198,12 +198,13 @@ def _keyring(trust: Trust) -> Keyring:
 
 
 async def keep_ca_copy(path: str, identity_store: IdentityStore, env: Env, log: Log) -> None:
-    """Keep the cluster's CA certificates in the file `enrollment.ca_copy`, for local programs that call HTTPS.
+    """Keep the cluster's CA certificates in the file `enrollment.ca_copy`, for local programs that use HTTPS.
 
-    Until cancelled: writes it at the start, and whenever the CAs change. During a rotation it has both.
+    The file is written at startup and whenever the CAs change, until cancelled. During a rotation it has both CAs.
     """
     throttled, written = ThrottledLog(env.clock.monotonic), b""
     while True:
+        # Take the version before reading the CAs, so that a rotation during the write causes another write.
         seen = identity_store.changed.version
         wanted = "".join(each.certificate for each in identity_store.trust.authorities).encode()
         try:

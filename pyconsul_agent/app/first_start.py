@@ -1,4 +1,4 @@
-"""Enrollment at the first start with `-init` or a join token: writes `enrollment.json` before the agent is made."""
+"""Enrolls at the first start with `-init` or a join token, and writes `enrollment.json` before the agent is created."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
 
 
 async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Options], RaftStorage]) -> None:
-    """Found a cluster, restore or join one, unless that is done. Raises ConfigError with the cause and the cure."""
+    """Found, restore or join a cluster, unless this machine is enrolled. Raises ConfigError with the fix."""
     path = f"{options.data_dir}/{IDENTITY_FILE}"
     if options.enrolled is None:
         return
@@ -142,12 +142,12 @@ def _begin_anew(data_dir: str, env: Env, log: Log) -> None:
 
 
 def exchange_of(options: Options, env: Env, key: issuing.Key) -> Exchange:
-    """How this machine asks a server."""
+    """Create the client with which this machine sends enrollment requests."""
     return Exchange(env.net, env.clock, key, f"server.{options.datacenter}.{options.domain.strip('.')}")
 
 
 def seeds_of(options: Options, env: Env, find: Find) -> Seeds:
-    """The servers that the configuration names."""
+    """Return the servers named in the configuration."""
     return Seeds((*options.retry_join, *options.start_join), options.ports.server, env.resolver, find)
 
 
@@ -187,7 +187,7 @@ async def _founded_as_prepared(
 
 
 async def _joined(options: Options, env: Env, log: Log, key: issuing.Key, token: JoinToken) -> Identity:
-    """Ask as `retry_join` says, until a server answers, or all that are named are unfit."""
+    """Enroll with a join token, retrying as `retry_join` does, until a server responds or all of them are unfit."""
     seeds, exchange = seeds_of(options, env, finder(options, env, log)), exchange_of(options, env, key)
     for attempt in itertools.count(1):
         failures: dict[str, ConsulError] = {}

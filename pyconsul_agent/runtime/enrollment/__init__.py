@@ -1,5 +1,5 @@
 """A machine's side of enrollment (docs/internals/decisions/0018-enrollment.md).
 
-Begin with `exchange`, which asks a server for credentials. `identity_store` stores them and `renewal` keeps them
-current. The other side is `server.enrollment`.
+Start with `exchange`, which requests credentials from a server. `identity_store` stores them, and `renewal` keeps them
+current. The servers' side is `server.enrollment`.
 """

@@ -1,4 +1,4 @@
-"""Greets the servers that a machine knows of, and separates those that are down from those that are unreachable."""
+"""Contacts the servers that a machine knows, and distinguishes those that are down from those that are unreachable."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LOOKUP_S_MAX = 5.0
 
 
 class Count(Record):
-    """The servers by their `host:port`, in sorted order."""
+    """The result of a census: the servers by `host:port`, sorted."""
 
     greeted: Mapping[str, Greeted]
     foreign: tuple[str, ...]
@@ -31,7 +31,7 @@ class Count(Record):
 
 
 class Census:
-    """`seeds` are the servers that the configuration names."""
+    """Surveys servers. `seeds` are the servers named in the configuration."""
 
     def __init__(self, exchange: Exchange, seeds: Seeds) -> None:
         self._exchange = exchange
@@ -45,7 +45,10 @@ class Census:
         pinned: Collection[str] = (),
         with_seeds: bool = False,
     ) -> Count:
-        """Greet the `known` servers at once. One is foreign unless `authorities` vouch for it or it is `pinned`."""
+        """Greet the `known` servers concurrently, and classify them.
+
+        A server counts as foreign unless one of `authorities` signed its certificate or its key is `pinned`.
+        """
         addresses = {address_of(text) for text in known}
         if with_seeds:
             with suppress(TimeoutError):  # a name that cannot be looked up names no server

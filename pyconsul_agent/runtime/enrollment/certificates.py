@@ -1,4 +1,4 @@
-"""Enrollment's X.509: the agents' CAs, the certificates of machines, and their requests. Bad input is ValueError."""
+"""X.509 for enrollment: the agents' CAs, machine certificates and signing requests. Invalid input raises ValueError."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ YEAR_S = 365 * 86400
 AUTHORITY_LIFE_S = 5 * YEAR_S
 BACKDATED_S = 86400
 SUCCESSION_MAX = 64
-"""A machine may miss one CA less than this."""
+"""How many CAs the succession keeps. A machine can catch up if it has missed fewer rotations than this."""
 
 
 def fingerprint(key: PublicKey) -> str:
-    """The SHA-256 of a public key."""
+    """Return the SHA-256 of a public key, in hex."""
     return hashlib.sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
 
 
 def fingerprint_of(authority: Authority) -> str:
-    """That of a CA's key."""
+    """Return the fingerprint of a CA's key."""
     return fingerprint(issuing.load_certificate(authority.certificate).public_key())
 
 
 def end_of(certificate: str) -> int:
-    """When a certificate ends."""
+    """Return when a certificate expires."""
     return int(issuing.load_certificate(certificate).not_valid_after_utc.timestamp())
 
 
@@ -44,9 +44,9 @@ def start_of(certificate: str) -> int:
 
 
 def make_authority(begins: int, now: int, key: issuing.Key | None = None) -> Authority:
-    """A CA for AUTHORITY_LIFE_S from now. With the `key` of another it stands for that one.
+    """Create a CA that is valid for AUTHORITY_LIFE_S from now. Given another CA's `key`, it can replace that CA.
 
-    It is valid now, even if `begins` comes from a founder whose clock was ahead.
+    It is valid immediately, even if `begins` comes from a founding server whose clock was ahead.
     """
     if begins > now:
         begins = now - BACKDATED_S
@@ -62,7 +62,7 @@ def make_authority(begins: int, now: int, key: issuing.Key | None = None) -> Aut
 
 
 def successor(new: Authority, old: Authority) -> str:
-    """The new CA, signed by the old one: for machines that know only that."""
+    """Return the new CA cross-signed by the old one, for machines that know only the old one."""
     root, parent = issuing.load_certificate(new.certificate), issuing.load_certificate(old.certificate)
     validity = root.not_valid_before_utc, root.not_valid_after_utc
     return issuing.cross_sign(root, x509.random_serial_number(), validity, issuing.load_key(old.key), parent)
@@ -84,7 +84,7 @@ def sign(trust: Trust, role: str, key: PublicKey, ends: int, extra_names: Sequen
 
 
 def read_peer(der: bytes) -> tuple[str, list[str]]:
-    """The fingerprint and the DNS names of a peer's certificate."""
+    """Return the key fingerprint and the DNS names of a peer's certificate."""
     try:
         found = x509.load_der_x509_certificate(der)
         names = issuing.extension(found, x509.SubjectAlternativeName)
@@ -94,7 +94,7 @@ def read_peer(der: bytes) -> tuple[str, list[str]]:
 
 
 def is_signed_by_known_ca(der: bytes, succession: Sequence[str], known: Collection[str]) -> bool:
-    """Whether a CA with a `known` fingerprint, or one that follows it, has signed a certificate. At any date."""
+    """Return whether a certificate was signed by a `known` CA or one of its successors, ignoring dates."""
     vouched: list[x509.Certificate] = []
     for each in map(issuing.load_certificate, succession[-SUCCESSION_MAX:]):
         constraints = issuing.extension(each, x509.BasicConstraints)
@@ -114,12 +114,12 @@ def audience(server: str, nonce: str) -> str:
 
 
 def request_for(key: issuing.Key, server: str) -> str:
-    """Return a request that proves the key to this `audience`, and to no other."""
+    """Return a signing request that proves possession of the key to this `audience` only."""
     return issuing.signing_request(key, AUDIENCE + server)
 
 
 def proven_key(request: str, server: str) -> PublicKey:
-    """The key of such a request, which must be for this `server`."""
+    """Verify that a signing request is addressed to `server` and signed by its key, and return that key."""
     try:
         found = x509.load_pem_x509_csr(issuing.pem_bytes(request))
         names = issuing.extension(found, x509.SubjectAlternativeName)

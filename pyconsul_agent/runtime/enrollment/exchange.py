@@ -1,4 +1,4 @@
-"""The request by which a machine gets its credentials (grant) from a server: at first start, renewal and return."""
+"""The request with which a machine obtains its credentials (a *grant*): on first start, on renewal, and on return."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ ReplyT = TypeVar("ReplyT")
 GREETING_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_S = 20.0
 WAIT_S = 30.0
-"""How long at most a server holds a request for the next generation."""
+"""The longest that a server holds a request while waiting for the next generation."""
 CLOCKS_APART_S_MAX = 600
 READ_BYTES = 64 * 1024
 REPLY_BYTES_MAX = 1024 * 1024
 
 
 class Unfit(ConsulError):
-    """A server with which this machine cannot enroll, however often it asks. Nothing secret was sent."""
+    """This machine cannot enroll with the server, and retrying will not help. No secret was sent."""
 
 
 class Foreign(Unfit):
-    """A server of another cluster."""
+    """The server belongs to another cluster."""
 
 
 class Greeted(Record):
@@ -48,20 +48,20 @@ class Greeted(Record):
     greeting: Greeting
     fingerprint: str
     is_vouched: bool
-    """Whether a known CA vouches for it. Otherwise only its key is known."""
+    """Whether a known CA signed its certificate. Otherwise only its key is known."""
     ahead_ms: int
     """How far this machine's clock is ahead of the server's. The server rounds down to seconds."""
 
 
 class Exchange:
-    """`server_name` is what the certificates of servers must say."""
+    """Makes enrollment requests. `server_name` is the name that a server's certificate must have."""
 
     def __init__(self, net: Net, clock: Clock, key: issuing.Key, server_name: str) -> None:
         self._net = net
         self._clock = clock
         self._key = key
         self._server_name = server_name
-        # The peer is judged in `_proven`, since its CA may be one that this machine has not heard of.
+        # `_proven` verifies the peer instead of TLS, because its CA may be newer than any that this machine knows.
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._context.check_hostname = False
         self._context.verify_mode = ssl.CERT_NONE
@@ -79,11 +79,11 @@ class Exchange:
         pinned: Collection[str] = (),
         restored: int = 0,
     ) -> GrantReply:
-        """Send the request to a server that these `authorities` vouch for, or whose key is `pinned`.
+        """Send the request to a server that is signed by one of `authorities`, or whose key is `pinned`.
 
-        `wrong_clock` is called before the request is sent, and may raise. `accepts` checks the server's fingerprint.
-        A server that was restored after the request's generation is asked only if `restored` names that restore.
-        Raises Unfit or another ConsulError.
+        `wrong_clock` is called before sending if the clocks disagree, and may raise. `accepts` checks the server's
+        fingerprint. A server that was restored after the request's generation is used only if `restored` names that
+        restore. Raises Unfit or another ConsulError.
         """
         async with self._greeted(host, port, authorities, pinned) as (streams, greeted):
             greeting = greeted.greeting
@@ -102,7 +102,7 @@ class Exchange:
         return reply
 
     async def greet(self, host: str, port: int, authorities: Collection[str], pinned: Collection[str] = ()) -> Greeted:
-        """Return a server's greeting, and send nothing else. Checks the server and raises as `ask` does."""
+        """Return a server's greeting without sending a request. Verifies the server and raises like `ask`."""
         async with self._greeted(host, port, authorities, pinned) as (_, greeted):
             return greeted
 
@@ -110,7 +110,7 @@ class Exchange:
     async def _greeted(
         self, host: str, port: int, authorities: Collection[str], pinned: Collection[str]
     ) -> AsyncIterator[tuple[tuple[asyncio.StreamReader, asyncio.StreamWriter], Greeted]]:
-        """Open a connection to a proven server, and read its greeting. I/O errors become NetError."""
+        """Connect to a server, read its greeting and verify it. I/O errors are raised as NetError."""
         reader, writer = await open_stream(self._net, host, port, timeout_s=GREETING_TIMEOUT_S)
         try:
             async with timeout(GREETING_TIMEOUT_S):
@@ -128,7 +128,7 @@ class Exchange:
     def _proven(
         self, writer: asyncio.StreamWriter, greeting: Greeting, known: Collection[str], pinned: Collection[str]
     ) -> Greeted:
-        """Check the certificate of the connection's server. Raises Unfit."""
+        """Verify the server's certificate. Raises Unfit."""
         der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True) or b""
         try:
             server, names = certificates.read_peer(der)

@@ -53,7 +53,7 @@ def _write(files: Files, path: str, reason: bytes) -> None:
 
 
 def refuse_if_stopped(files: Files, data_dir: str) -> None:
-    """Raise Removed, with the recorded reason, if an earlier run has stopped for good."""
+    """Raise Removed, with the recorded reason, if an earlier run stopped permanently."""
     path = f"{data_dir}/{STOPPED_FILE}"
     if files.exists(path):
         reason = files.read(path, bytes_max=REASON_BYTES_MAX).decode(errors="replace").strip()

@@ -16,11 +16,11 @@ from pyconsul_agent.structs.enrollment import CLIENT, EPHEMERAL, SERVER, Authori
 
 SECRET_BYTES = 32
 ADMIN, DNS = "admin", "dns"
-"""Purposes of tokens. That of a node's token is the fingerprint of its key."""
+"""The purposes from which token secrets are derived. An agent token's purpose is its key's fingerprint."""
 
 
 def first_trust(datacenter: str, domain: str, founder: str, now: int, token_bytes: Callable[[int], bytes]) -> Trust:
-    """Of a new cluster, whose only server has the fingerprint `founder`."""
+    """Return the trust record of a new cluster, whose only server has the fingerprint `founder`."""
     authority = certificates.make_authority(now - BACKDATED_S, now)
     return Trust(
         cluster=founder,
@@ -37,7 +37,7 @@ def first_trust(datacenter: str, domain: str, founder: str, now: int, token_byte
 
 
 def token_secret(seed: str, purpose: str) -> str:
-    """The secret of an ACL token."""
+    """Derive the secret of an ACL token from a seed and a purpose."""
     return uuid_of(hmac.digest(seed.encode("utf-8", "replace"), purpose.encode(), "sha256")[:16])
 
 
@@ -56,19 +56,22 @@ def agent_secret(seed: str, machine: Machine) -> str:
 
 
 def proof_of(grant: Grant, fingerprint: str) -> str:
-    """What shows a machine's role to a cluster restored from before it enrolled. Only servers know the seed."""
+    """Return the secret that proves a machine's role to a cluster restored from before it enrolled.
+
+    Only servers know the seed from which it is derived.
+    """
     return server_proof(grant.trust, fingerprint) if grant.role == SERVER else grant.agent_token
 
 
 def server_proof(trust: Trust, fingerprint: str) -> str:
-    """That of a server."""
+    """Return the proof that this key belongs to a server."""
     return token_secret(trust.seeds[-1], f"{SERVER} {fingerprint}")
 
 
 def make_grant(
     trust: Trust, role: str, key: PublicKey, now: int, lifetime_s: int, extra_names: Sequence[str] = ()
 ) -> Grant:
-    """Return a grant with a new certificate. `trust` is a server's."""
+    """Return a grant with a new certificate. `trust` must be a server's, with the CA keys."""
     ends = now + lifetime_s
     trust = replace(trust, authorities=tuple(_lasting(each, now, ends) for each in valid_now(trust, now).authorities))
     return Grant(
@@ -93,7 +96,7 @@ def client_grant(
 
 
 def valid_now(trust: Trust, now: int) -> Trust:
-    """Return the trust with CAs that are valid now. Those of a clock that was ahead keep their key and their end."""
+    """Return the trust with CAs that are valid now. A CA dated by a fast clock keeps its key and its expiry."""
     authorities = []
     for each in trust.authorities:
         if certificates.start_of(each.certificate) > now:
@@ -104,7 +107,10 @@ def valid_now(trust: Trust, now: int) -> Trust:
 
 
 def _lasting(authority: Authority, now: int, until: int) -> Authority:
-    """A CA that has ended while the cluster was off is extended: its rotation needs a quorum, and that needs TLS."""
+    """Return the CA, extended with the same key if it would expire before `until`.
+
+    A CA may expire while the cluster is off. Rotating it needs a quorum, and a quorum needs working TLS.
+    """
     if certificates.end_of(authority.certificate) >= until:
         return authority
     return certificates.make_authority(
@@ -113,7 +119,10 @@ def _lasting(authority: Authority, now: int, until: int) -> Authority:
 
 
 def _for_clients(trust: Trust) -> Trust:
-    """Field by field, so that a new one is not handed out by oversight."""
+    """Return the part of the trust that clients may see.
+
+    Fields are copied one by one, so that a new field is never handed out by accident.
+    """
     return Trust(
         format=trust.format,
         generation=trust.generation,

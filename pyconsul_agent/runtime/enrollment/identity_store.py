@@ -20,7 +20,7 @@ ADMIN_FILE = "admin.token"
 
 
 def own_key(files: Files, data_dir: str, *, make: bool) -> issuing.Key:
-    """The machine's key; with `make` a missing one is made, and durable at the return. Raises ConfigError."""
+    """Load the machine's key. If `make` is true, first create a missing one durably. Raises ConfigError."""
     path = f"{data_dir}/{KEY_FILE}"
     try:
         if make and not files.exists(path):
@@ -33,9 +33,11 @@ def own_key(files: Files, data_dir: str, *, make: bool) -> issuing.Key:
 
 
 def write_identity(files: Files, path: str, identity: Identity) -> None:
-    """Whole or not at all, and durable at the return. Raises OSError."""
+    """Write the identity atomically and durably. Raises OSError."""
     data, terms = encode_identity(identity)
-    if terms:  # first, since the identity is the commit point
+    # The identity file is the commit point, so it is written last. If it came first, a crash between the writes would
+    # leave an identity whose takeover terms are missing.
+    if terms:
         files.write_atomic(posixpath.join(posixpath.dirname(path), terms_file(identity.grant.trust.restored)), terms)
     extras, extras_path = encode_extras(identity.grant), posixpath.join(posixpath.dirname(path), EXTRAS_FILE)
     if extras or files.exists(extras_path):
@@ -44,7 +46,10 @@ def write_identity(files: Files, path: str, identity: Identity) -> None:
 
 
 class IdentityStore:
-    """The identity in use, which is ahead of the stored one while the disk is full. `use` hears of each new grant."""
+    """Holds the identity in use, and stores it. `use` is called with each new grant.
+
+    `identity` is ahead of `stored` until it has been written, which may take long if the disk is full.
+    """
 
     def __init__(
         self,
@@ -69,17 +74,17 @@ class IdentityStore:
 
     @property
     def trust(self) -> Trust:
-        """The newest that this machine knows."""
+        """The newest trust record that this machine knows."""
         return self.identity.grant.trust
 
     @property
     def now(self) -> int:
-        """Seconds since 1970."""
+        """The current time in seconds since 1970."""
         return self._clock.wall_ns() // 10**9
 
     @property
     def renewal_in_s(self) -> float:
-        """Until half of the certificate's life is over; 0 also for one made by a clock that was far ahead."""
+        """Seconds until half of the certificate's lifetime has passed, or 0 if a fast clock dated it far ahead."""
         grant = self.identity.grant
         left_s = grant.ends - self.now
         if left_s - grant.lifetime_s > min(grant.lifetime_s, certificates.BACKDATED_S):
@@ -96,23 +101,27 @@ class IdentityStore:
         )
 
     def take(self, grant: Grant) -> None:
-        """Use a grant from now on, unless it is of an earlier generation."""
+        """Start using a grant, unless it belongs to an earlier generation."""
+        # The machine may have received a newer grant while this response was in transit. Going back would make it trust
+        # a removed machine again, or drop a key that others already use.
         if grant.trust.generation >= self.trust.generation:
             self._use(grant)
             self.change(replace(self.identity, grant=grant))
 
     def sign_own(self, trust: Trust, lifetime_s: int, https_names: Sequence[str] = ()) -> None:
-        """A server's renewal, which needs nobody else."""
+        """Renew a server's certificate with its own copy of the CA key."""
         self.take(grants.make_grant(trust, SERVER, self.key.public_key(), self.now, lifetime_s, https_names))
 
     def change(self, identity: Identity) -> None:
-        """What `store` is to write."""
+        """Replace the identity in memory. `store` writes it to disk."""
         if identity != self.identity:
             self.identity = identity
             self.changed.notify()
 
     async def store(self) -> None:
         """Make the identity durable. Raises OSError."""
+        # Without the lock, two writes could finish out of order and leave the older identity on disk. The identity may
+        # also change during the write, so record only the one that was written.
         async with self._storing:
             if (identity := self.identity) is not self.stored:
                 await self._blocking(lambda: write_identity(self._files, self._path, identity))

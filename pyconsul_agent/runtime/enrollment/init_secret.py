@@ -1,6 +1,6 @@
-"""`init.secret` of `cluster prepare`: two join tokens, and a CA that only vouches for the one that the founder makes.
+"""The `init.secret` of `cluster prepare`: two join tokens, and a CA whose only use is to sign the founder's CA.
 
-The cluster's own secrets are not in it, so two clusters that are founded with one file do not trust each other.
+It contains none of the cluster's own secrets, so two clusters founded with the same file do not trust each other.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FILE_BYTES_MAX = 16 * 1024
 
 
 class Prepared(GoStruct):
-    """The file as JSON. It founds a cluster until `ends`, when its tokens expire."""
+    """The contents of the file. It can found a cluster until `ends`, when its tokens expire."""
 
     datacenter: str = wire("Datacenter", default="")
     domain: str = wire("Domain", default="")
@@ -31,7 +31,7 @@ class Prepared(GoStruct):
 
 
 def prepare(datacenter: str, domain: str, now: int, ttl_s: int, token_bytes: Callable[[int], bytes]) -> Prepared:
-    """A new one."""
+    """Generate the contents of a new `init.secret`."""
     authority = certificates.make_authority(now, now)
     pinned = certificates.fingerprint_of(authority)
     tokens = tuple(JoinToken(role, pinned, token_bytes(SECRET_BYTES)).text() for role in (SERVER, CLIENT))
@@ -39,7 +39,7 @@ def prepare(datacenter: str, domain: str, now: int, ttl_s: int, token_bytes: Cal
 
 
 def read_prepared(data: bytes) -> Prepared:
-    """Raises DecodeError, which never quotes the data."""
+    """Parse and verify an `init.secret`. Raises DecodeError, which never quotes the data."""
     try:
         found = decode(Prepared, parse(plain_text(data).encode()))
         pinned = certificates.fingerprint(issuing.load_key(found.authority.key).public_key())
@@ -52,13 +52,13 @@ def read_prepared(data: bytes) -> Prepared:
 
 
 def with_prepared_ca(trust: Trust, prepared: Prepared) -> Trust:
-    """A first trust whose CA follows the one that the prepared tokens name."""
+    """Return a first trust record whose CA is signed by the one that the prepared tokens name."""
     voucher = prepared.authority
     return replace(trust, succession=(voucher.certificate, certificates.successor(trust.authorities[0], voucher)))
 
 
 def token_rows(prepared: Prepared) -> tuple[StoredJoinToken, ...]:
-    """What servers keep of the prepared tokens."""
+    """Return the rows that servers store for the prepared tokens."""
     digests = {token.role: digest_of(token.secret) for token in map(parse_join_token, prepared.tokens)}
     return tuple(
         StoredJoinToken(id=digest[:ID_CHARACTERS], role=role, digest=digest, ends=prepared.ends)

@@ -29,7 +29,7 @@ class StoredSpans(GoStruct):
 
 
 class LeaderRecord:
-    """`spans` are in order. `has_leader` is the result of the last poll."""
+    """Records when this machine had a leader. `spans` are in order, and `has_leader` is the last poll's result."""
 
     def __init__(self, env: Env, data_dir: str, log: Log) -> None:
         self._env = env

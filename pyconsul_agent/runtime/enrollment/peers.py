@@ -1,4 +1,4 @@
-"""Refuses removed machines as peers, beyond what TLS checks and also on open connections."""
+"""Rejects removed machines as peers. This adds to what TLS checks, and also applies to open connections."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from pyconsul_agent.runtime.enrollment.certificates import read_peer
 from pyconsul_agent.structs.enrollment import EPHEMERAL, HTTPS, SERVER, Trust
 
 TRACKED_MIN = 64
-"""Closed connections are forgotten when their number has doubled, from this one on."""
+"""Closed connections are pruned when the number tracked has doubled, starting at this number."""
 
 
 def accepts_server(trust: Trust, fingerprint: str) -> bool:
-    """While a removed server's CA is still trusted, a certificate proves nothing: only known keys count."""
+    """Return whether to accept this key as a server's.
+
+    While a removed server's CA is still trusted, that server can sign any certificate, so only known keys count.
+    """
     return fingerprint in trust.servers if trust.removal == SERVER else fingerprint not in trust.removed
 
 
@@ -35,11 +38,11 @@ class Peers:
         self._tracked_max = TRACKED_MIN
 
     def admit(self, writer: asyncio.StreamWriter) -> bool:
-        """Whether a connection may be used. One in clear or without a certificate is the TLS settings' to judge."""
+        """Return whether a connection may be used. The TLS settings decide about one without TLS or a certificate."""
         return self._admit(writer.transport, self._accepts)
 
     def admit_user(self, transport: asyncio.WriteTransport) -> bool:
-        """The same for HTTPS, whose CA may be the operator's: only removed and retired keys are refused."""
+        """Like `admit`, for HTTPS. Its CA may be the operator's, so only removed and retired keys are rejected."""
         return self._admit(transport, self._accepts_user)
 
     def _admit(self, transport: asyncio.WriteTransport, accepts: Callable[[str, list[str]], bool]) -> bool:
@@ -59,7 +62,7 @@ class Peers:
         return True
 
     def use(self, trust: Trust) -> None:
-        """Judge by this trust from now on, and cut the connections that it refuses."""
+        """Authorize by this trust record from now on, and close the connections that it rejects."""
         self._trust = trust
         self.cut_refused()
 

@@ -1,4 +1,4 @@
-"""Renews an enrolled machine's credentials while it runs: asks servers, stores the result, and announces that."""
+"""Renews a running machine's credentials: requests them from servers, stores them, and announces their generation."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ SERVERS_KEPT_MAX = 16
 
 
 def generation_of(member: Member | None) -> int:
-    """The generation that a member says it has stored; 0 if it does not say."""
+    """Return the generation that a member reports as stored, or 0 if it reports none."""
     text = "" if member is None else member.tags.get(GENERATION_TAG, "")
     return int(text) if text.isdecimal() else 0
 
 
 class Seeds:
-    """The servers that the configuration names. `find` replaces cloud auto-join strings, or raises NetError."""
+    """The servers named in the configuration. `find` resolves cloud auto-join strings, or raises NetError."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Seeds:
         self._find = find
 
     async def addresses(self, failed: Callable[[str, ConsulError], None]) -> AsyncGenerator[Address, None]:
-        """Their server ports, which are taken to be this machine's: a join address names the port of gossip."""
+        """Yield the servers' addresses with this machine's server port, since a join address has the gossip port."""
         try:
             found = await self._find(self._joins)
         except NetError as error:
@@ -71,7 +71,7 @@ class Seeds:
 
 
 class Renewal:
-    """`removed` is told when a server says that this machine was removed or retired; `take` gets each grant."""
+    """Renews the credentials. `take` receives each grant, and `removed` the error if this machine was removed."""
 
     def __init__(
         self,
@@ -96,12 +96,12 @@ class Renewal:
         self._take = take
         self._last_failure = "no server is known"
         self.error = ""
-        """Why every server failed a client's last attempt; empty after a success."""
+        """Why a client's last attempt failed on every server, or "" after a success."""
 
     async def follow(self) -> None:
-        """A client's work, until cancelled: wait at a server for the next generation, and renew in time.
+        """Keep a client's credentials current until cancelled: wait for each new generation, and renew in time.
 
-        It starts over when the client joins a restored cluster, since it may be waiting for a server that is lost.
+        The loop restarts when the client joins a restored cluster, because it may be waiting for a server that is lost.
         """
         while True:
             await together(self._follow_servers(), self._until_taken_over())
@@ -115,7 +115,8 @@ class Renewal:
     async def _follow_servers(self) -> None:
         failures, is_fresh = 0, False
         while True:
-            # A clock that is ahead finds every certificate due: it gets one for each wait, not one after the other.
+            # If the clock is ahead, every certificate looks due. Wait after each renewal, instead of renewing in a
+            # loop.
             waits = is_fresh or self._identity_store.renewal_in_s > 0
             wait_s = min(
                 WAIT_S, self._identity_store.renewal_in_s or self._identity_store.identity.grant.lifetime_s / 4
@@ -130,7 +131,11 @@ class Renewal:
                 await sleep(backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0))
 
     async def _wait(self, wait_s: float) -> GrantReply | None:
-        """As `ask`, but given up when gossip tells of a later generation: the asked server may be dead or removed."""
+        """Like `ask`, but start over if gossip reports a newer generation first.
+
+        The server that holds the request may have died or been removed. The others would then finish a rotation while
+        this client kept waiting, and it would be cut off.
+        """
         replies: list[GrantReply | None] = []
         servers = [each.name for each in self._lan.members() if parse_server(each)]
 
@@ -148,9 +153,11 @@ class Renewal:
         return replies[0] if replies else await self.ask()
 
     async def ask(self, wait_s: float = 0.0) -> GrantReply | None:
-        """Ask one server after the other; with `wait_s` for a later generation only. None if none answers well.
+        """Ask each server in turn, and return the first usable reply, or None.
 
-        Those whose clock disagrees come last: one that is behind signs certificates that have ended already.
+        With `wait_s`, wait for a newer generation.
+
+        Servers whose clock disagrees are asked last, because a slow clock signs certificates that have already expired.
         """
         complaints: list[str] = []
 
@@ -164,7 +171,7 @@ class Renewal:
         return reply
 
     async def ask_all(self) -> None:
-        """Ask until a server has a later generation. The first to answer may be as far behind, or removed meanwhile."""
+        """Ask each server until one has a newer generation. The first to respond may be behind too, or removed."""
         await self._ask_each(0.0, partial(self._throttled.say, self._log.error), only_later=True)
 
     async def _ask_each(
@@ -201,7 +208,7 @@ class Renewal:
         return None
 
     async def keep(self) -> None:
-        """Until cancelled: store each change and where the servers are, then show the stored generation."""
+        """Store each change and the servers' addresses, and announce the stored generation, until cancelled."""
         identity_store = self._identity_store
         while True:
             if living := tuple(sorted(endpoint(*each) for each in self._living())):
@@ -215,6 +222,9 @@ class Renewal:
                 )
                 await sleep(LOOK_S)
                 continue
+            # Announce only what is on disk. The leader advances a rotation once all machines report the generation. If
+            # this machine announced first and then crashed, it would restart with keys that the cluster has since
+            # dropped.
             await self._show(str(identity_store.stored.grant.trust.generation))
             await identity_store.changed.until(
                 lambda: identity_store.identity is not identity_store.stored, self._now() + LOOK_S
@@ -234,7 +244,7 @@ class Renewal:
         return [(info.address, info.port) for info in found if info is not None and info.name != own]
 
     async def _addresses(self) -> AsyncGenerator[Address, None]:
-        """Living servers, those seen earlier, and only then the configuration's, for which a cloud may be asked."""
+        """Yield live servers, then those seen earlier, and last the configured ones, which may need a cloud lookup."""
         living = self._living()
         self._random.shuffle(living)
         earlier = (parse_join_address(text, 0) for text in self._identity_store.identity.servers)

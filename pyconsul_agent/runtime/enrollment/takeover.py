@@ -15,7 +15,7 @@ from pyconsul_agent.runtime.enrollment.exchange import Greeted
 from pyconsul_agent.structs.enrollment import Span, Takeover, Trust
 
 GENERATIONS_SKIPPED = 1_000_000
-"""More than the earlier cluster can have published since the state that the new one begins with."""
+"""More generations than the earlier cluster can have published since the restored state was saved."""
 ROUNDING_MS = 1000
 """Servers state their time in whole seconds."""
 UNCONFIRMED = (
@@ -25,9 +25,10 @@ UNCONFIRMED = (
 
 
 def begin_anew(trust: Trust, own_key: str, now: int, *, found_down: bool, recovery: str = "") -> Trust:
-    """Return the trust with which the server with the fingerprint `own_key` begins the cluster anew.
+    """Return the trust record with which the server whose fingerprint is `own_key` restarts the cluster.
 
-    Its CA is new, so no Raft message passes between it and the earlier servers. Machines verify it by the succession.
+    Its CA is new, so no Raft message passes between it and the earlier servers. Machines verify it through the
+    succession.
     """
     newest = certificates.authorities_in(trust.succession[-1:])[0]
     signers = (each for each in trust.authorities if certificates.fingerprint_of(each) == newest)
@@ -51,12 +52,12 @@ def begin_anew(trust: Trust, own_key: str, now: int, *, found_down: bool, recove
 
 
 def for_trial(trust: Trust, gossip_key: bytes) -> Trust:
-    """Cut the ties of a restored trust, so that no machine accepts it even if a release without trials runs it."""
+    """Detach a restored trust record, so that no machine accepts it even if a release without trials runs it."""
     return replace(trust, succession=(trust.authorities[0].certificate,), gossip_keys=(gossip_key.hex(),))
 
 
 def is_authorized(terms: Takeover) -> bool:
-    """Whether the new cluster may take over machines at all. A restore by 0.3.0 has no terms."""
+    """Return whether the new cluster may take over machines at all. A restore by 0.3.0 has no terms."""
     return terms.found_down or bool(terms.confirmed) or not terms.began
 
 
@@ -73,7 +74,7 @@ class Evidence(Record):
     running: Sequence[Greeted]
     """The other servers that responded, and are still in this machine's cluster."""
     gone: int
-    """The addresses of servers where none runs, or one of another cluster."""
+    """The number of server addresses where no server runs, or one of another cluster does."""
     unreachable: int
 
 
@@ -103,10 +104,10 @@ def verdict(offer: Greeted, evidence: Evidence) -> Verdict:
 
 
 def is_removal_binding(offer: Greeted, evidence: Evidence) -> bool:
-    """Whether a removal by the new cluster holds, although this machine's own cluster has a leader again.
+    """Return whether a removal by the new cluster stands, although this machine's cluster has a leader again.
 
-    It holds if that cluster was down from the restore until the removal: the operator removed servers that really
-    were lost, and they have returned together. A restore must also have followers, or it may be a drill.
+    It stands if that cluster was down from the restore until the removal. The operator then removed servers that really
+    were lost, and they have since returned together. A restored cluster must also have followers, or it may be a drill.
     """
     terms = offer.greeting.takeover
     if not terms.confirmed or not (terms.recovery or offer.greeting.has_followers):
@@ -123,7 +124,7 @@ def _own_time(offer: Greeted, time: int) -> int:
 
 
 def _had_leader(evidence: Evidence, first_ms: float, last_ms: float) -> bool:
-    """Whether this machine, or a server that responded, had a leader at some time in this period."""
+    """Return whether this machine, or a server that responded, had a leader at any time in this period."""
     witnesses = [(evidence.spans, 0, evidence.has_leader)]
     witnesses += [(each.greeting.leader_spans, each.ahead_ms, each.greeting.has_leader) for each in evidence.running]
     for spans, ahead_ms, has_leader in witnesses:

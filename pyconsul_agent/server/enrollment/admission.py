@@ -1,4 +1,4 @@
-"""Admits machines: new ones by their join token, and those that the state has lost by their proof. Leader only."""
+"""Admits machines: new ones by their join token, and those that a restore lost by their proof. Runs on the leader."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ UNKNOWN = GrantReply(refusal="the cluster does not know this machine: empty its 
 
 
 def is_server_proof(trust: Trust, request: AdmitRequest) -> bool:
-    """Whether the request shows what only a server of this cluster can derive for its key."""
+    """Return whether the request contains the proof that only a server of this cluster can derive."""
     return _equal(server_proof(trust, request.fingerprint), request.agent_token)
 
 
 class Admission(Family):
-    """`is_ready`: whether this server leads and has applied all that was committed before."""
+    """Serves admission requests. `is_ready` returns whether this server leads and has applied all earlier commits."""
 
     def __init__(
         self,
@@ -70,11 +70,12 @@ class Admission(Family):
 
     @serves(enrollment.ADMIT)
     async def admit(self, request: AdmitRequest) -> GrantReply:
-        """Enroll a key under a name; a reply without a refusal says that it is. A refusal writes nothing."""
+        """Enroll a key under a name. A reply without a refusal means success. A refusal writes nothing."""
         if not (self._is_ready() and self._rows.trust().generation):
             raise NoLeader
         decision = self._decide(request)
-        # A machine gives up its key when it hears of its retirement, so that takes a state that is known to be current.
+        # A machine discards its key when it learns that it was retired. A deposed leader might merely lack the
+        # machine's row, so that reply must be confirmed behind the barrier below.
         if isinstance(decision, GrantReply) and decision != RETIRED:
             return decision
         departed = self._displaced(request) if isinstance(decision, Machine) else None
@@ -83,6 +84,8 @@ class Admission(Family):
             return GrantReply(refusal=refusal)
         with acting_as("enrollment"):
             async with self._roll.changing() as trust:
+                # Decide again under the lock. While this request probed or waited, another may have taken the name or
+                # the token's last use, the token may have been revoked, or the name's holder may have come back.
                 if isinstance(decision := self._decide(request), GrantReply):
                     return decision
                 displaced = self._displaced(request)
@@ -97,10 +100,10 @@ class Admission(Family):
         return holder if holder is not None and holder.fingerprint != request.fingerprint else None
 
     def _is_alive(self, holder: Machine, request: AdmitRequest) -> bool:
-        """Whether gossip reports the holder of a name alive.
+        """Return whether gossip reports the holder of a name as alive.
 
-        A request without a join token is from a machine of the cluster before a restore. That machine may be the one
-        that gossip shows under the name, so only a member that has joined the restored cluster counts.
+        A request without a join token comes from a machine of the cluster before a restore. That machine may itself be
+        the member that gossip shows under the name, so only a member that has joined the restored cluster counts.
         """
         if request.secret:
             return self._presence.is_alive(holder)
@@ -132,7 +135,7 @@ class Admission(Family):
         self._log.info("machine enrolled", node=machine.name, role=machine.role, join_token=machine.join_token)
 
     def _decide(self, request: AdmitRequest) -> Machine | GrantReply:
-        """Return the row to write, or the reply. A row may displace an ephemeral machine, if that one is gone."""
+        """Return the row to write, or the reply to send. The row may displace an ephemeral machine that is gone."""
         if not (NODE_NAME.fullmatch(request.name) and FINGERPRINT.fullmatch(request.fingerprint)):
             return GrantReply(refusal="the node name or the key is not valid")
         trust = self._rows.trust()
@@ -152,7 +155,7 @@ class Admission(Family):
         return self._returning(request, trust, holder)
 
     def _enrolled(self, request: AdmitRequest, trust: Trust, holder: Machine) -> Machine | GrantReply:
-        """Decide about a machine that has its row already."""
+        """Decide on a request from a machine that already has a row."""
         if holder.role == CLIENT and request.promotes:
             return self._by_token(request, trust, None)
         if holder.role == CLIENT and trust.removal != SERVER and is_server_proof(trust, request):
@@ -162,7 +165,7 @@ class Admission(Family):
         return GrantReply()
 
     def _returning(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
-        """Decide about a machine without a row. A restore may have lost it, or it may have been retired."""
+        """Decide on a request from a machine without a row. A restore may have lost it, or it may have been retired."""
         voucher = vouchers.verified(trust, request.name, request.voucher)
         if trust.removal == SERVER or (voucher is not None and voucher.fingerprint != request.fingerprint):
             voucher = None
@@ -185,7 +188,7 @@ class Admission(Family):
     def _is_lost_by_restore(
         self, request: AdmitRequest, trust: Trust, voucher: vouchers.Voucher, holder: Machine | None
     ) -> bool:
-        """Whether an ephemeral machine is from before a restore or a recovery, which has revoked its join token."""
+        """Return whether an ephemeral machine predates a restore or recovery, which revoked its join token."""
         if not trust.horizon <= voucher.generation < trust.restored or request.name.lower() in trust.takeover.barred:
             return False
         is_name_free = holder is None or holder.retire_after_s > 0

@@ -91,6 +91,8 @@ class BackupCopies:
         copied = failures = 0
         while True:
             await self._saves.after(copied)
+            # Take the version before the round. A backup saved after the round lists the directory is missed by it, and
+            # must trigger another round.
             requested = self._saves.version
             try:
                 await self._round()

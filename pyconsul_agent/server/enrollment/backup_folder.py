@@ -1,4 +1,4 @@
-"""Writes, verifies and deletes one server's backups in a directory. All of it blocks, and raises OSError."""
+"""Writes, verifies and deletes one server's backups in a directory. Everything here blocks, and may raise OSError."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def pieces_of(files: Files, path: str) -> Iterator[bytes]:
 
 
 class BackupFolder:
-    """Holds files named `TIME-ending`. Other files are never touched."""
+    """Manages the files named `TIME-ending` in a directory. Other files are never touched."""
 
     def __init__(self, files: Files, path: str, ending: str, *, reserve_bytes: int = RESERVE_BYTES_MAX) -> None:
         self._files = files
@@ -43,7 +43,7 @@ class BackupFolder:
         return f"{self._path}/{self.name_at(time)}"
 
     def times_in(self, names: Iterable[str]) -> list[int]:
-        """Return the times of those file names that are this folder's backups."""
+        """Return the times of those file names that are backups of this series."""
         found = []
         for name in names:
             try:
@@ -72,9 +72,9 @@ class BackupFolder:
     def saving(
         self, backup: Iterable[bytes], archive_in: Callable[[Iterable[bytes]], Iterable[bytes]], time: int, size: int
     ) -> Iterator[None]:
-        """Write the backup of a state of `size` bytes, read it back, and only then name it, in short steps.
+        """Write the backup of a state of `size` bytes, read it back, and only then give it its final name.
 
-        Also raises DecodeError.
+        Yields between short steps. May also raise DecodeError.
         """
         for piece in backup:
             self._need_room(size)
@@ -88,12 +88,12 @@ class BackupFolder:
         self._files.sync_dir(self._path)
 
     def discard(self) -> None:
-        """Remove what was not verified."""
+        """Remove the unverified file of an interrupted or failed save."""
         if self._files.exists(self._unverified):
             self._files.remove(self._unverified)
 
     def prune(self, now: int, retention: Retention, state_bytes: int) -> list[str]:
-        """Delete expired backups, and more if the next would find no room. Return the paths of those further ones."""
+        """Delete expired backups, and more if the next one would not fit. Return the paths of those deleted early."""
         for time in retention.expired(self.times(now), now):
             self._files.remove(self.path_at(time))
         times, early = self.times(now), []

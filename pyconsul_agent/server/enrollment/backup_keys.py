@@ -52,6 +52,8 @@ class BackupKeys:
     def current(self) -> BackupKey | None:
         """Return the key for the next backup, or None while this server is too far behind to know it."""
         in_state = self._in_state()
+        # While raft is not settled, the state may come from a restore that is later undone. Its key must not be
+        # adopted.
         if in_state.version >= self._newest.version and self._core.raft.settled:
             self._newest = in_state
         if self._newest.version:
@@ -102,7 +104,7 @@ class BackupKeys:
             await sleep(POLL_S)
 
     def _derived_from(self, seed: str) -> BackupKey:
-        """Return the key that release 0.3.0 derives from the seed. The first leader of a later release fixes it."""
+        """Return the key that release 0.3.0 derives from the seed. The first leader of a later release stores it."""
         if self._derived[0] != seed:
             key = hmac.digest(seed.encode(), b"backup", "sha256")
             public_key = backup.public_key_of(key).hex()
@@ -116,7 +118,7 @@ class BackupKeys:
         return self._parsed_row[1]
 
     def _decode(self, data: bytes) -> BackupKey:
-        """Return version 0 for the record of another cluster."""
+        """Parse a key record. The record of another cluster is returned as version 0."""
         key = decode(BackupKey, parse(data))
         return key if key.cluster == self._cluster else BackupKey()
 

@@ -34,7 +34,11 @@ class Retention(Record, kw_only=True):
         return [time for time in ordered if time not in kept]
 
     def _newest(self, ordered: list[int], count: int) -> set[int]:
-        """Drop first the backups that closely follow another, so that the saves after rotations shorten no history."""
+        """Return the `count` backups to keep.
+
+        Backups that closely follow another are dropped first, so that extra saves after rotations do not shorten the
+        history.
+        """
         kept = list(ordered)
         while len(kept) > count:
             extras = (time for before, time in pairwise(kept[:-1]) if 0 < time - before < self.interval_s / 2)

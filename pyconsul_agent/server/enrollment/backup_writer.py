@@ -19,7 +19,7 @@ BEFORE_RESTORE_RETENTION = Retention(retain=5)
 
 
 class BackupWriter:
-    """Saves into one folder, one backup at a time."""
+    """Saves backups into one directory, one at a time."""
 
     def __init__(self, core: Core, folder: BackupFolder, retention: Retention) -> None:
         self._core = core
@@ -56,7 +56,7 @@ class BackupWriter:
         return folder.path_at(time)
 
     async def carry_out(self, steps: Iterator[object]) -> None:
-        """Run the steps on the worker in portions, so that a shutdown need not wait for all."""
+        """Run the steps on the worker in batches, so that a shutdown does not have to wait for all of them."""
         while await self._worker(lambda: list(islice(steps, STEPS_AT_ONCE))):
             continue
 

@@ -27,13 +27,13 @@ from pyconsul_agent.wire.backup import FORMAT_1, without_checksum
 
 FIRST_AFTER_S = 5.0
 GRACE_S = 120.0
-"""After the start, in which a backup is not overdue."""
+"""For this long after startup, a backup is not reported as overdue."""
 RETRY_S, RETRY_S_MAX = 5.0, 60.0
 CATCH_UP_S_MAX, CATCH_UP_LOOK_S = 10.0, 0.05
 
 
 class Backups:
-    """Saves into the directory `path`. With an interval of 0 it only keeps the key's files."""
+    """Saves backups into the directory `path`. With an interval of 0, it only maintains the key files."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Backups:
         self._log = core.log.named("backup")
         self._now = env.clock.monotonic
         self._rows = Rows(core.store, core.raft, lambda: identity_store.trust)
-        # A new or a restored cluster is another owner, so its state pushes out no backup of the earlier one.
+        # A new or restored cluster gets another owner name, so its backups never displace those of the earlier one.
         lineage = hashlib.sha256(f"{trust.cluster} {trust.restored}".encode()).hexdigest()[:8]
         self._path = path
         self._owner = f"{identity_store.identity.name}-{lineage}"
@@ -61,7 +61,7 @@ class Backups:
         self._began = self._now()
         self._saved_at: float | None = None
         self._generation = 0
-        """Of the trust in the newest backup."""
+        """The generation of the trust record in the newest backup."""
         self._failure = ""
         self._copies: BackupCopies | None = None
         if destination is not None:
@@ -76,7 +76,7 @@ class Backups:
             )
 
     def status(self) -> BackupStatus:
-        """For the findings."""
+        """Return the state of the backups, for findings."""
         age_s = None if self._saved_at is None else self._now() - self._saved_at
         is_watched = self._interval_s > 0 and self._now() - self._began > GRACE_S
         is_overdue = is_watched and (age_s is None or age_s > 2 * self._interval_s + RETRY_S_MAX)
@@ -135,12 +135,16 @@ class Backups:
             await self._save()
         except (StorageError, DecodeError):
             raise
-        except (ConsulError, TimeoutError) as error:  # no fault of the backups; if it lasts, they become overdue
+        # This is a problem of the cluster, not of the backups. If it persists, they become overdue.
+        except (ConsulError, TimeoutError) as error:
             self._log.debug("no backup now", reason=str(error) or "this server lags behind the leader")
             await sleep(RETRY_S)
 
     def _is_outdated(self) -> bool:
-        """Machines return only to a backup that has their CA, so each rotation and removal is followed by one."""
+        """Return whether a rotation or removal has completed since the last backup.
+
+        Machines can only return to a backup that has their CA, so a new backup is then due.
+        """
         trust = self._identity_store.trust
         return trust.generation > self._generation and not trust.stage
 
@@ -150,7 +154,7 @@ class Backups:
         return bytes.fromhex(key.public_key)
 
     async def _take_over(self) -> None:
-        """Continue from the newest backup of an earlier run if it is intact, so that restarts save no further ones."""
+        """Resume the schedule from the newest backup if it is intact, so that restarts add no backups."""
         now, generation = self._identity_store.now, self._identity_store.trust.generation
         times = await self._core.env.blocking(lambda: self._folder.times(now))
         if times and times[-1] <= now:
@@ -173,7 +177,7 @@ class Backups:
         return True
 
     async def _catch_up(self) -> None:
-        """Return once the state here has all that was committed before. Raises ConsulError, TimeoutError."""
+        """Wait until this server has applied all earlier commits. Raises ConsulError or TimeoutError."""
         raft = self._core.raft
         async with timeout(CATCH_UP_S_MAX):
             if raft.is_leader:
@@ -191,6 +195,8 @@ class Backups:
                 await sleep(CATCH_UP_LOOK_S)
 
     async def _save(self) -> None:
+        # Read the generation before the snapshot. If a rotation completes during the save, the backup may lack it, and
+        # must still count as outdated.
         began, generation = self._now(), self._rows.trust().generation
         await self._writer.save(self._public_key())
         self._saved_at, self._generation, self._failure = began, generation, ""

@@ -16,7 +16,7 @@ from pyconsul_agent.structs.enrollment import OperatorRequest, Progress
 
 
 class Confirmation(Family):
-    """The leader serves it."""
+    """Serves `cluster takeover` on the leader."""
 
     def __init__(
         self,

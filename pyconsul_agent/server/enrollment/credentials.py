@@ -1,6 +1,6 @@
-"""Issues credentials to those that cannot enroll: a Consul client agent, or a remote user of HTTPS. The leader answers.
+"""Issues credentials to those that cannot enroll: Consul client agents and remote HTTPS users. Runs on the leader.
 
-Their holder follows no rotation, so they end at their date, or when a secret in them is replaced.
+Their holders do not follow rotations, so the credentials expire on their date, or when a secret in them is replaced.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from pyconsul_agent.structs.enrollment import (
 
 
 class Issuer(Family):
-    """`servers` tells the gossip addresses of the living servers."""
+    """Serves `cluster credentials`. `servers` returns the gossip addresses of the live servers."""
 
     def __init__(
         self, rows: Rows, roll: MachineList, *, now: Callable[[], int], servers: Callable[[], tuple[str, ...]]
@@ -41,7 +41,7 @@ class Issuer(Family):
 
     @serves(enrollment.ISSUE)
     async def issue(self, request: OperatorRequest) -> Credentials:
-        """Make credentials, or renew them: a name keeps its key, so that a removal ends all that it ever had."""
+        """Create or renew credentials. A name keeps its key, so that removing it revokes all its certificates."""
         name, role = request.subject, request.role
         if role not in (CONSUL, HTTPS) or not NODE_NAME.fullmatch(name) or request.ttl_s <= 0:
             raise RPCError(

@@ -1,4 +1,4 @@
-"""Serves the enrollment RPCs that need no certificate: names the CA to trust, and issues a machine's credentials."""
+"""Serves the enrollment RPCs that need no certificate: presents the cluster's CAs, and issues credentials."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ REQUEST_BYTES_MAX = 4096
 NONCE_BYTES = 16
 NONCES_MAX = RPCLimits().connections_max
 REPLICATION_LOOKS, REPLICATION_LOOK_S = 100, 0.05
-"""How often and at what interval a server looks for the row that the leader has written."""
+"""How many times, and how often, a server polls for the row that the leader has written."""
 MARKING_S_MAX = 2.0
 BEHIND = "this server has not caught up with the cluster yet"
 TRIAL = "this server is a trial of a restore, and admits no machine"
@@ -72,7 +72,7 @@ class EarlierCluster(Protocol):
 
 
 class GrantService:
-    """Implements `RPCService`; `others` answers the methods that are not enrollment's."""
+    """Serves the greeting and grant RPCs, and passes all other methods to `others`. Implements `RPCService`."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class GrantService:
         """The unused nonce of each connection, by its remote address and port."""
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
-        """Answer a call. Raises RPCError."""
+        """Serve a call. Raises RPCError."""
         if method_name not in (GREET.name, GRANT.name):
             return await self._others.serve(method_name, body, peer)
         if self._identity_store.identity.is_trial:
@@ -153,7 +153,8 @@ class GrantService:
             voucher=request.voucher,
             promotes=request.promotes,
         )
-        # A first request is the leader's even for a known key: its earlier one may have been cut short.
+        # A request with a join token goes to the leader even if the key is known. An earlier attempt may have been
+        # interrupted after the row was written, but before the rest of the enrollment was.
         if request.secret or not self._is_known(admission):
             admitted = await self._admit(admission)
             if admitted.refusal:
@@ -170,10 +171,13 @@ class GrantService:
         return await self._grant(request, key)
 
     async def _grant(self, request: GrantRequest, key: PublicKey) -> GrantReply:
+        """Issue the grant. If the request asks to wait, first wait for a newer generation."""
         own, fingerprint = self._identity_store, certificates.fingerprint(key)
         if request.wait_ms > 0:
             deadline = self._core.env.clock.monotonic() + min(request.wait_ms / 1000, WAIT_S)
             await own.changed.until(lambda: own.trust.generation > request.generation, deadline)
+        # Check again after waiting. The generation that ended the wait may be this machine's own removal, and it must
+        # not receive the secrets that replace the ones it knows.
         if fingerprint in own.trust.removed:
             return REMOVED
         if not (role := self._role(request.name, fingerprint)) or own.trust.generation < request.generation:
@@ -192,10 +196,10 @@ class GrantService:
         return 0 < request.generation < trust.restored
 
     def _must_sign_nonce(self, name: str, fingerprint: str) -> bool:
-        """Whether this key has signed a nonce before, and is not a client that was rolled back to 0.3.0.
+        """Return whether this key has signed a nonce before, and is not a client that was rolled back to 0.3.0.
 
-        Gossip shows a rollback. Forging that takes the current gossip key, which is most of a client's grant. A
-        server's grant has the CA's key, so there is no exception for servers. They renew without this exchange.
+        Gossip reveals a rollback. Forging one requires the current gossip key, which is most of a client's grant
+        anyway. A server's grant contains the CA's key, so servers get no exception. They renew without this exchange.
         """
         machine = self._row_of(name, fingerprint)
         if machine is None or not machine.signs_nonce:
@@ -213,7 +217,10 @@ class GrantService:
         return machine if machine is not None and machine.fingerprint == fingerprint else None
 
     async def _mark(self, admission: AdmitRequest) -> None:
-        """Record that an upgraded machine signs nonces. A renewal needs no leader, so its next request tries again."""
+        """Record that an upgraded machine signs nonces.
+
+        Failures are ignored, because a renewal must work without a leader. The machine's next request tries again.
+        """
         machine = self._row_of(admission.name, admission.fingerprint)
         if machine is not None and not machine.signs_nonce and self._core.raft.leader_address:
             with suppress(RPCError, RaftError, TimeoutError):
@@ -221,7 +228,7 @@ class GrantService:
                     await self._remote(ADMIT, admission)
 
     async def _admit(self, admission: AdmitRequest) -> GrantReply:
-        """Return the leader's response, once this server knows the machine too."""
+        """Ask the leader to admit the machine, and wait until its row has been replicated to this server."""
         reply = await self._remote(ADMIT, admission)
         for _ in range(REPLICATION_LOOKS):
             if reply.refusal or self._is_known(admission):
@@ -230,14 +237,17 @@ class GrantService:
         return reply
 
     def _is_known(self, admission: AdmitRequest) -> bool:
-        """Whether this server knows the machine in its role. A state from before a promotion has it as a client."""
+        """Return whether this server knows the machine in its role. A state from before a promotion shows a client."""
         role = self._role(admission.name, admission.fingerprint)
         if role == CLIENT:
             return not (admission.promotes or is_server_proof(self._identity_store.trust, admission))
         return role == SERVER
 
     def _role(self, name: str, fingerprint: str) -> str:
-        """Empty for an unknown key. Servers are known by the file, so that they find together without a quorum."""
+        """Return the role of an enrolled key, or "" if it is unknown.
+
+        Servers are recognized from the identity file, so that they can find each other without a quorum.
+        """
         trust = self._identity_store.trust
         if fingerprint in trust.servers:
             return SERVER

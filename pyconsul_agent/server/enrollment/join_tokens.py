@@ -1,4 +1,4 @@
-"""Creates, lists and revokes join tokens. The leader serves it."""
+"""Creates, lists and revokes join tokens. Runs on the leader."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToke
 
 JOIN_TOKENS_MAX = 1024
 ENDED_KEPT_S = 7 * 86400
-"""So long a token that has ended is still refused as such."""
+"""How long an expired token is kept, so that it is reported as expired and not as unknown."""
 
 
 class JoinTokenEndpoints(Family):
-    """`is_ready`: whether this server leads and has applied all that was committed before."""
+    """Serves `cluster token`. `is_ready` returns whether this server leads and has applied all earlier commits."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class JoinTokenEndpoints(Family):
 
     @serves(enrollment.TOKEN_CREATE)
     async def create(self, request: OperatorRequest) -> JoinTokenInfo:
-        """Return a new join token, which is shown this once."""
+        """Create a join token. Its secret is returned only this once."""
         return await self._create(request, retire_after_s=0)
 
     @serves(enrollment.EPHEMERAL_TOKEN_CREATE)
@@ -115,11 +115,13 @@ class JoinTokenEndpoints(Family):
 
     @serves(enrollment.TOKEN_REVOKE)
     async def revoke(self, request: OperatorRequest) -> JoinTokenInfo:
-        """Delete a join token. The machines that came with it stay."""
+        """Delete a join token. Machines that enrolled with it stay enrolled."""
         async with self._roll.changing() as trust:
             if (row := self._rows.join_token(request.subject)) is None:
                 raise RPCError("there is no such join token: `cluster token -list` shows their IDs")
-            await self._roll.publish(trust)  # a state of an earlier generation loses its join tokens when restored
+            # Publish a generation first: restoring a state of an earlier generation deletes its join tokens. If the row
+            # were deleted first and the leader then crashed, a restore could bring the revoked token back.
+            await self._roll.publish(trust)
             await self._rows.delete(row)
         return _shown(replace(row, spent=0), self._uses()[row.id])
 
@@ -128,7 +130,7 @@ class JoinTokenEndpoints(Family):
 
 
 def _lets_machines_return(token: StoredJoinToken, uses: Counter[str]) -> bool:
-    """Whether enrolled machines would need this token after a retirement, even if it has expired."""
+    """Return whether enrolled machines would need this token after a retirement, even if it has expired."""
     return token.retire_after_s > 0 and uses[token.id] > 0
 
 

@@ -1,4 +1,4 @@
-"""The leader's changes to the list of enrolled machines, one at a time, each from a state that is complete."""
+"""Serializes the leader's changes to the enrolled machines, and completes any change that was interrupted."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ RETIRED_NAMES_MAX = 256
 
 
 class MachineList:
-    """Everything here raises RPCError or RaftError when this server does not lead."""
+    """Changes the enrolled machines. All methods raise RPCError or RaftError if this server is not the leader."""
 
     def __init__(
         self, rows: Rows, tokens: EnrollmentTokens, proposer: Proposer, identity_store: IdentityStore, roster: Roster
@@ -45,7 +45,11 @@ class MachineList:
         self._lock = asyncio.Lock()
         self._completed = (-1, -1)
         self._published = Trust()
-        """The last that this server has committed. Its file follows a moment later, and a restore may come between."""
+        """The last trust record that this server committed.
+
+        The identity file follows a moment later. If a snapshot is restored in between, neither the state nor the file
+        has this record, and a removal in it would be lost.
+        """
 
     @property
     def is_complete(self) -> bool:
@@ -54,15 +58,22 @@ class MachineList:
 
     @asynccontextmanager
     async def changing(self) -> AsyncIterator[Trust]:
-        """Around each change: what an earlier one left undone is done before, and what follows from this one after."""
+        """Hold the lock for one change, and yield the current trust record.
+
+        A change consists of several log entries, so a leader may crash in the middle of one. Unfinished work is
+        completed before the change, and the change's own consequences after it.
+        """
         async with self._lock:
+            # An earlier change may have been cancelled, or its leader replaced, after it proposed an entry that is not
+            # applied yet. Without the barrier, this change would start from older rows and overwrite that entry.
             await self._proposer.barrier()
             await self._complete()
             yield self._rows.trust()
             await self._complete()
 
     async def publish(self, trust: Trust) -> None:
-        """Make this the next generation; the tokens that it promises exist before."""
+        """Commit `trust` as the next generation."""
+        # Create the ACL tokens first. A machine that receives the generation uses its new token immediately.
         await self._tokens.make_true(trust, self._rows.machines())
         following = replace(trust, generation=max(trust.generation, self._rows.trust().generation) + 1)
         await self._rows.put(following)
@@ -121,6 +132,7 @@ class MachineList:
         )
 
     async def _complete(self) -> None:
+        """Bring the rows, the trust record and the ACL tokens into agreement, after a crash, a restore or a change."""
         if self.is_complete:
             return
         rows, own = self._rows, self._identity_store
@@ -152,7 +164,7 @@ class MachineList:
         self._roster.update()
 
     async def _undo_restore(self, newest: Trust, ephemeral_tokens: Sequence[StoredJoinToken]) -> None:
-        """Make the machines those of the roster again. The count comes last, so a crash repeats all of this."""
+        """Reset the machines to those of the roster. The count is written last, so a crash repeats all of this."""
         rows, roster = self._rows, self._roster
         await self._delete(roster.revived())
         lost: list[Row] = [*roster.forgotten(newest), *ephemeral_tokens]
@@ -177,14 +189,18 @@ class MachineList:
         return replace(trust, takeover=replace(terms, earlier_servers=remaining, confirmed=self._identity_store.now))
 
     async def _end_outdated(self, trust: Trust, machines: Sequence[Machine]) -> None:
-        """Credentials end when the replacement of a secret in them begins."""
+        """Expire the credentials that contain a secret whose replacement has begun."""
         now = self._identity_store.now
         for each in machines:
             if each.ends > now and each.holds != secrets_digest(trust, each.role):
                 await self._rows.put(replace(each, ends=now))
 
     def _of_removed(self, trust: Trust) -> list[Row]:
-        """Join tokens first, since a machine's row says which one it came with. A server may have seen them all."""
+        """Return the rows of removed machines, and the join tokens that they knew. A server may have seen them all.
+
+        Tokens come first. Only a machine's row names its token, so a crash after deleting the row would leave the token
+        valid.
+        """
         removed = set(trust.removed)
         machines = [each for each in self._rows.machines() if each.fingerprint in removed]
         held = {each.join_token for each in machines}

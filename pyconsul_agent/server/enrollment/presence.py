@@ -27,10 +27,10 @@ class Sighting(MutableRecord):
 
 
 class Presence:
-    """Every server observes, so that a new leader continues the count.
+    """Tracks the absence of machines. It runs on every server, so that a new leader can continue the count.
 
-    Absence is measured on the monotonic clock, and only while this server has a leader. So no wall clock matters, and
-    a server that was cut off or stopped does not count that time against the machines.
+    Absence is measured on the monotonic clock, and only while this server has a leader. The wall clock is therefore
+    irrelevant, and a server that was cut off or stopped does not count that time against the machines.
     """
 
     def __init__(self, core: Core, rows: Rows) -> None:
@@ -58,7 +58,7 @@ class Presence:
                 sighting.absent_s += counted_s
 
     def is_alive(self, machine: Machine) -> bool:
-        """Whether gossip reports the machine alive."""
+        """Return whether gossip reports the machine as alive."""
         return self._alive(machine.name) is not None
 
     def generation(self, machine: Machine) -> int:
@@ -66,11 +66,11 @@ class Presence:
         return generation_of(self._lan.member(machine.name))
 
     def absent_s(self, machine: Machine) -> float:
-        """Return for how long the machine has been gone, at least."""
+        """Return a lower bound on how long the machine has been gone."""
         return 0.0 if self.is_alive(machine) else self._sighting(machine).absent_s
 
     def may_be_arriving(self, machine: Machine) -> bool:
-        """Whether this server has never seen the machine, and has not been waiting for long."""
+        """Return whether this server has never seen the machine, and has not waited long for it yet."""
         sighting = self._sighting(machine)
         return not sighting.last_contact and sighting.absent_s < ARRIVAL_S
 

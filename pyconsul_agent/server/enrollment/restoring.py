@@ -28,7 +28,7 @@ FEED_BYTES = 16 * 1024
 
 
 class SavedCluster:
-    """A backup or a plain snapshot of an enrolled cluster, verified. Blocks; raises OSError and DecodeError."""
+    """A verified backup or plain snapshot of an enrolled cluster. Blocks, and raises OSError or DecodeError."""
 
     def __init__(self, files: Files, path: str, keys: Sequence[bytes]) -> None:
         self._files = files
@@ -42,12 +42,12 @@ class SavedCluster:
         rows = (decode_row(Machine, each.value) for each in tables.system_metadata.scan(fold(MACHINES)))
         self.machines = {each.name.lower(): each for each in rows}
         self.nodes = {name: node for name in self.machines if (node := tables.nodes.get(fold(name))) is not None}
-        """Those of the machines in the catalog; both by names in lower case."""
+        """The catalog nodes of the machines. Like `machines`, it is keyed by lowercase name."""
         self.lacks_connect_ca = any(row.id == SEALED_ID for row in tables.ca_provider.scan())
 
     @property
     def saved_ms(self) -> int:
-        """When its state was stored, since 1970; 0 if it does not say."""
+        """When the state was saved, in milliseconds since 1970, or 0 if that is unknown."""
         text = self.meta.id.rpartition("-")[2]
         return int(text) if text.isdecimal() and len(text) < 15 else 0
 
@@ -65,9 +65,10 @@ class SavedCluster:
         return takeover.begin_anew(trust, fingerprint, now, found_down=found_down)
 
     async def put_into(self, storage: RaftStorage, server: Server, now_ms: int) -> None:
-        """Make the state that of an empty `storage`, with one voter. Also raises StorageError.
+        """Write the state into an empty `storage`, with `server` as the only voter. May also raise StorageError.
 
-        The log goes on behind any index that the lost cluster can have reached, which watchers may still hold.
+        The log continues after any index that the lost cluster can have reached, because watchers may still hold such
+        an index.
         """
         index = self.meta.index + INDEXES_PER_MS * max(now_ms - (self.saved_ms or now_ms), 0)
         meta = SnapshotMeta(

@@ -30,7 +30,7 @@ GOSSIP_KEY_KEPT_S = 3600.0
 
 
 class Retirement(Family):
-    """The leader runs it."""
+    """Retires machines. Runs on the leader."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class Retirement(Family):
 
     @serves(enrollment.RETIRE)
     async def retire(self, request: OperatorRequest) -> Retired:
-        """Retire a machine that is gone. Repeating it succeeds, and tells members that have missed it."""
+        """Retire a machine that is gone. Repeating the call succeeds, and notifies members that missed it."""
         if not self._is_ready():
             raise NoLeader
         retired = await self._retire(request)
@@ -74,6 +74,8 @@ class Retirement(Family):
                 if request.subject.lower() not in self._rows.departures().names:
                     await self._roll.refuse_unknown(trust, request.subject)
                 return Retired(name=request.subject)
+            # The probe ran before the lock was taken. Since then, the machine may have returned, or a new one may have
+            # enrolled under its name. The probe says nothing about either.
             if probed is None or machine.fingerprint != probed.fingerprint or self._presence.is_alive(machine):
                 raise RPCError(f"{machine.name} has just enrolled or returned, and was not retired")
             if machine.retire_after_s:
@@ -119,6 +121,8 @@ class Retirement(Family):
             return
         async with self._roll.changing():
             for machine in gone:
+                # The machine may have returned or been replaced during the probes, or while earlier rows were being
+                # deleted.
                 if self._rows.machine(machine.name) == machine and self._is_overdue(machine):
                     await self._rows.delete(machine)
                     self._log.info("ephemeral machine retired", node=machine.name, join_token=machine.join_token)
@@ -140,7 +144,7 @@ class Retirement(Family):
                     await self._rows.put(machine)
 
     async def _drop_old_records(self) -> None:
-        """Servers of 0.3.0 would accept the dropped keys again, so this waits for their upgrade."""
+        """Drop old removed keys, but only once all servers are upgraded: 0.3.0 would accept those keys again."""
         trust = self._rows.trust()
         if len(trust.removed) > stages.REMOVED_MAX and not trust.stage and not self._presence.old_servers():
             async with self._roll.changing() as current:
@@ -155,12 +159,16 @@ class Retirement(Family):
         if trust.stage or now - self._known_key[1] < GOSSIP_KEY_KEPT_S or self._would_cut_off_a_member():
             return
         async with self._roll.changing() as current:
+            # A removal or rotation may have begun while this waited for the lock. The next round evaluates that state.
             if current.generation == trust.generation:
                 self._log.info("replacing the gossip key, which retired machines know")
                 wall_s = self._agreed_time.estimate_s()
                 await self._roll.publish(stages.with_new(current, wall_s, self._env.token_bytes, gossip=True))
 
     def _would_cut_off_a_member(self) -> bool:
-        """A Consul agent cannot receive a new key. An absent machine fetches it when it returns."""
+        """Return whether a Consul agent, which cannot receive a new gossip key, has valid credentials.
+
+        An absent pyconsul machine does not count, because it fetches the key when it returns.
+        """
         now = self._agreed_time.certain_s()
         return any(each.role == CONSUL and each.ends > now for each in self._rows.machines())

@@ -27,7 +27,7 @@ class StoredRoster(GoStruct):
 
     @property
     def age(self) -> tuple[int, int]:
-        """Orders it against a state: a row is deleted only together with an increase of this."""
+        """Orders the roster against a state. A row is only ever deleted together with an increase of this value."""
         return self.generation, self.departures.count
 
 
@@ -40,7 +40,11 @@ def read_roster(files: Files, data_dir: str) -> StoredRoster:
 
 
 class Roster:
-    """Each removal makes a new generation, and each retirement is counted. Any other loss of a row is a restore's."""
+    """Keeps the copy, and finds what a restore has lost or brought back.
+
+    Each removal creates a generation, and each retirement is counted. A row that disappears without either was lost in
+    a restore.
+    """
 
     def __init__(self, rows: Rows, env: Env, data_dir: str, log: Log) -> None:
         self._rows = rows

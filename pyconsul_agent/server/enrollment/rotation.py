@@ -1,4 +1,4 @@
-"""Removal of machines, and rotation of the gossip key and the CA: begun by an operator, led through by the leader."""
+"""Removes machines, and rotates the gossip key and the CA. An operator starts this, and the leader completes it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from pyconsul_agent.structs.observations import CA_REPLACEMENT, Lifetime
 from pyconsul_agent.structs.raft import Suffrage
 
 STAGE_S_MAX, REMOVAL_STAGE_S_MAX = 90.0, 10.0
-"""How long a stage waits for living machines; those that miss it return by themselves."""
+"""How long a stage waits for live machines. Those that miss it catch up automatically."""
 FORGOTTEN_LOOK_S = 0.2
 GONE = (MemberStatus.FAILED, MemberStatus.LEFT)
 PRUNED_AT_ONCE_MAX = 64
@@ -47,7 +47,7 @@ REPLACEMENT_WARNED_S = 28 * 86400
 
 
 class Rotation(Family):
-    """Everything here is the leader's. `is_ready`: whether it has applied all that was committed before."""
+    """Runs rotations and removals on the leader. `is_ready` returns whether it has applied all earlier commits."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Rotation(Family):
         self._presence = presence
         self._is_ready = is_ready
         self._seen = (0, 0, 0.0, 0)
-        """Term and generation, since when they last, and when the CA is to be replaced."""
+        """The current term and generation, when they were first seen, and when the CA is due for replacement."""
         self._authority_starts = 0
 
     def lifetimes(self) -> Iterator[Lifetime]:
@@ -82,14 +82,14 @@ class Rotation(Family):
 
     @serves(enrollment.PROGRESS)
     async def progress(self, request: OperatorRequest) -> Progress:
-        """The stage, and how far each machine is."""
+        """Return the current stage, and each machine's progress."""
         if not self._is_ready():
             raise NoLeader
         return self._progress()
 
     @serves(enrollment.ROTATE)
     async def rotate(self, request: OperatorRequest) -> Progress:
-        """Begin a rotation of `gossip` or `ca`, unless that is under way. `admin` is replaced in one step."""
+        """Start a rotation of `gossip` or `ca`, unless one is in progress. `admin` is replaced in one step."""
         if request.subject == "admin":
             return await self._rotate_admin()
         if request.subject not in ("gossip", "ca"):
@@ -137,7 +137,7 @@ class Rotation(Family):
 
     @serves(enrollment.REMOVE)
     async def remove(self, request: OperatorRequest) -> Progress:
-        """Begin the removal of a machine, unless that is under way."""
+        """Start the removal of a machine, unless it is in progress."""
         async with self._roll.changing() as trust:
             good = [each.id for each in self._rows.join_tokens() if each.ends > self._identity_store.now]
             if (machine := self._rows.machine(request.subject)) is not None:
@@ -155,7 +155,7 @@ class Rotation(Family):
         return replace(progress, knew_backup_key=is_thorough, revoked_tokens=revoked, exposed_peerings=peerings)
 
     async def advance(self) -> None:
-        """Publish the next stage if its time has come, or begin to replace a CA that will end."""
+        """Publish the next stage if it is due, or start replacing a CA that is about to expire."""
         trust, now = self._rows.trust(), self._env.clock.monotonic()
         if self._seen[:2] != (self._raft.term, trust.generation):
             self._seen = self._raft.term, trust.generation, now, stages.rotation_due(trust)
@@ -171,16 +171,20 @@ class Rotation(Family):
                 return
         elif self._identity_store.now < due or self._agreed_time.certain_s() < due:
             return
-        if trust.stage == DROP:  # only now a removed machine cannot contradict
+        # While the old gossip key was still accepted, a removed machine could refute its own departure and rejoin. Only
+        # now is it safe to make the members forget it.
+        if trust.stage == DROP:
             for name in trust.leaving:
                 await self.forget(name)
             await self._until_forgotten(trust.leaving)
         async with self._roll.changing() as current:
+            # An operator may have started another removal during the awaits above. Publishing the stage after `trust`
+            # would overwrite it, so leave the decision to the next call.
             if current.generation == trust.generation:
                 await self._publish_following(trust)
 
     async def prune_strangers(self) -> None:
-        """Forget the members that are gone and not enrolled. A machine that missed a removal brings its name back."""
+        """Forget members that are gone and not enrolled. A machine that missed a removal can reintroduce a name."""
         peers = {each.id for each in self._raft.configuration()[0].servers or ()}
         names = []
         for member in self._lan.members():
@@ -205,14 +209,15 @@ class Rotation(Family):
         self._log.info("rotation", stage=following.stage or "done")
 
     async def forget(self, name: str) -> None:
-        """Make all members forget one, even if gossip does not know it here. After a restore, only survivors do."""
+        """Make all members forget a member, even one that only survivors of a restore know."""
         try:
             await self._lan.force_leave(name, prune=True)
-        except NetTimeout as error:  # the others find it failed by themselves
+        # The other members will detect its failure anyway.
+        except NetTimeout as error:
             self._log.warn("not all members were told of a removal", node=name, error=str(error))
 
     async def _until_forgotten(self, names: tuple[str, ...]) -> None:
-        """Gossip prunes a member that it took for alive only after some seconds."""
+        """Wait until gossip has pruned these members, which takes a few seconds if they were alive."""
         deadline = self._env.clock.monotonic() + REMOVAL_STAGE_S_MAX
         while any(map(self._lan.member, names)) and self._env.clock.monotonic() < deadline:
             await sleep(FORGOTTEN_LOOK_S)
@@ -222,7 +227,8 @@ class Rotation(Family):
         its = self._raft_ids(machine)
         if machine.fingerprint == self._identity_store.fingerprint:
             await self._raft.transfer_leadership()
-            raise NoLeader  # the call goes on to the next one
+            # The caller retries on the new leader.
+            raise NoLeader
         for id_ in its:
             await self._raft.remove_server(id_)
 

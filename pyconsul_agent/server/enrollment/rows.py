@@ -1,4 +1,4 @@
-"""Enrollment's rows: JSON in system metadata, which Consul keeps as well and no endpoint shows."""
+"""Enrollment's rows, stored as JSON in system metadata, which Consul preserves and no endpoint exposes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DEPARTURES = "pyconsul-enrollment/departures"
 
 
 class Rows:
-    """Reads this server's state; writes succeed on the leader. `own_trust` returns the trust in this server's file."""
+    """Reads and writes the rows. Only the leader can write. `own_trust` returns the trust in this server's file."""
 
     def __init__(self, store: Store, proposer: Proposer, own_trust: Callable[[], Trust]) -> None:
         self._own_trust = own_trust
@@ -31,18 +31,18 @@ class Rows:
         self._proposer = proposer
         self._trust: tuple[SystemMetadataEntry | None, Trust] = None, Trust()
         self._machines: dict[str, Machine] = {}
-        """The rows of the last scan by their text, so that a change of one does not decode all."""
+        """The rows of the last scan, keyed by their text, so that a change to one does not decode them all."""
 
     @property
     def version(self) -> tuple[int, int]:
-        """Changes with the rows, also by a restore."""
+        """A value that changes whenever the rows do, including by a restore."""
         return self._store.generation, self._store.index(SYSTEM_METADATA)
 
     def trust(self) -> Trust:
-        """Return the trust in the state. Its generation is 0 if there is none that this server may use.
+        """Return the trust record in the state. Its generation is 0 if there is none that this server may use.
 
-        `snapshot restore` can bring that of another cluster, or that of a drill, which has this cluster's ID and a
-        higher generation. Of a trust in a newer format, only `format` is read.
+        `snapshot restore` can bring the record of another cluster, or that of a drill, which has this cluster's ID and
+        a higher generation. From a record in a newer format, only `format` is read.
         """
         entry = self._store.tables.system_metadata.get(fold(TRUST))
         if entry is not self._trust[0]:
@@ -62,11 +62,11 @@ class Rows:
         return found
 
     def machine(self, name: str) -> Machine | None:
-        """By its name, in any case."""
+        """Return the machine with this name, ignoring case, or None."""
         return self._one(Machine, MACHINES + name)
 
     def machines(self) -> list[Machine]:
-        """In the order of their names."""
+        """Return all machines, sorted by name."""
         known, entries = self._machines, self._store.tables.system_metadata.scan(fold(MACHINES))
         self._machines = {entry.value: known.get(entry.value) or _read(Machine, entry) for entry in entries}
         return list(self._machines.values())
@@ -76,19 +76,19 @@ class Rows:
         return self._one(Departures, DEPARTURES) or Departures()
 
     def join_token(self, id: str) -> StoredJoinToken | None:
-        """By its ID."""
+        """Return the join token with this ID, or None."""
         return self._one(StoredJoinToken, JOIN_TOKENS + id)
 
     def join_tokens(self) -> list[StoredJoinToken]:
-        """In the order of their IDs."""
+        """Return all join tokens, sorted by ID."""
         return self._all(StoredJoinToken, JOIN_TOKENS)
 
     async def put(self, row: Row) -> None:
-        """Raises RPCError."""
+        """Create or replace a row. Raises RPCError."""
         await self._write("upsert", SystemMetadataEntry(key=_key(row), value=encode_row(row)))
 
     async def delete(self, row: Row) -> None:
-        """Raises RPCError."""
+        """Delete a row. Raises RPCError."""
         await self._write("delete", SystemMetadataEntry(key=_key(row)))
 
     async def _write(self, operation: str, entry: SystemMetadataEntry) -> None:

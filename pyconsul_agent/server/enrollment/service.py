@@ -1,4 +1,4 @@
-"""Wires a server's enrollment parts, and runs their background work."""
+"""Connects the parts of a server's enrollment, and runs their background work."""
 
 from __future__ import annotations
 
@@ -44,9 +44,10 @@ CREDENTIALS_WARNED_S = 28 * 86400
 
 
 class EnrollmentService:
-    """Implements `server.protocols.ServerEnrollment`. `lifetime_s` is that of the certificates that this server signs.
+    """A server's enrollment. Implements `server.protocols.ServerEnrollment`.
 
-    `earlier` raises RPCError until the agent has started. `keys_changed` is called when `is_enrolled` has changed.
+    `lifetime_s` is the lifetime of the certificates that this server signs. `earlier` raises RPCError until the agent
+    has started. `keys_changed` is called when the results of `is_enrolled` change.
     """
 
     def __init__(
@@ -99,18 +100,18 @@ class EnrollmentService:
         self._clients: tuple[object, frozenset[str]] = None, frozenset()
 
     def is_client(self, fingerprint: str) -> bool:
-        """Whether this is the key of an enrolled client."""
+        """Return whether this is the key of an enrolled client."""
         if self._clients[0] != self._rows.version:
             keys = frozenset(each.fingerprint for each in self._rows.machines() if each.role == CLIENT)
             self._clients = self._rows.version, keys
         return fingerprint in self._clients[1]
 
     def is_enrolled(self, fingerprint: str) -> bool:
-        """Whether this is the key of any enrolled machine or holder of credentials."""
+        """Return whether this is the key of any enrolled machine or holder of credentials."""
         return fingerprint in self._roster.fingerprints()
 
     def is_client_name(self, name: str) -> bool:
-        """Whether a client is enrolled under this name."""
+        """Return whether a client is enrolled under this name."""
         machine = self._rows.machine(name)
         return machine is not None and machine.role == CLIENT
 
@@ -201,10 +202,12 @@ class EnrollmentService:
             await self._rotation.prune_strangers()
 
     async def follow(self) -> None:
-        """Until cancelled: take over each generation from the state, and renew this server's certificate."""
+        """Adopt each new generation from the state, and renew this server's certificate, until cancelled."""
         own, keys = self._identity_store, self._roster.fingerprints()
         while True:
             stated = self._rows.trust()
+            # An unsettled state may come from a restore that is later undone. A generation that was adopted from it
+            # would stay in this server's file, although the cluster never committed it.
             if _supersedes(stated, own.trust) and self._core.raft.settled:
                 own.sign_own(stated, self._lifetime_s, self._https_names)
             elif own.renewal_in_s == 0:
@@ -227,7 +230,7 @@ class EnrollmentService:
             await sleep(LOOK_S)
 
     async def catch_up(self, ask_others: Callable[[], Awaitable[object]]) -> None:
-        """Until cancelled: without a leader, ask the other servers, which may have a later CA or gossip key.
+        """While there is no leader, ask the other servers for a newer CA or gossip key. Runs until cancelled.
 
         A follower also prunes retired members itself. When most of a cluster stops at once, gossip sends the leader's
         announcements mainly to dead addresses, and the leader cannot repeat what it has forgotten.
@@ -244,7 +247,7 @@ class EnrollmentService:
                     await self._rotation.prune_strangers()
 
     def _is_current_follower(self) -> bool:
-        """Whether another server leads, and this one's state has all enrolled machines, as far as it knows."""
+        """Return whether this server is a follower whose state, as far as it knows, has all machines."""
         raft = self._core.raft
         return not raft.is_leader and raft.settled and not self._roster.is_ahead
 
@@ -275,7 +278,7 @@ class EnrollmentService:
 
 
 def _supersedes(stated: Trust, own: Trust) -> bool:
-    """Whether the state's trust is newer, or has the fields that release 0.3.0 left out of this server's copy."""
+    """Return whether the state's trust is newer, or has fields that 0.3.0 left out of this server's copy."""
     if stated.generation != own.generation:
         return stated.generation > own.generation
     return (stated.admin_salt, stated.horizon, stated.lasting) != (own.admin_salt, own.horizon, own.lasting)

@@ -19,20 +19,23 @@ T = TypeVar("T")
 TokenBytes = Callable[[int], bytes]
 
 PENDING_MAX = 16
-"""Keys or CAs of rotations that later ones have overtaken."""
+"""The limit on keys or CAs left over from rotations that later ones have overtaken."""
 REMOVED_MAX = 1024
-"""Beyond so many removed keys, the leader drops the older half."""
+"""With more removed keys than this, the leader drops the older half."""
 LASTING_MAX = 256
 AUTHORITY_LEFT_S_MIN = 2 * certificates.YEAR_S
 
 
 def rotation_due(trust: Trust) -> int:
-    """When the leader replaces the CA by itself."""
+    """Return when the leader replaces the CA automatically."""
     return certificates.end_of(trust.authorities[0].certificate) - AUTHORITY_LEFT_S_MIN
 
 
 def secrets_digest(trust: Trust, role: str) -> str:
-    """A digest of what credentials of this role hold. It changes with the first stage that dooms any of it."""
+    """Return a digest of the secrets in credentials of this role.
+
+    It changes with the first stage of any rotation or removal that will invalidate one of them.
+    """
     if trust.stage == SHUT and (role == CONSUL or trust.removal == SERVER):
         return ""
     held = (*map(certificates.fingerprint_of, trust.authorities), *(trust.gossip_keys if role == CONSUL else ()))
@@ -62,7 +65,11 @@ def with_fewer_records(trust: Trust) -> Trust:
 
 
 def with_removed(trust: Trust, machine: Machine) -> Trust:
-    """The first stage of a removal. It has no new secret, since the machine may still get to see it."""
+    """Return the first stage of a removal, which only rejects the machine's key.
+
+    It has no new secret. A server that has not adopted this stage yet still accepts the removed machine, so new secrets
+    wait for the next stage.
+    """
     _refuse_if_crowded(trust)
     is_thorough = SERVER in (machine.role, trust.removal)
     if machine.role == HTTPS and not is_thorough:  # it holds no secret of the cluster
@@ -76,7 +83,10 @@ def with_removed(trust: Trust, machine: Machine) -> Trust:
 
 
 def with_new(trust: Trust, now: int, token_bytes: TokenBytes, *, gossip: bool = False, ca: bool = False) -> Trust:
-    """The stage that spreads a new gossip key or CA. What an overtaken rotation was replacing is replaced anew."""
+    """Return the stage that distributes a new gossip key or CA.
+
+    If it overtakes another rotation, the secrets that that one was replacing are replaced again.
+    """
     if gossip or len(trust.gossip_keys) > 1:
         trust = replace(trust, gossip_keys=(*trust.gossip_keys, token_bytes(SECRET_BYTES).hex()))
     if ca or len(trust.authorities) > 1:
@@ -89,7 +99,7 @@ def with_new(trust: Trust, now: int, token_bytes: TokenBytes, *, gossip: bool = 
 
 
 def following(trust: Trust, now: int, token_bytes: TokenBytes) -> Trust:
-    """The next stage; after the last, none."""
+    """Return the trust record of the next stage. After the last stage, its `stage` is empty."""
     of_server = trust.removal == SERVER
     if trust.stage == SHUT:
         seeds = (*trust.seeds, token_bytes(SECRET_BYTES).hex()) if of_server else trust.seeds

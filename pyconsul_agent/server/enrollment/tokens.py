@@ -33,12 +33,12 @@ DNS_POLICY = ACLPolicy(
 
 
 def is_of_enrollment(token: ACLToken) -> bool:
-    """Its accessor tells, which an operator can neither change nor clone."""
+    """Return whether enrollment created this token, by its accessor ID, which cannot be changed or cloned."""
     return token.accessor_id == _accessor(token.secret_id)
 
 
 class EnrollmentTokens:
-    """For the leader."""
+    """Maintains enrollment's ACL tokens. Runs on the leader."""
 
     def __init__(self, store: Store, proposer: Proposer, wall_ns: Callable[[], int]) -> None:
         self._store = store
@@ -46,7 +46,7 @@ class EnrollmentTokens:
         self._wall_ns = wall_ns
 
     async def make_true(self, trust: Trust, machines: Sequence[Machine]) -> None:
-        """Delete the tokens that are no longer wanted, and make those that are missing. Raises RPCError."""
+        """Delete the tokens that are no longer needed, and create the missing ones. Raises RPCError."""
         wanted = {token.secret_id: token for token in _wanted(trust, machines)}
         table = self._store.tables.acl_tokens
         spare = [each.accessor_id for each in table.scan() if each.secret_id not in wanted and is_of_enrollment(each)]
@@ -57,7 +57,8 @@ class EnrollmentTokens:
             policy = replace(DNS_POLICY, hash=acl.policy_hash(DNS_POLICY))
             await propose(self._proposer, CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=(policy,)))
         missing = [self._complete(token) for secret, token in wanted.items() if table.get(raw(secret)) is None]
-        if missing and not acl_reads.bootstrap_index(self._store):  # or `acl bootstrap` would serve anybody
+        # Create the first token as the bootstrap token. Otherwise any caller could still run `acl bootstrap`.
+        if missing and not acl_reads.bootstrap_index(self._store):
             await propose(self._proposer, CommandType.ACL_BOOTSTRAP, ACLTokenBootstrapRequest(token=missing.pop(0)))
         for begin in range(0, len(missing), BATCH_ROWS):
             batch = ACLTokenBatchSetRequest(tokens=tuple(missing[begin : begin + BATCH_ROWS]))
@@ -69,7 +70,11 @@ class EnrollmentTokens:
 
 
 def _wanted(trust: Trust, machines: Sequence[Machine]) -> Iterator[ACLToken]:
-    """The management token first, of the newest seed alone. The others outlast a rotation, so that no request fails."""
+    """Yield the tokens that should exist, starting with the management token.
+
+    The management token comes from the newest seed only. The others exist for every seed, so that no request fails
+    during a rotation.
+    """
     yield management_token("Enrollment: admin.token of the servers", admin_secret(trust))
     link = ACLTokenPolicyLink(id=DNS_POLICY.id, name=DNS_POLICY.name)
     removed = set(trust.removed)

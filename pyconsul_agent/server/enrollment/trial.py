@@ -1,4 +1,4 @@
-"""Refuses in a trial of a restore the commands whose success an operator could mistake for a change to production."""
+"""In a trial of a restore, rejects the commands whose success an operator could mistake for a change to production."""
 
 from __future__ import annotations
 
