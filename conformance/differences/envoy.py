@@ -99,19 +99,23 @@ def _cluster(cluster: Json, assignment: Json) -> Json:
 
 
 def _listener(listener: Json, routes: dict[str, Json]) -> Json:
-    chains = [_chain(each, routes) | _dialed(each) for each in _distinct_chains(listener)]
-    chains.sort(key=lambda each: each.get("Dialed", ""))
+    """A transparent proxy's chains are listed by what they match, so that a missing one shifts no other."""
+    distinct = _distinct_chains(listener)
+    chains = [_chain(each, routes) for each in distinct if not _dialed(each)]
+    dialed = {_dialed(each): _chain(each, routes) for each in distinct if _dialed(each)}
     if default := listener.get("default_filter_chain"):
-        chains.append(_chain(default, routes) | {"Dialed": "other"})
-    return {"Address": _address(listener["address"]), "Chains": sorted(chains, key=lambda each: each["Names"])}
+        dialed["other"] = _chain(default, routes)
+    found = {"Address": _address(listener["address"]), "Chains": sorted(chains, key=lambda each: each["Names"])}
+    return found | ({"Dialed": dialed} if dialed else {})
 
 
-def _dialed(chain: Json) -> Json:
-    """Return the addresses and the port that a chain of a transparent proxy matches."""
+def _dialed(chain: Json) -> str:
+    """Return the addresses, or the port with its server names, that a chain of a transparent proxy matches."""
     match = chain.get("filter_chain_match", {})
     parts = sorted(each["address_prefix"] for each in match.get("prefix_ranges", ()))
-    parts += [f"port {match['destination_port']}"] if "destination_port" in match else []
-    return {"Dialed": " ".join(parts)} if parts else {}
+    if "destination_port" in match:
+        parts += [*match.get("server_names", ()), f"port {match['destination_port']}"]
+    return " ".join(parts)
 
 
 def _distinct_chains(listener: Json) -> list[Json]:

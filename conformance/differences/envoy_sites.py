@@ -22,8 +22,12 @@ SERVER_NAMES = [
 
 
 def is_mesh_gateway(listener: Json) -> bool:
-    """Return whether a listener passes connections to the cluster of their server name."""
-    return any(map(_is_by_name, listener.get("filter_chains", ())))
+    """Return whether a listener passes connections to the cluster of their server name.
+
+    Consul's terminating gateway has that filter too, in the chain that closes unknown connections.
+    """
+    chains = listener.get("filter_chains", ())
+    return any(map(_is_by_name, chains)) and "terminating_gateway." not in str(chains)
 
 
 def _is_by_name(chain: Json) -> bool:

@@ -127,6 +127,12 @@ def _calls_a_denied_destination(found: Difference, steps: Steps) -> bool:
     return is_extra and found.ours in EMPTY
 
 
+def _dials_beside_a_redirect(found: Difference, steps: Steps) -> bool:
+    """Ours has an instance for direct dialing, and a chain has two targets, of which Consul keeps the last one read."""
+    is_direct = re.search(r"passthrough~(api|db)\.", str(found.ours)) and found.real in EMPTY
+    return bool(is_direct and _bodies(steps, '"Redirect"') and _bodies(steps, '"DialedDirectly": true'))
+
+
 def _intention_pairs(step: Request) -> list[tuple[str, str]]:
     """The sources and destinations that a step writes."""
     body, asked = step.body if isinstance(step.body, dict) else {}, dict(parse_qsl(step.path.partition("?")[2]))
@@ -442,6 +448,14 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
+        "Every instance with `DialedDirectly` can be dialed, also if its service is redirected.",
+        Case(
+            r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*\.Dialed\.\*)$",
+            holds=_dials_beside_a_redirect,
+        ),
+    ),
+    Documented(
+        PAGE,
         "The topology of a service can list other neighbors than in Consul.",
         Case(
             r"^answer: internal/ui/service-topology \.(Up|Down)streams( rows|\..*)$",
@@ -459,9 +473,7 @@ EXCEPTIONS = [
         PAGE,
         "The same intention decides in `match`, in `check` and in Envoy",
         Case(r"^answer: ENVOY:\{p\} \.Listeners\.\*\.Chains\.Denied$", holds=_follows_a_lower_intention),
-        Case(
-            r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Chains rows)?)$", holds=_calls_a_denied_destination
-        ),
+        Case(r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Dialed\.\*)?)$", holds=_calls_a_denied_destination),
         Case(r"^answer: connect/intentions/match \.\*$", holds=lambda found, _: (found.ours, found.real) == ([], None)),
         Case(
             r"^answer: connect/intentions/(match \.\*( rows)?|check \.Allowed)$",
