@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, fields, replace
 from functools import lru_cache
-from typing import Protocol
+from typing import Any, Protocol
 
 VERSION = "0.3.0"
 """This project's release."""
@@ -32,6 +32,11 @@ PRESENT_VERSION_VARIABLE = "PYCONSUL_PRESENT_VERSION"
 def _since(*release: int) -> bool:
     """A contradiction: it changes the answer to a request that the reference version serves."""
     return field(default=False, metadata={"since": release})
+
+
+def _except_in_1_22(*release: int) -> bool:
+    """Like `_since`, but off under `present_version` 1.22, whose responses must stay as earlier releases gave them."""
+    return field(default=False, metadata={"since": release, "except_in_1_22": True})
 
 
 def _added(*release: int) -> bool:
@@ -97,10 +102,6 @@ class Presented:
     """A token may live longer than 24 hours."""
     policy_name_slash: bool = _added(1, 16, 1)
     """The name of a policy may have one slash."""
-    later_errors: bool = _since(1, 13)
-    """Errors have the texts and statuses of 1.16.4, chosen where each is made; some came in earlier releases."""
-    later_members: bool = _since(1, 16)
-    """Answers have the members of 1.16.4, such as `PeerName` and the node metadata `consul-version`."""
     connect_by_default: bool = _since(1, 14)
     """`connect.enabled` is true unless it is set."""
     keyring_at_clients: bool = _added(1, 11)
@@ -142,8 +143,6 @@ class Presented:
     """API gateways and HTTP routes have limits, as in today's Go client; perhaps only from a later release on."""
     unset_gateway_keys: bool = _added(1, 17)
     """API gateways and their routes may have the keys of releases after 1.16, as long as they are not set."""
-    later_entry_answers: bool = _since(1, 16)
-    """Config entries have a `Hash` and that release's refusals, chains name the partition, intentions their peer."""
     server_token: bool = _since(1, 14)
     """Servers of such a release wait for the leader to store a management token for them."""
     entry_filter: bool = _added(1, 15)
@@ -174,6 +173,104 @@ class Presented:
     validates_keys: bool = _since(1, 22)
     """`disable_kv_key_validation` is false unless it is set."""
 
+    # Errors and validation, as recorded from 1.16.4. Some of these came before 1.13.
+    no_bad_request_prefix: bool = _since(1, 13)
+    """The text of a 400 does not start with `Bad request: `."""
+    body_limit_links_config_files: bool = _since(1, 13)
+    """The 413 for a large body links to `config/config-files` instead of `options.html`."""
+    explains_unknown_paths: bool = _since(1, 13)
+    """The 404 for an unknown path has a text, and `/` has another text if the UI is off."""
+    disabled_profiles_404: bool = _since(1, 13)
+    """`/debug/pprof` responds with 404 instead of 401 while profiles are off."""
+    cli_shows_key_error_reason: bool = _since(1, 13)
+    """A command that fails to read keys prints the agent's reason, not only the status."""
+    reworded_acl_errors: bool = _since(1, 13)
+    """Errors about invalid tokens, policy names, identities and logouts are worded differently."""
+    unknown_token_is_error: bool = _since(1, 13)
+    """Reading or cloning a missing or expired token fails with a text that says so."""
+    logout_without_token_401: bool = _since(1, 13)
+    """A logout without a token gets 401 instead of 403."""
+    token_list_takes_one_filter: bool = _since(1, 13)
+    """Listing tokens with more than one filter gets 500."""
+    names_missing_bootstrap: bool = _since(1, 13)
+    """Before ACLs are bootstrapped, the error for an unknown token says so."""
+    reworded_registration_errors: bool = _since(1, 13)
+    """Errors about invalid or unknown services, proxies and checks are worded differently."""
+    plain_sidecar_port_error: bool = _since(1, 13)
+    """The error for a sidecar without a free port has no `Invalid SidecarService` prefix."""
+    native_service_needs_port: bool = _since(1, 13)
+    """A new Connect-native service must have a port or a socket path."""
+    rejects_negative_failures: bool = _since(1, 13)
+    """A check with a negative `FailuresBeforeCritical` is rejected."""
+    validates_checks_without_acls: bool = _since(1, 13)
+    """The node and service of a registration's checks are validated even if ACLs are off."""
+    check_service_id_is_case_sensitive: bool = _since(1, 13)
+    """A registration's check must spell `ServiceID` in the same case as the instance."""
+    plain_text_health_404: bool = _since(1, 13)
+    """With `format=text`, the 404 for the health of an unknown local service is text, not JSON."""
+    authorize_reason_names_acls: bool = _since(1, 13)
+    """`/v1/agent/connect/authorize` names ACLs as the reason for a default, even if they are off."""
+    forwarded_unknown_intention_500: bool = _since(1, 13)
+    """An unknown intention ID gets 500 instead of 404 at an agent that forwards the read."""
+    intention_needs_destination: bool = _since(1, 13)
+    """An agent denies the creation of an intention without a destination."""
+    three_part_intention_names: bool = _since(1, 13)
+    """A name in a query of intentions may have three parts, as in `default/default/web`."""
+    intention_errors_name_partition: bool = _since(1, 13)
+    """The error for changing an intention's destination mentions the partition."""
+    lock_needs_session_uuid: bool = _since(1, 13)
+    """Acquiring a lock with a session ID that is not a UUID fails with `invalid session`."""
+    malformed_session_id_is_unknown: bool = _since(1, 13)
+    """A session ID that is not a UUID counts as an unknown session, not as an error."""
+    unknown_query_has_headers: bool = _since(1, 13)
+    """The 404 for an unknown prepared query has the headers of a read."""
+    rejected_txn_read_has_no_meta: bool = _since(1, 13)
+    """A read-only transaction that is rejected before it runs reports no index and no leader."""
+    event_error_omits_segment: bool = _since(1, 13)
+    """The error for an event that cannot be broadcast does not mention a segment."""
+
+    # Responses as recorded from 1.16.4.
+    extended_debug_config: bool = _except_in_1_22(1, 16)
+    """`DebugConfig` in `/v1/agent/self` has the keys of 1.16.4."""
+    self_has_build_date: bool = _except_in_1_22(1, 16)
+    """`Config` in `/v1/agent/self` has `BuildDate`."""
+    node_meta_has_version: bool = _except_in_1_22(1, 16)
+    """Nodes have the metadata `consul-version`."""
+    clients_omit_acls_tag: bool = _except_in_1_22(1, 16)
+    """Client agents do not have the gossip tag `acls`."""
+    replication_error_message: bool = _except_in_1_22(1, 16)
+    """The status of ACL replication has `LastErrorMessage`."""
+    extended_local_checks: bool = _except_in_1_22(1, 16)
+    """Checks in a local service's health have `ExposedPort`, `TCPUseTLS`, `UDP` and `OSService`."""
+    empty_peer_fields: bool = _except_in_1_22(1, 16)
+    """Services and prepared queries show `PeerName` and their other newer fields even if empty."""
+    filtered_by_acls_field: bool = _except_in_1_22(1, 16)
+    """Responses that include query metadata in their body have `ResultsFilteredByACLs`."""
+    summary_has_connect_native: bool = _except_in_1_22(1, 16)
+    """The service summaries under `/v1/internal/ui/` have `ConnectNative`."""
+    gateway_service_kind: bool = _except_in_1_22(1, 16)
+    """A gateway's service has the `ServiceKind` `service`."""
+    extended_ca_defaults: bool = _except_in_1_22(1, 16)
+    """The initial CA configuration has `RootCertTTL`."""
+    empty_intention_match_is_null: bool = _except_in_1_22(1, 16)
+    """A match of intentions without a result is `null` instead of `[]`."""
+    intention_matches_name_peer: bool = _except_in_1_22(1, 16)
+    """A match of intentions includes peers and JWT requirements."""
+    intention_rpc_needs_destination: bool = _except_in_1_22(1, 16)
+    """A server denies the creation of an intention without a destination."""
+    entries_have_hash: bool = _except_in_1_22(1, 16)
+    """Config entries have a `Hash`."""
+    empty_entry_fields: bool = _except_in_1_22(1, 16)
+    """`proxy-defaults` shows `AccessLogs`, and upstream configuration shows `Peer`, even if empty."""
+    ignores_proxy_protocol_key: bool = _except_in_1_22(1, 16)
+    """A top-level `Protocol` in `proxy-defaults` is ignored instead of rejected."""
+    strict_entry_validation: bool = _except_in_1_22(1, 16)
+    """Config entries must also pass the stricter validation of 1.16.4."""
+    reworded_entry_errors: bool = _except_in_1_22(1, 16)
+    """Errors about namespaces, duplicate splits and ingress listeners are worded differently."""
+    chains_name_partition: bool = _except_in_1_22(1, 16)
+    """Discovery chains have partitions in their names, `Default`, and virtual IPs."""
+
     @property
     def is_later(self) -> bool:
         """Whether the version string is later than the reference version."""
@@ -203,12 +300,13 @@ def of_release(release: tuple[int, ...]) -> Presented:
 
 
 REFERENCE = _presented(CONSUL_VERSION)
+_OFF_IN_1_22: dict[str, Any] = {row.name: False for row in fields(Presented) if row.metadata.get("except_in_1_22")}
 PRESENTABLE = {
     CONSUL_VERSION: REFERENCE,
     "1.16.4": _presented("1.16.4"),
-    "1.22": replace(_presented("1.22.0"), later_members=False, later_entry_answers=False),
+    "1.22": replace(_presented("1.22.0"), **_OFF_IN_1_22),
 }
-"""By the values of `present_version`. Under 1.22, stored rows are answered member for member as releases did."""
+"""By the values of `present_version`."""
 DEFAULT = Presented(CONSUL_VERSION, True, **{row.name: True for row in fields(Presented) if row.metadata.get("added")})
 """Without `present_version`."""
 STORED = tuple(row.name for row in fields(Presented) if row.metadata.get("stored"))

@@ -13,7 +13,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 NAME = patterns.pattern(r"[a-z0-9]([a-z0-9\-_]*[a-z0-9])?")
 NAME_CHARACTERS_MAX = 256
 ALLOWED = "Only alphanumeric characters, '-' and '_' are allowed"
-LATER_ALLOWED = "Only lowercase alphanumeric characters, '-' and '_' are allowed"
+ALLOWED_REWORDED = "Only lowercase alphanumeric characters, '-' and '_' are allowed"
 
 
 POLICY_NAME = patterns.pattern(r"(?=.{1,128}$)[A-Za-z0-9\-_]+(/[A-Za-z0-9\-_]+)?")
@@ -33,7 +33,7 @@ def service_identities(
     *,
     local: bool = False,
     narrowed: bool = False,
-    later: bool = False,
+    reworded: bool = False,
 ) -> tuple[ACLServiceIdentity, ...] | None:
     """Each service once, sorted, with all its datacenters; one without datacenters is valid in all of them.
 
@@ -48,7 +48,9 @@ def service_identities(
         if local and datacenters:
             raise RPCError(f"Service identity {quote(name)} cannot specify a list of datacenters on a local token")
         if not is_identity_name(name):
-            raise RPCError(f"Service identity {quote(name)} has an invalid name. {LATER_ALLOWED if later else ALLOWED}")
+            raise RPCError(
+                f"Service identity {quote(name)} has an invalid name. {ALLOWED_REWORDED if reworded else ALLOWED}"
+            )
         known = found.setdefault(name, set())
         if known is not None:
             found[name] = {*known, *datacenters} if datacenters or narrowed else None
@@ -62,7 +64,7 @@ def service_identities(
 
 
 def node_identities(
-    given: Iterable[ACLNodeIdentity] | None, owner: str, *, later: bool = False
+    given: Iterable[ACLNodeIdentity] | None, owner: str, *, reworded: bool = False
 ) -> tuple[ACLNodeIdentity, ...] | None:
     """Each node once, sorted. Raises RPCError."""
     for each in given or ():
@@ -71,7 +73,7 @@ def node_identities(
         if not each.datacenter:
             raise RPCError(f"Node identity is missing the datacenter field on this {owner}")
         if not is_identity_name(each.node_name):
-            raise RPCError(f"Node identity has an invalid name. {LATER_ALLOWED if later else ALLOWED}")
+            raise RPCError(f"Node identity has an invalid name. {ALLOWED_REWORDED if reworded else ALLOWED}")
     pairs = sorted({(each.node_name, each.datacenter) for each in given or ()})
     return tuple(ACLNodeIdentity(node_name=name, datacenter=datacenter) for name, datacenter in pairs) or None
 

@@ -68,7 +68,8 @@ class CheckSettings(Record):
     output_bytes_max: int = 4096
     shows_timing: bool = False
     """Whether the checks in a service's definition carry their interval and time-out, as in later versions."""
-    later_errors: bool = False
+    reworded_errors: bool = False
+    """See `Presented.reworded_registration_errors`."""
 
 
 class PreReloadState(Record):
@@ -270,7 +271,7 @@ class Registry:
     def _admit(self, check: CheckType, from_config: bool, *, is_stored: bool = False) -> None:
         """Refuse what may not run here."""
         of_expectation = expectation_problem if is_stored else new_expectation_problem
-        if problem := check_problem(check, later=self._settings.later_errors) or of_expectation(check):
+        if problem := check_problem(check, reworded=self._settings.reworded_errors) or of_expectation(check):
             raise ValueError(f"Invalid check: {problem}")
         if len(self.state.checks) >= CHECKS_MAX and check.check_id not in self.state.checks:
             raise ValueError(f"too many checks on this agent: {CHECKS_MAX}")

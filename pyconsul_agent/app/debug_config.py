@@ -50,7 +50,7 @@ def debug_config(options: Options, node_id: str) -> Mapping[str, Any]:
         **_checks(options),
         **_elsewhere(options),
     }
-    if options.presented.later_members:
+    if options.presented.extended_debug_config:
         from pyconsul_agent.app.later_debug_config import as_later
 
         shown = as_later(shown, options)

@@ -239,7 +239,7 @@ def make_registry(
             update_interval_s=options.check_update_interval,
             output_bytes_max=options.check_output_max_size,
             shows_timing=options.presented.service_check_timing,
-            later_errors=options.presented.later_errors,
+            reworded_errors=options.presented.reworded_registration_errors,
         ),
         _check_tools(env, node, client, tls),
         log,
@@ -381,7 +381,7 @@ def make_ui(options: Options, env: Env) -> UIFiles | None:
 def make_outside(options: Options, env: Env, gate: Gate | None) -> NonAPIPaths:
     """What HTTP offers beside the API: the web interface and profiles, where they are on."""
     profiles = Profiles() if options.enable_debug or gate is not None else None
-    return NonAPIPaths(make_ui(options, env), profiles, gate, later_errors=options.presented.later_errors)
+    return NonAPIPaths(make_ui(options, env), profiles, gate, presented=options.presented)
 
 
 def make_http(options: Options, env: Env, pipeline: Pipeline, shortcuts: ShortcutParts | None, log: Log) -> HTTPServer:

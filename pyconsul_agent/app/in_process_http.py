@@ -41,7 +41,7 @@ async def ask(pipeline: Pipeline, method: str, raw_target: str, *, body: bytes =
     if target.route is not None and len(body) > limit:
         refusal = pipeline.refuse(target, method, REMOTE)
         setting = target.route.body_setting
-        return _answer(refusal or body_too_large(len(body), limit, setting, later=pipeline.later_errors))
+        return _answer(refusal or body_too_large(len(body), limit, setting, pipeline.presented))
     headers = {"x-consul-token": token} if token else {}
     query = target.query if target.query is not None else Query("")
     stream = _whole(body) if target.route is not None and target.route.body_bytes_max is None else None

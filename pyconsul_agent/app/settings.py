@@ -267,7 +267,7 @@ def client_config(options: Options, node_id: str) -> ClientConfig:
     """For client mode."""
     return ClientConfig(
         **_member_options(options, node_id),
-        has_acls_tag=not options.presented.later_members,
+        has_acls_tag=not options.presented.clients_omit_acls_tag,
         reconnect_timeout_s=options.advertise_reconnect_timeout,
         rpc_rate=options.limits.rpc_rate,
         rpc_timeout_s=options.limits.rpc_client_timeout,
@@ -280,7 +280,7 @@ def node_info(options: Options, node_id: str) -> NodeInfo:
     lan, wan = options.resolved.advertise, options.resolved.advertise_wan or options.resolved.advertise
     tagged = dict(options.tagged_addresses)
     tagged.update({"lan": lan, f"lan_ipv{_family(lan)}": lan, "wan": wan, f"wan_ipv{_family(wan)}": wan})
-    version = {"consul-version": options.presented.version} if options.presented.later_members else {}
+    version = {"consul-version": options.presented.version} if options.presented.node_meta_has_version else {}
     return NodeInfo(
         name=options.node_name,
         id=node_id,

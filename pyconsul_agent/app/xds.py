@@ -62,7 +62,7 @@ def make_port(
             call_peering=node.call_peering,
             exposed_checks=registry.exposed.paths,
             datacenter=options.datacenter,
-            partition="default" if options.presented.later_entry_answers else None,
+            partition="default" if options.presented.chains_name_partition else None,
             node=options.node_name,
             address=options.resolved.advertise,
             domains=tuple(filter(None, (options.domain, options.alt_domain))),

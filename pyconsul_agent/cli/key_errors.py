@@ -18,6 +18,6 @@ def key_error(api: API, status: int, text: str) -> str:
     except APIError:  # the first error is the one to report
         return text
     presented = PRESENTABLE.get(shown.get("HumanVersion", "")) if isinstance(shown, dict) else None
-    if presented is None or presented.later_errors or shown.get("PyconsulAdditions"):
+    if presented is None or presented.cli_shows_key_error_reason or shown.get("PyconsulAdditions"):
         return text
     return f"Unexpected response code: {status}"

@@ -110,7 +110,7 @@ def offered(
         Txn(store, raft, blocking, now, ready=consistency.ready, prove=consistency.prove, gate=gate, proposed=proposed),
         Internal(
             store, blocking, lambda name, payload: core.lan.user_event(name, payload),
-            later_errors=config.presented.later_errors,
+            error_omits_segment=config.presented.event_error_omits_segment,
         ),
         RecordedMetrics(core.meters.recorder),
         Keyrings(

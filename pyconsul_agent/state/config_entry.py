@@ -260,7 +260,9 @@ def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | N
     exported = _exported(tables, tables.config_entries.get(entry_key(EXPORTED_SERVICES, "default")), overrides)
     for service in sorted(concerned.chains.values()):
         entries = chain_entries(tables, service, overrides)[0]
-        chain = compile_chain(Evaluation(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN, later=is_later), entries)
+        chain = compile_chain(
+            Evaluation(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=is_later), entries
+        )
         if service in exported:
             _check_exportable(service, entries)
             _check_same_targets(tables, service, entries)
@@ -317,7 +319,7 @@ def _check_exportable(service: str, entries: ChainEntries) -> None:
 def _check_same_targets(tables: Tables, service: str, entries: ChainEntries) -> None:
     from pyconsul_agent.state import config_exports
 
-    asked = Evaluation(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN, later=True)
+    asked = Evaluation(service, TRIAL_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=True)
     config_exports.check_targets(compile_chain(asked, chain_entries(tables, service)[0]), compile_chain(asked, entries))
 
 
@@ -462,7 +464,7 @@ def discovery_chain(store: Store, watch: WatchSet, asked: Evaluation) -> tuple[i
         watch.row(CONFIG_ENTRIES, row_key)
     chain = compile_chain(asked, entries)
     index = store.index(CONFIG_ENTRIES, TRUST_DOMAIN)
-    if not asked.later:
+    if not asked.with_partitions:
         return index, chain
     assigned, row = virtual_ip.get(store, watch, asked.service)
     if row is not None:

@@ -55,7 +55,7 @@ def checked(entry: EntryT, presented: Presented = DEFAULT) -> EntryT:
     """The entry with its defaults filled in. Raises RPCError when it cannot be used."""
     from pyconsul_agent.state import config_rules_later
 
-    if presented.later_entry_answers:
+    if presented.strict_entry_validation:
         config_rules_later.validate_strictly(entry)
     kind = kind_of(entry)
     if kind not in KINDS or not KINDS[kind].written_by_users:
@@ -215,7 +215,7 @@ def _validate_splitter(entry: ServiceSplitterConfigEntry, presented: Presented) 
         if key in found:
             service, subset, namespace = map(quote, key)
             where = f"service={service}, subset={subset}, namespace={namespace}"
-            where += f", partition={quote(split.partition)}" if presented.later_entry_answers else ""
+            where += f", partition={quote(split.partition)}" if presented.reworded_entry_errors else ""
             raise RPCError(f"split destination occurs more than once: {where}")
         found.add(key)
     total = sum(scaled_weight(split.weight) for split in entry.splits)
@@ -361,7 +361,7 @@ def _validate_listener(listener: IngressListener, presented: Presented, *, tls: 
     if not services:
         raise RPCError(f"No service declared for listener with port {listener.port}")
     if protocol != "http" and len(services) > 1 and (protocol == "tcp" or not presented.later_entries):
-        which = "L7 protocols, 'http', 'grpc' and 'http2'" if presented.later_entry_answers else "protocol = 'http'"
+        which = "L7 protocols, 'http', 'grpc' and 'http2'" if presented.reworded_entry_errors else "protocol = 'http'"
         raise RPCError(f"Multiple services per listener are only supported for {which} {where}")
     names, hosts = set(), set()
     owners: dict[str, str] = {}

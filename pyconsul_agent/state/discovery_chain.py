@@ -78,7 +78,7 @@ class Evaluation(Record):
     mesh_gateway: str = ""
     protocol: str = ""
     connect_timeout: Duration = Duration(0)
-    later: bool = False
+    with_partitions: bool = False
     """The form of Consul 1.16: names have the partition, and there are more fields."""
     used_in: str = ""
     """The datacenter of the proxy, if not `datacenter`. In the form of 1.10 its targets need no gateway."""
@@ -125,8 +125,8 @@ class _Compiler:
         self._routed = False
         self._customized: set[str] = set()
         self._depth = 0
-        self._partition = NAMESPACE if asked.later else ""
-        self._tenancy = f"{NAMESPACE}.{NAMESPACE}" if asked.later else NAMESPACE
+        self._partition = NAMESPACE if asked.with_partitions else ""
+        self._tenancy = f"{NAMESPACE}.{NAMESPACE}" if asked.with_partitions else NAMESPACE
 
     def compile(self) -> CompiledDiscoveryChain:
         start = self._assemble()
@@ -149,10 +149,10 @@ class _Compiler:
             customization_hash=_customization_hash(asked, self._customized),
             protocol=self._protocol,
             start_node=start,
-            nodes={place: _finished(node, asked.later) for place, node in sorted(self._nodes.items())},
+            nodes={place: _finished(node, asked.with_partitions) for place, node in sorted(self._nodes.items())},
             targets={name: self._targets[name] for name in sorted(self._retained)},
         )
-        return self._in_later_form(chain) if asked.later else chain
+        return self._in_later_form(chain) if asked.with_partitions else chain
 
     def _in_later_form(self, chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
         first = self._nodes[chain.start_node].resolver
@@ -337,12 +337,12 @@ class _Compiler:
                         f"service {quote(target.service)} has an external SNI set; "
                         f"cannot define {words} for external services"
                     )
-        if self._asked.later:
+        if self._asked.with_partitions:
             is_direct = any(each and each.transparent_proxy.dialed_directly for each in (defaults, self._entries.proxy))
             transparent = TransparentProxyConfig(dialed_directly=is_direct and not target.external)
             target = replace(target, transparent_proxy=transparent)
         here = self._asked.used_in or self._asked.datacenter
-        if target.external or (target.datacenter == here and not self._asked.later):
+        if target.external or (target.datacenter == here and not self._asked.with_partitions):
             return replace(target, mesh_gateway=MeshGatewayConfig())
         mode = defaults.mesh_gateway.mode if defaults is not None else ""
         if not mode and self._entries.proxy is not None:
@@ -424,14 +424,14 @@ def _folded(outer: DiscoverySplit, inner: DiscoverySplit) -> DiscoverySplit:
     return replace(inner, definition=definition, weight=weight)
 
 
-def _both(earlier: HTTPHeaderModifiers | None, later: HTTPHeaderModifiers | None) -> HTTPHeaderModifiers | None:
-    if earlier is None or later is None:
-        return earlier or later
+def _both(first: HTTPHeaderModifiers | None, second: HTTPHeaderModifiers | None) -> HTTPHeaderModifiers | None:
+    if first is None or second is None:
+        return first or second
     return replace(
-        earlier,
-        add={**(earlier.add or {}), **(later.add or {})} or None,
-        set={**(earlier.set or {}), **(later.set or {})} or None,
-        remove=tuple(dict.fromkeys((*(earlier.remove or ()), *(later.remove or ())))) or None,
+        first,
+        add={**(first.add or {}), **(second.add or {})} or None,
+        set={**(first.set or {}), **(second.set or {})} or None,
+        remove=tuple(dict.fromkeys((*(first.remove or ()), *(second.remove or ())))) or None,
     )
 
 
@@ -464,10 +464,11 @@ def _changes_headers(split: DiscoverySplit) -> bool:
     return split.definition is not None and bool(split.definition.request_headers or split.definition.response_headers)
 
 
-def _finished(node: _Node, later: bool) -> DiscoveryGraphNode:
+def _finished(node: _Node, with_partitions: bool) -> DiscoveryGraphNode:
     routes = tuple(DiscoveryRoute(definition=rule, next_node=place) for rule, place in node.routes)
     splits = tuple(
-        split if later or _changes_headers(split) else replace(split, definition=None) for split in node.splits
+        split if with_partitions or _changes_headers(split) else replace(split, definition=None)
+        for split in node.splits
     )
     return DiscoveryGraphNode(
         type=node.type,

@@ -59,7 +59,9 @@ def merged_proxy(
     configs = _by_name(central)
     if inherit_gateway:
         configs = with_gateway_modes(configs, own.mesh_gateway, central)
-    return replace(proxy, upstreams=_upstreams(proxy, _as_map(configs) if as_maps else configs, later=inherit_gateway))
+    return replace(
+        proxy, upstreams=_upstreams(proxy, _as_map(configs) if as_maps else configs, inherit_gateway=inherit_gateway)
+    )
 
 
 def with_gateway_modes(configs: Configs, own: MeshGatewayConfig, central: ServiceConfigResponse) -> Configs:
@@ -106,18 +108,22 @@ def _access_logs(own: AccessLogsConfig, central: AccessLogsConfig) -> AccessLogs
     return replace(central, **{each.name: item for each in fields(own) if (item := getattr(own, each.name))})
 
 
-def _upstreams(proxy: ConnectProxyConfig, central: Configs, *, later: bool) -> tuple[Upstream, ...] | None:
+def _upstreams(proxy: ConnectProxyConfig, central: Configs, *, inherit_gateway: bool) -> tuple[Upstream, ...] | None:
     """A transparent proxy also gets the upstreams that only central configuration names."""
     rows = list(proxy.upstreams or ())
     for place, own in enumerate(rows):
         if _is_service(own) and not own.destination_peer:
-            rows[place] = _filled(own, central.get(_key(own), {}), proxy.mesh_gateway.mode if later else "")
-        elif _is_service(own) and (later or _key(own) in central):  # a peer has its own protocol
+            rows[place] = _filled(own, central.get(_key(own), {}), proxy.mesh_gateway.mode if inherit_gateway else "")
+        elif _is_service(own) and (inherit_gateway or _key(own) in central):  # a peer has its own protocol
             config = central.get(_key(own), central.get(ANY, {}))
             rows[place] = _filled(own, {key: item for key, item in config.items() if key != "protocol"})
     if proxy.mode == TRANSPARENT:
         others = sorted(central.keys() - {_key(each) for each in rows if _is_service(each)})
-        rows += [_added(key, central[key], later=later) for key in others if later or (central[key] and not key[0])]
+        rows += [
+            _added(key, central[key], inherit_gateway=inherit_gateway)
+            for key in others
+            if inherit_gateway or (central[key] and not key[0])
+        ]
     return tuple(rows) or None
 
 
@@ -131,9 +137,9 @@ def _filled(own: Upstream, central: Mapping[str, Any], gateway_mode: str = "") -
     )
 
 
-def _added(key: Peered, central: Mapping[str, Any], *, later: bool) -> Upstream:
+def _added(key: Peered, central: Mapping[str, Any], *, inherit_gateway: bool) -> Upstream:
     row = _filled(Upstream(destination_peer=key[0], destination_name=key[1], centrally_configured=True), central)
-    if not later:
+    if not inherit_gateway:
         return replace(row, destination_type=SERVICE)
     config = dict(central) or None
     return replace(row, destination_namespace="default", destination_partition="default", config=config)

@@ -170,14 +170,14 @@ def runs_code(check: CheckType) -> bool:
     return any(kind.runs_code for kind in kinds_of(check))
 
 
-def check_problem(check: CheckType, *, later: bool = False) -> str:
+def check_problem(check: CheckType, *, reworded: bool = False) -> str:
     """Why a definition cannot run, empty if it can."""
     kinds = kinds_of(check)
     repeats = any(kind.repeats for kind in kinds)
     if check.interval > 0 and check.ttl > 0:
         return "Interval and TTL cannot both be specified"
     if repeats and check.interval <= 0:
-        others = "TCP, UDP or OSService" if later else "or TCP"
+        others = "TCP, UDP or OSService" if reworded else "or TCP"
         return f"Interval must be > 0 for Script, HTTP, H2PING, {others} checks"
     if ALIAS in kinds and repeats:
         return "Interval cannot be set for Alias checks"

@@ -14,11 +14,11 @@ LOOPBACK = "127.0.0.1"
 NATIVE_WITHOUT_PORT = "Port or SocketPath must be set for a Connect native service."
 
 
-def service_problems(service: NodeService, *, later: bool = False) -> str:
+def service_problems(service: NodeService, *, reworded: bool = False) -> str:
     """Why a service of a special kind, or with a sidecar, cannot be registered, empty if it can."""
     problems: list[str] = []
     if service.kind == CONNECT_PROXY:
-        problems += _of_proxy(service, later)
+        problems += _of_proxy(service, reworded)
     elif service.kind in GATEWAYS:
         problems += _of_gateway(service)
     if service.connect.sidecar_service is not None:
@@ -33,15 +33,15 @@ def native_problem(service: NodeService) -> str:
     return multi_error([NATIVE_WITHOUT_PORT] * (service.connect.native and not (service.port or service.socket_path)))
 
 
-def _of_proxy(service: NodeService, later: bool) -> Iterable[str]:
+def _of_proxy(service: NodeService, reworded: bool) -> Iterable[str]:
     proxy, lacks_port = service.proxy, not service.port and not service.socket_path
-    if lacks_port and later:
+    if lacks_port and reworded:
         yield "Port or SocketPath must be set for a connect-proxy"
     if not proxy.destination_service_name:
         yield "Proxy.DestinationServiceName must be non-empty for Connect proxy services"
     if proxy.destination_service_name == "*":
         yield "Proxy.DestinationServiceName must not be a wildcard for Connect proxy services"
-    if lacks_port and not later:
+    if lacks_port and not reworded:
         yield "Port or SocketPath must be set for a Connect proxy"
     if service.connect.native:
         yield "A Proxy cannot also be Connect Native, only typical services"

@@ -46,8 +46,8 @@ class Fault(Record):
     text: str
 
 
-def faults(definition: ServiceDefinition, *, later: bool = False) -> Iterator[Fault]:
-    """What is wrong with a definition, the first first. `later`: in the words of 1.16.4."""
+def faults(definition: ServiceDefinition, *, reworded: bool = False) -> Iterator[Fault]:
+    """What is wrong with a definition, the first first. `reworded`: in the words of 1.16.4."""
     if not definition.name:
         yield Fault("name", "Service name missing")
     if definition.address in ("0.0.0.0", "::", "[::]"):  # noqa: S104 - refused, not bound
@@ -63,17 +63,17 @@ def faults(definition: ServiceDefinition, *, later: bool = False) -> Iterator[Fa
         yield Fault("socket", f"cannot have both socket path {definition.socket_path} and address/port")
     if problem := ports_problem(definition.ports, definition.port):
         yield Fault("ports", problem)
-    yield from _proxy_faults(service_of(definition), later)
+    yield from _proxy_faults(service_of(definition), reworded)
     if problem := tagged_address_problem(definition.tagged_addresses):
         yield Fault("tagged address", problem)
     for check in checks:
-        if problem := check_problem(check, later=later):
+        if problem := check_problem(check, reworded=reworded):
             yield Fault("check", problem)
 
 
-def _proxy_faults(service: NodeService, later: bool) -> Iterator[Fault]:
+def _proxy_faults(service: NodeService, reworded: bool) -> Iterator[Fault]:
     """What is wrong with a proxy, a gateway, or the sidecar that a service asks for."""
-    if problem := service_problems(service, later=later):
+    if problem := service_problems(service, reworded=reworded):
         yield Fault("proxy", problem)
         return
     asked = service.connect.sidecar_service
@@ -87,7 +87,7 @@ def _proxy_faults(service: NodeService, later: bool) -> Iterator[Fault]:
         yield Fault("proxy", str(error))
         return
     for check in sidecar.checks:
-        if problem := check_problem(check, later=later):
+        if problem := check_problem(check, reworded=reworded):
             yield Fault("check", problem)
 
 

@@ -117,7 +117,7 @@ class AgentEndpoints(Handlers):
             Stats={section: dict(values) for section, values in self._actions.stats().items()},
             Meta=dict(who.meta),
         )
-        if self._defaults.presented.later_members:
+        if self._defaults.presented.self_has_build_date:
             value["Config"]["BuildDate"] = NO_BUILD_DATE
         if who.grpc_port > 0 or who.grpc_tls_port > 0:
             xds = value["xDS"] = Ordered(SupportedProxies={"envoy": ENVOY_VERSIONS})

@@ -170,15 +170,17 @@ class AgentServices(Handlers):
         refuse_namespaces(request)
         body = decoded(request, ServiceDefinition)
         refuse_later_fields(body, self._defaults)
-        later = self._defaults.presented.later_errors
-        for fault in faults(body, later=later):
+        reworded = self._defaults.presented.reworded_registration_errors
+        for fault in faults(body, reworded=reworded):
             if fault.about in FAULTS:
                 status, text = FAULTS[fault.about]
-                if fault.about == "proxy" and later:
+                if fault.about == "proxy" and reworded:
                     text = "Validation failed: {text}"
                 raise HTTPError(status, text.format(text=fault.text))
-        if later:
-            _refuse_as_later(body)
+        if self._defaults.presented.rejects_negative_failures:
+            _refuse_negative_failures(checks_of(body))
+        if self._defaults.presented.native_service_needs_port:
+            _refuse_native_without_port(body)
         service, checks = service_of(body), checks_of(body)
         replace_checks = _flag(request, "replace-existing-checks")
         token = secret_of(request.query, request.headers)
@@ -257,7 +259,7 @@ class AgentServices(Handlers):
             raise HTTPError(400, "Missing check name")
         if body.status and body.status not in STATUSES:
             raise HTTPError(400, "Bad check status")
-        if self._defaults.presented.later_errors:
+        if self._defaults.presented.rejects_negative_failures:
             _refuse_negative_failures([body.check_type()])
         check, token = body.check_type(), secret_of(request.query, request.headers)
         state, node = self._registry.state, self._defaults.node_name
@@ -332,7 +334,7 @@ class AgentServices(Handlers):
         if service is None:
             reason = f"ServiceId {identity} not found"
             headers = {"X-Consul-Reason": reason}
-            if _wants_text(request) and self._defaults.presented.later_errors:
+            if _wants_text(request) and self._defaults.presented.plain_text_health_404:
                 return Response(404, reason.encode("utf-8", "surrogateescape"), "text/plain", headers)
             if _wants_text(request):
                 return self._json(reason, request, status=404, headers=headers)
@@ -370,7 +372,9 @@ class AgentServices(Handlers):
         shown = Ordered(
             AggregatedStatus=status,
             Service=service_json(service, self._defaults.datacenter),
-            Checks=[health_check_json(check, later=self._defaults.presented.later_members) for check in checks],
+            Checks=[
+                health_check_json(check, extended=self._defaults.presented.extended_local_checks) for check in checks
+            ],
         )
         return status, shown
 
@@ -410,9 +414,7 @@ class AgentServices(Handlers):
             raise _refused(error, self._defaults) from None
 
 
-def _refuse_as_later(body: ServiceDefinition) -> None:
-    """Raises HTTPError for a definition that only later versions refuse."""
-    _refuse_negative_failures(checks_of(body))
+def _refuse_native_without_port(body: ServiceDefinition) -> None:
     if body.connect is not None and body.connect.native and not (body.port or body.ports or body.socket_path):
         raise HTTPError(400, f"Validation failed: {multi_error([NATIVE_WITHOUT_PORT])}")
 
@@ -424,7 +426,7 @@ def _refuse_negative_failures(checks: Iterable[CheckType]) -> None:
 
 def _refused(error: ValueError, defaults: Defaults) -> HTTPError:
     """The answer to what the registry does not take."""
-    if isinstance(error, NoSidecarPort) and not defaults.presented.later_errors:
+    if isinstance(error, NoSidecarPort) and not defaults.presented.plain_sidecar_port_error:
         return HTTPError(500, f"Invalid SidecarService: {error}", prefixed=True)
     text = str(error)
     return HTTPError(400 if text.startswith("Invalid check: ") else 500, text)

@@ -121,7 +121,7 @@ def check_json(check: HealthCheck) -> HealthCheck:
     return check if check.service_tags is not None else replace(check, service_tags=())
 
 
-def health_check_json(check: HealthCheck, *, later: bool = False) -> Ordered:
+def health_check_json(check: HealthCheck, *, extended: bool = False) -> Ordered:
     """A check inside local health, which has a form of its own: no type, no timing, the definition in full."""
     definition = check.definition
     return Ordered(
@@ -135,7 +135,7 @@ def health_check_json(check: HealthCheck, *, later: bool = False) -> Ordered:
         ServiceName=check.service_name,
         ServiceTags=check.service_tags or None,
         Type="",
-        **({"ExposedPort": check.exposed_port} if later else {}),
+        **({"ExposedPort": check.exposed_port} if extended else {}),
         Definition=Ordered(
             Interval=format_duration(definition.interval),
             Timeout=format_duration(definition.timeout),
@@ -147,9 +147,9 @@ def health_check_json(check: HealthCheck, *, later: bool = False) -> Ordered:
             TLSServerName=definition.tls_server_name,
             TLSSkipVerify=definition.tls_skip_verify,
             TCP=definition.tcp,
-            **({"TCPUseTLS": definition.tcp_use_tls, "UDP": definition.udp} if later else {}),
+            **({"TCPUseTLS": definition.tcp_use_tls, "UDP": definition.udp} if extended else {}),
             GRPC=definition.grpc,
-            **({"OSService": definition.os_service} if later else {}),
+            **({"OSService": definition.os_service} if extended else {}),
             GRPCUseTLS=definition.grpc_use_tls,
         ),
         CreateIndex=check.create_index,

@@ -202,7 +202,7 @@ class Catalog(CachingHandlers):
             else replace(row, service_tags=row.service_tags or (), service_meta=row.service_meta or {})
             for row in translated(reply, place_of(asked), self._defaults).service_nodes or ()
         ]
-        each = later_service_node if self._defaults.presented.later_members else None
+        each = later_service_node if self._defaults.presented.empty_peer_fields else None
         if asked.peer_name:  # servers before Consul 1.13 ignore the name, and send local rows
             rows = [row for row in rows if row.peer_name]
         response = self._answer(request, rows, reply, asked, headers, each)
@@ -240,7 +240,11 @@ class Catalog(CachingHandlers):
         return self._answer(request, reply.services, reply, asked)
 
     def _service(self, service: NodeService) -> object:
-        return later_service(service_json(service)) if self._defaults.presented.later_members else service_json(service)
+        return (
+            later_service(service_json(service))
+            if self._defaults.presented.empty_peer_fields
+            else service_json(service)
+        )
 
     def _datacenter_request(self, request: Request) -> DCSpecificRequest:
         fields = self._read_fields(request, discovery=True)

@@ -84,12 +84,12 @@ def entry_of(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
         derived.append("kind")
     if kind == MESH:
         derived.append("name")
-    if form is ProxyConfigEntry and presented.later_entry_answers:
+    if form is ProxyConfigEntry and presented.ignores_proxy_protocol_key:
         derived.append("protocol")
     value = {name: item for name, item in value.items() if name.lower() not in derived}
     if presented.unset_gateway_keys and kind in (API_GATEWAY, HTTP_ROUTE):
         value = _without_unset(value)
-    entry, unused = mapstructure.decode(form, value, later=presented.later_entries)
+    entry, unused = mapstructure.decode(form, value, newer_fields=presented.later_entries)
     foreign = sorted(name for name in unused if name.replace("_", "").lower() not in INDEXES)
     if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
         foreign += [name for name in value if name.lower() == "protocol"]  # it belongs in `Config`
@@ -111,7 +111,7 @@ def _without_unset(value: Any, depth: int = 0) -> Any:
 
 
 def _invalid(key: str, presented: Presented) -> str:
-    is_namespace = presented.later_entry_answers and key.lower().endswith("namespace")
+    is_namespace = presented.reworded_entry_errors and key.lower().endswith("namespace")
     return f"invalid config key {quote(key)}" + (", namespaces are a consul enterprise feature" if is_namespace else "")
 
 
@@ -125,7 +125,7 @@ def entry_json(entry: ConfigEntry, presented: Presented = DEFAULT) -> Any:
     """An entry as users see it. Consul 1.16 shows two of its later fields even when they are empty."""
     if kind_of(entry) in WITHOUT_KIND:
         return Ordered({"Kind": kind_of(entry), **_ordered(render(entry))})
-    if not presented.later_entry_answers or not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
+    if not presented.empty_entry_fields or not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
         return entry
     shown = _ordered(render(entry))
     if isinstance(entry, ProxyConfigEntry):

@@ -57,7 +57,7 @@ class Connect(ServerHandlers):
         asked = DiscoveryChainRequest(
             name=name,
             evaluate_in_datacenter=request.query.get("compile-dc"),
-            evaluate_in_partition="default" if self._defaults.presented.later_entry_answers else None,
+            evaluate_in_partition="default" if self._defaults.presented.chains_name_partition else None,
             **fields,
         )
         if request.method == "POST":
@@ -91,7 +91,7 @@ class Connect(ServerHandlers):
         # The state comes before what is said of the answer.
         shown = Ordered(State=reply.state)
         shown.update((name, value) for name, value in render(reply).items() if name != "State")
-        if self._defaults.presented.later_members:
+        if self._defaults.presented.filtered_by_acls_field:
             shown["ResultsFilteredByACLs"] = False
         return self._json(shown, request, meta_headers(reply))
 

@@ -125,7 +125,7 @@ class Health(CachingHandlers):
         headers = {**meta_headers(reply, asked), **more}
         nodes = of_peer(reply.nodes or (), asked.peer_name)
         passing, pretty = _passing(request, headers), self._defaults.pretty or "pretty" in request.query
-        each = _later_instance_json if self._defaults.presented.later_members else _instance_json
+        each = _later_instance_json if self._defaults.presented.empty_peer_fields else _instance_json
         if len(nodes) > LARGE or rendering is None:
             rows = await paced(only_passing(nodes)) if passing else nodes
             return json_response(rows, request, headers=headers, pretty=pretty, each=each)

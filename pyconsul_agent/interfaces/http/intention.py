@@ -71,14 +71,14 @@ class Intentions(ServerHandlers):
         _required(request, "name")
         given = request.query.all("name")
         names = [_name_of("name", text, self._defaults, "match entry") for text in given]
-        partition = NAMESPACE if self._defaults.presented.later_entry_answers else None
+        partition = NAMESPACE if self._defaults.presented.intention_matches_name_peer else None
         entries = tuple(
             IntentionMatchEntry(partition=partition, namespace=NAMESPACE, name=name, knows_header_fields=True)
             for name in names
         )
         asked = IntentionQueryRequest(match=IntentionQueryMatch(type=by, entries=entries), **fields)
         reply = await read(self._caller, INTENTION_MATCH, asked)
-        none = None if self._defaults.presented.later_members else ()  # compat: `null` in 1.10 too
+        none = None if self._defaults.presented.empty_intention_match_is_null else ()  # compat: `null` in 1.10 too
         rows = {text: found or none for text, found in zip(given, reply.matches or (), strict=False)}
         headers = meta_headers(reply, asked)
         if asked.use_cache:
@@ -120,7 +120,9 @@ class Intentions(ServerHandlers):
         identity = name_in_path(request, PREFIX, NOT_FOUND, 404)
         asked = IntentionQueryRequest(intention_id=identity, **fields)
         # compat: 1.16 compares the whole text, so an error that another server has passed on stays a 500.
-        return self._one(request, await self._get(asked, whole_text=self._defaults.presented.later_errors))
+        return self._one(
+            request, await self._get(asked, whole_text=self._defaults.presented.forwarded_unknown_intention_500)
+        )
 
     async def _get(self, asked: IntentionQueryRequest, *, whole_text: bool = False) -> IndexedIntentions:
         try:
@@ -147,7 +149,7 @@ class Intentions(ServerHandlers):
             row = _body(request)
         except ValueError as error:
             raise HTTPError(500, f"Failed to decode request body: {error}") from None
-        if not row.destination_name and self._defaults.presented.later_errors:
+        if not row.destination_name and self._defaults.presented.intention_needs_destination:
             raise PermissionDenied  # compat: nobody may write an intention without a destination
         identity = await self._apply(request, "create", _plain_names(row))
         return self._json(Ordered(ID=identity), request)
@@ -227,7 +229,7 @@ def _name_of(parameter: str, text: str, defaults: Defaults, subject: str) -> str
 
     An error calls the name `subject`; without one, it names the field of the intention.
     """
-    if defaults.presented.later_errors and text.count("/") > 1:
+    if defaults.presented.three_part_intention_names and text.count("/") > 1:
         if text.count("/") > 2:
             raise HTTPError(500, f"{parameter} {quote(text)} is invalid: input can contain at most two '/'")
         partition, namespace, name = text.split("/")

@@ -172,7 +172,7 @@ class KV:
             if (
                 operation == "lock"
                 and session
-                and self._defaults.presented.later_errors
+                and self._defaults.presented.lock_needs_session_uuid
                 and not UUID.fullmatch(session)
             ):
                 raise HTTPError(500, f"raft apply failed: invalid session {quote(session)}")

@@ -13,6 +13,7 @@ from pyconsul_agent.interfaces.http.profiles import Profiles
 from pyconsul_agent.interfaces.http.server.gate import Gate
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response, text_response
 from pyconsul_agent.interfaces.http.ui_files import HTML, UIFiles
+from pyconsul_agent.version import REFERENCE, Presented
 
 ROBOTS = b"# http://www.robotstxt.org\nUser-agent: *\nDisallow: /\n"
 UI_OFF = (
@@ -34,10 +35,10 @@ class NonAPIPaths:
         profiles: Profiles | None = None,
         gate: Gate | None = None,
         *,
-        later_errors: bool = False,
+        presented: Presented = REFERENCE,
     ) -> None:
         """`gate` None: ACLs are off, and whoever can connect may have profiles if there are any."""
-        self._later_errors = later_errors
+        self._presented = presented
         self._ui = ui
         self._profiles = profiles
         self._gate = gate
@@ -48,7 +49,7 @@ class NonAPIPaths:
 
     async def __call__(self, request: Request) -> Response | None:
         response = await self._answer(request)
-        if response is None and self._later_errors:
+        if response is None and self._presented.explains_unknown_paths:
             return text_response(UNKNOWN_ROUTE if "/v1/" in request.path else UNKNOWN_PATH, status=404)
         return response
 
@@ -57,7 +58,7 @@ class NonAPIPaths:
         if path.startswith("/debug/pprof/"):
             return await self._debug(request)
         ui = self._ui
-        if ui is None and self._later_errors:
+        if ui is None and self._presented.explains_unknown_paths:
             return text_response(LATER_ROOT) if path == "/" else None
         if ui is None:
             if path == "/":
@@ -74,7 +75,7 @@ class NonAPIPaths:
 
     async def _debug(self, request: Request) -> Response:
         if self._profiles is None:
-            response = Response(404) if self._later_errors else text_response(ACLS_OFF, status=401)
+            response = Response(404) if self._presented.disabled_profiles_404 else text_response(ACLS_OFF, status=401)
         elif self._gate is not None and not await self._gate.admits(PROFILES, request):
             response = Response(403)
         else:

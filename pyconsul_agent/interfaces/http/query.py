@@ -116,10 +116,10 @@ class PreparedQueries(CachingHandlers):
         nodes = translated(reply, place_of(reply), self._defaults).nodes or ()
         shown = Ordered(
             Service=reply.service,
-            Nodes=[later_instance(each) for each in nodes] if self._defaults.presented.later_members else nodes,
+            Nodes=[later_instance(each) for each in nodes] if self._defaults.presented.empty_peer_fields else nodes,
             DNS=reply.dns,
             Datacenter=reply.datacenter,
-            **({"PeerName": reply.peer_name} if self._defaults.presented.later_members or reply.peer_name else {}),
+            **({"PeerName": reply.peer_name} if self._defaults.presented.empty_peer_fields or reply.peer_name else {}),
             Failovers=reply.failovers,
             **_meta(reply, asked, self._defaults),
         )
@@ -156,11 +156,11 @@ class PreparedQueries(CachingHandlers):
 
     def _not_found(self, error: HTTPError) -> HTTPError:
         """The error as a 404 if it says that there is no such query."""
-        headers = error.headers if self._defaults.presented.later_errors else None
+        headers = error.headers if self._defaults.presented.unknown_query_has_headers else None
         return HTTPError(404, error.text, headers=headers) if isinstance(error.__cause__, UnknownQuery) else error
 
     def _query(self, query: PreparedQuery) -> object:
-        return later_query(query) if self._defaults.presented.later_members else query
+        return later_query(query) if self._defaults.presented.empty_peer_fields else query
 
     async def _apply(self, request: Request, operation: str, query: PreparedQuery) -> str:
         asked = PreparedQueryRequest(op=operation, query=query, **self._write_fields(request))
@@ -194,5 +194,9 @@ def _meta(reply: QueryMeta, asked: QueryOptions, defaults: Defaults) -> dict[str
         "ConsistencyLevel": effective_consistency(asked),
         "NotModified": reply.not_modified,
         "Backend": reply.backend,
-        **({"ResultsFilteredByACLs": reply.results_filtered_by_acls} if defaults.presented.later_members else {}),
+        **(
+            {"ResultsFilteredByACLs": reply.results_filtered_by_acls}
+            if defaults.presented.filtered_by_acls_field
+            else {}
+        ),
     }

@@ -105,7 +105,11 @@ class Sessions(ServerHandlers):
 
     def _looked_up(self, identity: str) -> str:
         """In later versions an ID that is no UUID is not an error: it stands for a session that does not exist."""
-        return NO_SESSION if self._defaults.presented.later_errors and not UUID.fullmatch(identity) else identity
+        return (
+            NO_SESSION
+            if self._defaults.presented.malformed_session_id_is_unknown and not UUID.fullmatch(identity)
+            else identity
+        )
 
     def _listed(self, request: Request, reply: Any) -> Response:
         headers = meta_headers(reply)

@@ -93,7 +93,11 @@ class Transactions:
             return self._answer(request, shown, {})
         fields = read_fields(request, self._defaults)
         read = await self._caller.call(TXN_READ, TxnReadRequest(ops=ops, **fields))
-        if self._defaults.presented.later_errors and read.errors and read.errors[0].what.startswith(UNREAD):
+        if (
+            self._defaults.presented.rejected_txn_read_has_no_meta
+            and read.errors
+            and read.errors[0].what.startswith(UNREAD)
+        ):
             read = replace(read, index=0, known_leader=False)
         shown = Ordered(
             Results=await self._results(read),
@@ -105,7 +109,7 @@ class Transactions:
             NotModified=read.not_modified,
             Backend=read.backend,
         )
-        if self._defaults.presented.later_members:
+        if self._defaults.presented.filtered_by_acls_field:
             shown["ResultsFilteredByACLs"] = read.results_filtered_by_acls
         headers = {
             "X-Consul-Knownleader": "true" if read.known_leader else "false",
@@ -115,7 +119,7 @@ class Transactions:
 
     async def _results(self, reply: TxnResponse | TxnReadResponse) -> list[TxnResult] | None:
         """Each result under the name of its kind; null when the transaction failed."""
-        shown = partial(_result, self._defaults.presented.later_members)
+        shown = partial(_result, self._defaults.presented.empty_peer_fields)
         return None if reply.errors else await paced(mapped(reply.results or (), shown))
 
     def _answer(self, request: Request, shown: Ordered, headers: dict[str, str]) -> Response:
@@ -180,11 +184,11 @@ def _one(body: OpBody, datacenter: str) -> TxnOp:
     return TxnOp(check=body.check)
 
 
-def _result(later: bool, result: TxnResult) -> TxnResult:
+def _result(empty_peer_fields: bool, result: TxnResult) -> TxnResult:
     """The result as it is shown."""
     if result.kv is not None and result.kv.value == b"":
         return TxnResult(kv=replace(result.kv, value=None))
-    if not later or result.service is None:
+    if not empty_peer_fields or result.service is None:
         return result
     shown: Any = later_service(result.service)  # JSON that is ready, in the place of the struct
     return replace(result, service=shown)

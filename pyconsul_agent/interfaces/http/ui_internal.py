@@ -65,7 +65,7 @@ class InternalUI(ServerHandlers):
         super().__init__(delegate, defaults)
         self._ui_enabled = ui_enabled
         self._delegate = delegate
-        self._later = defaults.presented.later_members
+        self._empty_peer_fields = defaults.presented.empty_peer_fields
         self._domains = domains
 
     def routes(self) -> list[Route]:
@@ -199,7 +199,7 @@ class InternalUI(ServerHandlers):
         raise HTTPError(404, "Metrics proxy is not enabled" if self._ui_enabled else "UI is not enabled")
 
     def _node(self, row: NodeInfo) -> object:
-        return later_node_info(node_json(row)) if self._later else node_json(row)
+        return later_node_info(node_json(row)) if self._empty_peer_fields else node_json(row)
 
     def _fields(self, request: Request) -> ReadFields:
         refuse_namespaces(request)
@@ -336,7 +336,11 @@ def _summary(
         ChecksCritical=counts["critical"],
         GatewayConfig={},
         TransparentProxy={row.service.proxy.mode for row in proxies if row.service is not None} == {"transparent"},
-        **({"ConnectNative": any(each.connect.native for each in services)} if presented.later_members else {}),
+        **(
+            {"ConnectNative": any(each.connect.native for each in services)}
+            if presented.summary_has_connect_native
+            else {}
+        ),
         ConnectedWithProxy=bool(proxies),
         ConnectedWithGateway=False,
     )

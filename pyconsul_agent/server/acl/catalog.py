@@ -25,7 +25,7 @@ def allow_stored(authorizer: Authorizer, service: str, asked_as: str = "") -> No
 
 
 def judge_registration(
-    store: Store, authorizer: Authorizer, request: RegisterRequest, *, later: bool = False
+    store: Store, authorizer: Authorizer, request: RegisterRequest, *, reworded: bool = False
 ) -> RegisterRequest:
     """The node if it changes or comes alone, the service and what it was, and each check by what it checks.
 
@@ -42,7 +42,7 @@ def judge_registration(
         if check.node != request.node:
             raise RPCError(f"Node '{check.node}' for check '{check.check_id}' doesn't match register request node "
                            f"'{request.node}'")  # fmt: skip
-        judge_check(store, authorizer, check, service, later=later)
+        judge_check(store, authorizer, check, service, reworded=reworded)
     return request if _writes_node(store, authorizer, request.node) else replace(request, skip_node_update=True)
 
 
@@ -104,7 +104,7 @@ def _approved(store: Store, service: NodeService, known: ServiceRow | None) -> I
 
 
 def judge_check(
-    store: Store, authorizer: Authorizer, check: HealthCheck, service: NodeService | None, *, later: bool = False
+    store: Store, authorizer: Authorizer, check: HealthCheck, service: NodeService | None, *, reworded: bool = False
 ) -> None:
     """The service that it checks, which may come with it (`service`), else the node.
 
@@ -122,19 +122,19 @@ def judge_check(
     if service is None or service.id != check.service_id:
         row = store.tables.services.get(service_key(check.node, check.service_id))
         if row is None:
-            word = " ID" if later else ""  # compat: the wording of later versions
+            word = " ID" if reworded else ""  # compat: the wording of later versions
             raise RPCError(f"Unknown service{word} '{check.service_id}' for check{word} '{check.check_id}'")
         service = row.service
     allow_stored(authorizer, service.service, check.service_id)
 
 
 def judge_deregistration(
-    store: Store, authorizer: Authorizer, request: DeregisterRequest, *, later: bool = False
+    store: Store, authorizer: Authorizer, request: DeregisterRequest, *, reworded: bool = False
 ) -> None:
     """Who may write the node may remove all that is on it; else the service counts."""
     if _writes_node(store, authorizer, request.node):
         return
-    word = " ID" if later else ""
+    word = " ID" if reworded else ""
     if request.service_id:
         row = store.tables.services.get(service_key(request.node, request.service_id))
         if row is None:

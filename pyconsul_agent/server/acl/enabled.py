@@ -123,5 +123,5 @@ def _resolver(core: Core, remote: Remote, settings: ACLSettings, place: Place, l
         store, core.tokens, authorizers, log,
         datacenter=config.datacenter, node_name=config.node_name, wall_ns=clock.wall_ns,
         patience_s=config.hold_timeout_s, elsewhere=elsewhere, has_tokens=place.has_tokens,
-        leader_has_acls_off=leader_has_acls_off, names_bootstrap=config.presented.later_errors,
+        leader_has_acls_off=leader_has_acls_off, names_bootstrap=config.presented.names_missing_bootstrap,
     )  # fmt: skip

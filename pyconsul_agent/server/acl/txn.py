@@ -20,10 +20,10 @@ DELETES = frozenset({"delete", "delete-cas"})
 class TxnJudge:
     """Judges the operations of one transaction, in their order."""
 
-    def __init__(self, store: Store, authorizer: Authorizer, *, later: bool = False) -> None:
+    def __init__(self, store: Store, authorizer: Authorizer, *, reworded: bool = False) -> None:
         self._store = store
         self._by = authorizer
-        self._later = later
+        self._reworded = reworded
         self._written: dict[bytes, NodeService] = {}
         """Services that earlier operations register: later ones may bring their checks."""
 
@@ -97,4 +97,4 @@ class TxnJudge:
                 allow_stored(self._by, check.service_name, check.service_name)  # a lacking right is named first
                 if self._by.service_write_all():  # whatever gets this ID meanwhile may be written: the state decides
                     service = NodeService(id=check.service_id, service=check.service_name)
-            judge_check(self._store, self._by, check, service, later=self._later)
+            judge_check(self._store, self._by, check, service, reworded=self._reworded)

@@ -63,7 +63,7 @@ class Authority:
         self._tables = tables
         self._primary = primary
         self._http = http
-        defaults = LATER_DEFAULTS if config.presented.later_members else {}
+        defaults = LATER_DEFAULTS if config.presented.extended_ca_defaults else {}
         self._initial = lambda: initial_configuration(config.ca_provider, {**defaults, **config.ca_config}, env.files)
         self._own_block = config.ca_config
         self._vaults: deque[VaultAPI] = deque(maxlen=2)

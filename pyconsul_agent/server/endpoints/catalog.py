@@ -67,16 +67,16 @@ def check_node(name: str, node_id: str) -> None:
             raise RPCError(f"Bad node ID: {problem}")
 
 
-def checked_service(service: NodeService, *, later: bool = False) -> NodeService:
+def checked_service(service: NodeService, *, reworded: bool = False) -> NodeService:
     """The service with its ID and default port filled in. Raises RPCError."""
     if service.ports:
         if problem := ports_problem(service.ports, service.port):
             raise RPCError(problem)
         service = replace(service, port=default_port(service.ports))
-    if problem := service_problems(service, later=later):
+    if problem := service_problems(service, reworded=reworded):
         raise RPCError(problem)
     if service.id and not service.service:
-        when = "(Service.Service) when service ID is provided" if later else "with ID"
+        when = "(Service.Service) when service ID is provided" if reworded else "with ID"
         raise RPCError(f"Must provide service name {when}")
     if _is_any_address(service.address):
         raise RPCError("Invalid service address")
@@ -100,7 +100,7 @@ def check_service_meta(store: Store, node: str, service: NodeService, prefix: st
 
 def check_native_port(store: Store, gate: VersionGate, node: str, service: NodeService) -> None:
     """Raises RPCError for a native service without a port, as later versions do. One that is stored so may stay."""
-    if gate.presented.later_errors and (problem := native_problem(service)):
+    if gate.presented.native_service_needs_port and (problem := native_problem(service)):
         stored = store.tables.services.get(service_key(node, service.id))
         if stored is None or not native_problem(stored.service):
             raise RPCError(problem)
@@ -145,14 +145,14 @@ def check_type(check: HealthCheck) -> str:
     return "h2ping" if definition.h2ping and definition.interval > 0 else ""
 
 
-def checked_registration(request: RegisterRequest, *, later: bool = False) -> RegisterRequest:
+def checked_registration(request: RegisterRequest, *, reworded: bool = False) -> RegisterRequest:
     """The request as it may go into the log. Raises RPCError."""
     if imports.peers_named(request):
         raise RPCError(IMPORTS_ARE_READ_ONLY)
     check_node(request.node, request.id)
     if not request.address and not request.skip_node_update:
         raise RPCError("Must provide address if SkipNodeUpdate is not set")
-    service = None if request.service is None else checked_service(request.service, later=later)
+    service = None if request.service is None else checked_service(request.service, reworded=reworded)
     checks = (request.checks or ()) + ((request.check,) if request.check else ())
     done = tuple(checked_check(check if check.node else replace(check, node=request.node)) for check in checks)
     for check in done:
@@ -199,15 +199,15 @@ class Catalog(StoreFamily):
     async def register(self, request: RegisterRequest, *, who: ResolvedToken) -> Empty:
         """Write a node with what comes with it."""
         given = (*(request.checks or ()), *((request.check,) if request.check else ()))
-        later = self._gate.presented.later_errors
-        request = checked_registration(as_presented(request, self._gate), later=later)
+        reworded = self._gate.presented.reworded_registration_errors
+        request = checked_registration(as_presented(request, self._gate), reworded=reworded)
         if (meta := with_marks(self._store, request.node, request.node_meta)) is not request.node_meta:
             request = replace(request, node_meta=meta)
         if request.service is not None:
             check_native_port(self._store, self._gate, request.node, request.service)
-        if who is not UNRESTRICTED or later:
-            request = judge_registration(self._store, who.authorizer, request, later=later)
-        if later:
+        if who is not UNRESTRICTED or self._gate.presented.validates_checks_without_acls:
+            request = judge_registration(self._store, who.authorizer, request, reworded=reworded)
+        if self._gate.presented.check_service_id_is_case_sensitive:
             _check_spelling(self._store, request)
         if request.service is not None:
             check_service_meta(self._store, request.node, request.service, "failed inserting service: ")
@@ -222,7 +222,9 @@ class Catalog(StoreFamily):
             raise RPCError("Must provide node")
         if request.peer_name:
             raise RPCError(IMPORTS_ARE_READ_ONLY)
-        judge_deregistration(self._store, who.authorizer, request, later=self._gate.presented.later_errors)
+        judge_deregistration(
+            self._store, who.authorizer, request, reworded=self._gate.presented.reworded_registration_errors
+        )
         for check in blocking_checks(self._store, self._gate, request.node, request.service_id):
             first = replace(request, service_id="", check_id=check.check_id)
             await propose(self._proposer, CommandType.DEREGISTER, first)
@@ -350,7 +352,7 @@ class Catalog(StoreFamily):
         if not request.service_name:
             raise RPCError("Must provide service name")
         index, rows = catalog.gateway_services(store, watch, request.service_name)
-        if not self._gate.presented.later_members:
+        if not self._gate.presented.gateway_service_kind:
             rows = [replace(row, service_kind="") if row.service_kind == gateway.SERVICE else row for row in rows]
         none = () if self._gate.presented.complete_empty_answers else None
         return IndexedGatewayServices(index=index, services=tuple(rows) or none)

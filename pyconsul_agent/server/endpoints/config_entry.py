@@ -171,7 +171,7 @@ class ConfigEntries(StoreFamily):
 
     def _hashed(self, entry: ConfigEntry) -> ConfigEntry:
         """The entry with a `Hash`, if the presented version has one. Intentions lose theirs when one is changed."""
-        if entry.hash or not self._gate.presented.later_entry_answers:
+        if entry.hash or not self._gate.presented.entries_have_hash:
             return entry
         from pyconsul_agent.wire.go.hashstructure import of_value
 

@@ -70,7 +70,7 @@ class DiscoveryChains(StoreFamily):
                 mesh_gateway=request.override_mesh_gateway.mode,
                 protocol=request.override_protocol,
                 connect_timeout=request.override_connect_timeout,
-                later=request.evaluate_in_partition is not None,
+                with_partitions=request.evaluate_in_partition is not None,
                 used_in=self._datacenter,
             )
             try:

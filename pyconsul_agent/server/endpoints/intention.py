@@ -196,7 +196,7 @@ class Intentions(StoreFamily):
         if field and (problem := self._gate.refusal("later_mesh_fields", field)):
             raise RPCError(problem)
         if request.op == "create":
-            if self._gate.presented.later_entry_answers and not row.destination_name:
+            if self._gate.presented.intention_rpc_needs_destination and not row.destination_name:
                 raise PermissionDenied  # compat: 1.16 lets nobody write an intention without a destination
             mutation = self._creation(row)
         elif request.op == "update":
@@ -262,8 +262,8 @@ class Intentions(StoreFamily):
         if known is None:
             raise RPCError(f"Cannot modify non-existent intention: '{row.id}'")
         if row.destination_name != known.destination_name:
-            later = self._gate.presented.later_errors
-            fields = "Destination partition/namespace/name" if later else "DestinationNS or DestinationName"
+            names_partition = self._gate.presented.intention_errors_name_partition
+            fields = "Destination partition/namespace/name" if names_partition else "DestinationNS or DestinationName"
             raise RPCError(f"Cannot modify {fields} for an intention once it exists.")
         # The state keeps the time of creation that it has.
         now = self._now()

@@ -37,11 +37,16 @@ class Internal(StoreFamily):
     """`user_event(name, payload)` gossips a serf event; it raises ValueError when that is too large."""
 
     def __init__(
-        self, store: Store, blocking: Blocking, user_event: Callable[[str, bytes], None], *, later_errors: bool = False
+        self,
+        store: Store,
+        blocking: Blocking,
+        user_event: Callable[[str, bytes], None],
+        *,
+        error_omits_segment: bool = False,
     ) -> None:
         super().__init__(store, blocking)
         self._user_event = user_event
-        self._later_errors = later_errors
+        self._error_omits_segment = error_omits_segment
 
     @serves(methods.INTERNAL_EVENT_FIRE)
     async def event_fire(self, request: EventFireRequest) -> EventFireResponse:
@@ -49,7 +54,7 @@ class Internal(StoreFamily):
         try:
             self._user_event(EVENT_PREFIX + request.name, request.payload or b"")
         except ValueError as error:
-            if self._later_errors:
+            if self._error_omits_segment:
                 raise RPCError(f"error broadcasting event: {error}") from error
             raise RPCError(multi_error([f'error broadcasting event to segment "": {error}'])) from error
         return self._blocking.finish(EventFireResponse())

@@ -142,7 +142,7 @@ class Txn:
         if asked.errors:
             refusal = TxnReadResponse(results=None, errors=asked.errors)
             # compat: later versions say nothing of index and leader when the state was not read.
-            return refusal if self._gate.presented.later_errors else self._blocking.finish(refusal)
+            return refusal if self._gate.presented.rejected_txn_read_has_no_meta else self._blocking.finish(refusal)
         return self._blocking.finish(await asked.reply(TxnReadResponse, self._tried(asked)))
 
     def _tried(self, asked: _Checked) -> transactions.Outcome:
@@ -154,8 +154,8 @@ class Txn:
             txn.abort()
 
     def _checked(self, ops: Sequence[TxnOp], who: ResolvedToken, *, read: bool = False) -> _Checked:
-        later = self._gate.presented.later_errors
-        judge = None if who is UNRESTRICTED else TxnJudge(self._store, who.authorizer, later=later)
+        reworded = self._gate.presented.reworded_registration_errors
+        judge = None if who is UNRESTRICTED else TxnJudge(self._store, who.authorizer, reworded=reworded)
         done, places, errors = [], [], []
         for place, op in enumerate(ops):
             try:
@@ -184,11 +184,15 @@ class Txn:
         """The operation as it may go into the log. Raises RPCError."""
         if op.kv is not None:
             check_entry(op.kv.verb, op.kv.dir_ent)
-            is_later = op.kv.verb == transactions.GET_OR_EMPTY
-            too_new = is_later and not self._gate.presented.get_or_empty
+            is_get_or_empty = op.kv.verb == transactions.GET_OR_EMPTY
+            too_new = is_get_or_empty and not self._gate.presented.get_or_empty
             if too_new or (read and op.kv.verb in _KV_WRITES):
                 raise RPCError(f'unknown KV verb "{op.kv.verb}"')
-            if is_later and not read and (problem := self._gate.refusal("get_or_empty", "get-or-empty beside writes")):
+            if (
+                is_get_or_empty
+                and not read
+                and (problem := self._gate.refusal("get_or_empty", "get-or-empty beside writes"))
+            ):
                 raise RPCError(problem)
             return op
         if peer_of_op(op):
@@ -206,7 +210,7 @@ class Txn:
         elif op.node is not None and not read and op.node.node.id and node_id_problem(op.node.node.id):
             raise RPCError(f'node "{op.node.node.node}" doesn\'t exist')  # Consul would find it by a prefix of its ID
         elif op.service is not None and op.service.verb != "get":
-            service = checked_service(op.service.service, later=self._gate.presented.later_errors)
+            service = checked_service(op.service.service, reworded=self._gate.presented.reworded_registration_errors)
             if op.service.verb not in DELETES:
                 check_native_port(self._store, self._gate, op.service.node, service)
                 check_service_meta(self._store, op.service.node, service)

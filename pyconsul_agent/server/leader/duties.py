@@ -134,7 +134,7 @@ def make_leader_loop(
             ("API gateways", partial(_control_api_gateways, core, VersionGate(config.presented, servers))),
             ("external checks", partial(_watch_external_checks, core, VersionGate(config.presented, servers))),
         ),
-        later=(*methods.federation.duties(), ("intentions", migration.run), ("features", features.run)),
+        after_reconciling=(*methods.federation.duties(), ("intentions", migration.run), ("features", features.run)),
         measure=meter,
     )  # fmt: skip
     return loop

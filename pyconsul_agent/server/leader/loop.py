@@ -39,7 +39,7 @@ class Duty(Protocol):
 class LeaderLoop:
     """Starts and stops the duties. `establish` is done once per leadership, before consistent reads are allowed.
 
-    `later` are duties that begin when the members have been reconciled, so that what they write follows the servers'
+    The duties in `after_reconciling` start once the members are reconciled, so that their writes follow the servers'
     own registrations, as Consul's does.
     """
 
@@ -54,7 +54,7 @@ class LeaderLoop:
         establish: Sequence[Callable[[], Awaitable[None]]],
         duties: Sequence[tuple[str, Duty]],
         measure: Measure = unmeasured,
-        later: Sequence[tuple[str, Duty]] = (),
+        after_reconciling: Sequence[tuple[str, Duty]] = (),
         on_ready: Callable[[], None] = lambda: None,
         on_lost: Callable[[], None] = lambda: None,
     ) -> None:
@@ -66,7 +66,7 @@ class LeaderLoop:
         self._establish = establish
         self._duties = duties
         self._measure = measure
-        self._later = later
+        self._after_reconciling = after_reconciling
         self._later_due = False
         self._on_ready = on_ready
         self._on_lost = on_lost
@@ -182,7 +182,7 @@ class LeaderLoop:
     def _begin_later(self) -> None:
         if self._later_due:
             self._later_due = False
-            self._begin(self._later)
+            self._begin(self._after_reconciling)
 
     async def _reassert(self) -> None:
         """End the duties and establish them again; the state below them is another one."""

@@ -41,16 +41,16 @@ class Decoded:
         self.errors: list[str] = []
 
 
-def decode(form: type[T], value: object, *, later: bool = True) -> tuple[T, list[str]]:
+def decode(form: type[T], value: object, *, newer_fields: bool = True) -> tuple[T, list[str]]:
     """A struct from plain values (as JSON gives them), and the keys that were not used.
 
-    Without `later`, those include the fields that Consul 1.10 does not have.
+    Without `newer_fields`, those include the fields that Consul 1.10 does not have.
 
     Raises ValueError with the original's words.
     """
     outcome = Decoded()
     try:
-        result = _Decoder(outcome, _WEAK if later else _WEAK_REFERENCE).struct(form, value, "", 0)
+        result = _Decoder(outcome, _WEAK if newer_fields else _WEAK_REFERENCE).struct(form, value, "", 0)
     except _Problems as error:
         raise ValueError(str(error)) from None
     if outcome.errors:
@@ -95,12 +95,12 @@ def _folded(name: str) -> str:
 
 
 @cache
-def _go_fields(form: type, later: bool = True) -> dict[str, _Field]:
+def _go_fields(form: type, newer_fields: bool = True) -> dict[str, _Field]:
     hints = typing.get_type_hints(form)
     return {
         _folded(field.metadata["wire"]): _Field(field.name, field.metadata["wire"], hints[field.name])
         for field in fields(form)
-        if field.metadata["wire"] and (later or not field.metadata.get("own"))
+        if field.metadata["wire"] and (newer_fields or not field.metadata.get("own"))
     } | {
         _folded(field.metadata["alias"]): _Field(field.name, field.metadata["wire"], hints[field.name])
         for field in fields(form)
@@ -351,7 +351,7 @@ _WEAK = _Rules(
     opaque=anything,
     unset=lambda form: {},
 )
-_WEAK_REFERENCE = _WEAK._replace(fields=lambda form: _go_fields(form, later=False))
+_WEAK_REFERENCE = _WEAK._replace(fields=lambda form: _go_fields(form, newer_fields=False))
 
 
 # --- the types of files -------------------------------------------------------------------------------------------

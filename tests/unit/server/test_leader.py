@@ -129,7 +129,7 @@ def test_later_duties_begin_after_the_members_were_reconciled_and_anew_after_a_r
     async def main():
         loop = LeaderLoop(
             Proposer(), Reconciling(), Recorder(), members=list, announce=lambda: None, establish=(),
-            duties=(duty("early"),), later=(duty("late"),),
+            duties=(duty("early"),), after_reconciling=(duty("late"),),
         )  # fmt: skip
         loop.leadership(True, 2)
         await asyncio.sleep(100.0)

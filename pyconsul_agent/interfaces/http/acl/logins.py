@@ -31,7 +31,7 @@ class Logins(ServerHandlers):
     async def logout(self, request: Request) -> Response:
         """Give the token of a login back."""
         secret = token_of(request, self._defaults)
-        if not secret and self._defaults.presented.later_errors:
+        if not secret and self._defaults.presented.logout_without_token_401:
             raise HTTPError(401, "Supplied token does not exist")
         if not secret:
             raise TokenNotFound

@@ -94,7 +94,7 @@ class ReadOnlyRoutes(ServerHandlers):
         asked = DCSpecificRequest(datacenter=datacenter_of(request, self._defaults))
         status = await self._caller.call(methods.REPLICATION_STATUS, asked)
         shown = Ordered(render(replace(status, last_error_message="")))
-        if self._defaults.presented.later_members:
+        if self._defaults.presented.replication_error_message:
             shown["LastErrorMessage"] = status.last_error_message
         return self._json(shown, request)
 

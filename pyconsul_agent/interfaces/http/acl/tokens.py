@@ -61,7 +61,7 @@ class Tokens(ServerHandlers):
     async def all(self, request: Request) -> Response:
         """Every token, or those of a policy, a role, an auth method or a service."""
         query = request.query
-        if self._defaults.presented.later_errors and sum(bool(query.get(name)) for name in FILTERS) > 1:
+        if self._defaults.presented.token_list_takes_one_filter and sum(bool(query.get(name)) for name in FILTERS) > 1:
             text = "can only filter by one of policy, role, serviceName, or methodName at a time"
             raise HTTPError(500, text, headers=meta_headers(QueryMeta()))
         asked = ACLTokenListRequest(
@@ -93,7 +93,7 @@ class Tokens(ServerHandlers):
             **read_fields(request, self._defaults),
         )
         reply = await read(self._caller, methods.TOKEN_READ, asked)
-        if reply.token is None and self._defaults.presented.later_errors:
+        if reply.token is None and self._defaults.presented.unknown_token_is_error:
             raise HTTPError(403, f"token does not exist: {TokenNotFound()}", headers=meta_headers(QueryMeta()))
         if reply.token is None:
             raise HTTPError(403, str(TokenNotFound()), headers=meta_headers(reply))
@@ -164,5 +164,5 @@ def _is_of_service(token: ACLTokenListStub, name: str) -> bool:
 
 def accessor_in_path(request: Request, prefix: str, defaults: Defaults) -> str:
     """The token's accessor behind `prefix`. Raises HTTPError."""
-    missing = "Missing token AccessorID" if defaults.presented.later_errors else "Missing token ID"
+    missing = "Missing token AccessorID" if defaults.presented.reworded_acl_errors else "Missing token ID"
     return name_in_path(request, prefix, missing, prefixed=True)

@@ -11,6 +11,7 @@ from pyconsul_agent.interfaces.http.server.message import TEXT, Query, Request, 
 from pyconsul_agent.interfaces.http.server.pipeline import Target
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration, seconds
+from pyconsul_agent.version import REFERENCE, Presented
 from pyconsul_agent.wire.read_shortcuts import KeptReply
 
 STREAMED_BYTES_MAX = 1 << 34
@@ -194,9 +195,9 @@ def taken_whole(target: Target | Response, length: int) -> bool:
     return limit is not None and length <= limit
 
 
-def body_too_large(size: int, limit: int, setting: str, *, later: bool = False) -> Response:
+def body_too_large(size: int, limit: int, setting: str, presented: Presented = REFERENCE) -> Response:
     """Return the response to a body that exceeds the limit configured by `setting`."""
-    page = "config/config-files" if later else "options.html"
+    page = "config/config-files" if presented.body_limit_links_config_files else "options.html"
     response = text_response(
         f"Request body({size} bytes) too large, max size: {limit} bytes. "
         f"See https://www.consul.io/docs/agent/{page}#{setting}.",

@@ -188,9 +188,9 @@ class HTTPError(Exception):
         self.headers = headers or {}
         self.prefixed = prefixed
 
-    def response(self, *, later: bool) -> Response:
-        """The answer that it stands for. `later` versions have no prefix."""
-        text = f"Bad request: {self.text}" if self.prefixed and not later else self.text
+    def response(self, *, omit_prefix: bool) -> Response:
+        """Return the response for this error. See `Presented.no_bad_request_prefix`."""
+        text = f"Bad request: {self.text}" if self.prefixed and not omit_prefix else self.text
         return text_response(text, status=self.status, headers=self.headers)
 
 

@@ -113,7 +113,7 @@ class Pipeline:
         self.now = now
         self._table = table
         self._rules = rules
-        self.later_errors = rules.presented.later_errors
+        self.presented = rules.presented
         self._log = log
         self._fallback = fallback
         self._write_networks = [ipaddress.ip_network(text, strict=False) for text in rules.allow_write_from]
@@ -307,7 +307,7 @@ class Pipeline:
     def failed(self, request: Request, error: Exception) -> Response:
         """Return the response to a request whose handler raised `error`."""
         if isinstance(error, HTTPError):
-            return error.response(later=self.later_errors)
+            return error.response(omit_prefix=self.presented.no_bad_request_prefix)
         if isinstance(error, ConsulError):
             return text_response(str(error), status=status_of(error), headers=dict(getattr(error, "headers", {})))
         self._log.error(

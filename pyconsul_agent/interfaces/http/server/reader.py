@@ -285,7 +285,7 @@ class RequestReader:
         if isinstance(target, Response) or target.route is None:
             return target if isinstance(target, Response) else Response(404, close=True)
         refusal = self._pipeline.refuse(target, head.method, self._client)
-        response = body_too_large(size, head.body_limit, target.route.body_setting, later=self._pipeline.later_errors)
+        response = body_too_large(size, head.body_limit, target.route.body_setting, self._pipeline.presented)
         return refusal or self._pipeline.with_common_headers(response)
 
     def on_message_complete(self) -> None:

@@ -240,7 +240,7 @@ class Logins(ACLFamily):
         token = who.token
         if not request.token or token is None:
             raise TokenNotFound
-        if not token.auth_method and self._place.presented.later_errors:
+        if not token.auth_method and self._place.presented.reworded_acl_errors:
             raise PermissionDenied("Permission denied: token wasn't created via login")
         if not token.auth_method:
             raise PermissionDenied

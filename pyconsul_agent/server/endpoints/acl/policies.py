@@ -80,9 +80,8 @@ class Policies(ACLFamily):
                 raise RPCError(f"cannot find policy {policy.id}")
         is_new_name = existing is None or existing.name != policy.name
         if is_new_name and (problem := self._name_problem(policy.name)):
-            raise RPCError(
-                f"Invalid Policy: invalid Name. {problem if self._place.presented.later_errors else NAME_CHARACTERS}"
-            )
+            reason = problem if self._place.presented.reworded_acl_errors else NAME_CHARACTERS
+            raise RPCError(f"Invalid Policy: invalid Name. {reason}")
         other = self._store.tables.acl_policies.first("name", fold(policy.name))
         if other is not None and other.id != policy.id:
             words = "policy with name" if policy.id else "Policy with Name"

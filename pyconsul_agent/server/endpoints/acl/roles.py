@@ -78,13 +78,15 @@ class Roles(ACLFamily):
         if other is not None and other.id != role.id:
             words = "role with name" if role.id else "Role with Name"
             raise RPCError(f"Invalid Role: A {words} {quote(role.name)} already exists")
-        narrowed, later = self._place.presented.narrowed_identities, self._place.presented.later_errors
+        narrowed, reworded = self._place.presented.narrowed_identities, self._place.presented.reworded_acl_errors
         return replace(
             role,
             id=role.id or self._uuid(),
             policies=linked(self._store.tables.acl_policies, role.policies, "policy"),
-            service_identities=service_identities(role.service_identities, "role", narrowed=narrowed, later=later),
-            node_identities=node_identities(role.node_identities, "role", later=later),
+            service_identities=service_identities(
+                role.service_identities, "role", narrowed=narrowed, reworded=reworded
+            ),
+            node_identities=node_identities(role.node_identities, "role", reworded=reworded),
             templated_policies=templated_policies(role.templated_policies),
         )
 

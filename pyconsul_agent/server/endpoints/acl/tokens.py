@@ -83,7 +83,7 @@ class Tokens(ACLFamily):
         def query(watch: WatchSet) -> ACLTokenResponse:
             index, token = find(self._store, watch, request.token_id)
             if token is None or self._is_over(token):
-                if self._place.presented.later_errors:
+                if self._place.presented.unknown_token_is_error:
                     raise TokenNotFound(f"token {'has expired' if token else 'does not exist'}: {TokenNotFound()}")
                 token = None
             reply = ACLTokenResponse(index=index, token=token, source_datacenter=self._place.datacenter)
@@ -152,7 +152,7 @@ class Tokens(ACLFamily):
         if token.accessor_id and not request.create:
             return await self.store(self._changed(token))
         if token.auth_method:
-            login = "login" if self._place.presented.later_errors else "Login"
+            login = "login" if self._place.presented.reworded_acl_errors else "Login"
             raise RPCError(f"AuthMethod field is disallowed outside of {login}")
         if token.rules:
             raise RPCError("Rules cannot be specified for this token")
@@ -178,7 +178,7 @@ class Tokens(ACLFamily):
     def created(self, token: ACLToken) -> ACLToken:
         """A new token as it may go into the log. Raises RPCError."""
         if token.accessor_id:
-            if not self._place.presented.later_errors:
+            if not self._place.presented.reworded_acl_errors:
                 self._by_accessor(token.accessor_id)  # compat: what is no UUID is refused in the words of the look-up
             self._check_id("AccessorID", token.accessor_id)
         if token.secret_id:
@@ -190,20 +190,20 @@ class Tokens(ACLFamily):
             secret_id=token.secret_id or self._uuid(),
             create_time=instant(now_ns),
             expiration_time=_expiration(
-                token, now_ns, self._place.lifetime_max, later=self._place.presented.later_errors
+                token, now_ns, self._place.lifetime_max, reworded=self._place.presented.reworded_acl_errors
             ),
             expiration_ttl=Duration(0),
         )
         return self._linked(token)
 
     def _check_id(self, what: str, text: str) -> None:
-        later = self._place.presented.later_errors
+        reworded = self._place.presented.reworded_acl_errors
         if text.startswith(RESERVED_IDS):
-            if later:
+            if reworded:
                 raise RPCError(f'Invalid Token: {what} - UUIDs with the prefix "{RESERVED_IDS}" are reserved')
             raise RPCError(f"Invalid Token: UUIDs with the prefix {RESERVED_IDS!r} are reserved for {what}")
         if node_id_problem(text):
-            raise RPCError(f"Invalid Token: {what} {'-' if later else 'is'} not a valid UUID")
+            raise RPCError(f"Invalid Token: {what} {'-' if reworded else 'is'} not a valid UUID")
         # As either kind of ID, of expired tokens too: accessors are public, so none may be a secret.
         table = self._store.tables.acl_tokens
         if table.get(raw(text)) is not None or table.first("accessor", row_id(text)) is not None:
@@ -218,29 +218,29 @@ class Tokens(ACLFamily):
 
     def _linked(self, token: ACLToken) -> ACLToken:
         tables = self._store.tables
-        narrowed, later = self._place.presented.narrowed_identities, self._place.presented.later_errors
+        narrowed, reworded = self._place.presented.narrowed_identities, self._place.presented.reworded_acl_errors
         return replace(
             token,
             policies=linked(tables.acl_policies, token.policies, "policy"),
             roles=linked(tables.acl_roles, token.roles, "role"),
             service_identities=service_identities(
-                token.service_identities, "token", local=token.local, narrowed=narrowed, later=later
+                token.service_identities, "token", local=token.local, narrowed=narrowed, reworded=reworded
             ),
-            node_identities=node_identities(token.node_identities, "token", later=later),
+            node_identities=node_identities(token.node_identities, "token", reworded=reworded),
             templated_policies=templated_policies(token.templated_policies),
         )
 
     def _changed(self, token: ACLToken) -> ACLToken:
         """The stored token with what a request may change of it. Raises RPCError."""
-        accessor, later = token.accessor_id, self._place.presented.later_errors
+        accessor, reworded = token.accessor_id, self._place.presented.reworded_acl_errors
         known = self._by_accessor(accessor)
         if known is None:
             raise RPCError(f'Cannot find token "{accessor}"')
         if token.secret_id and token.secret_id != known.secret_id:
-            whose = "token's" if later else "tokens"
+            whose = "token's" if reworded else "tokens"
             raise RPCError(f"Changing a {whose} SecretID is not permitted")
         if token.local != known.local:
-            raise RPCError(f"{'Cannot' if later else 'cannot'} toggle local mode of {accessor}")
+            raise RPCError(f"{'Cannot' if reworded else 'cannot'} toggle local mode of {accessor}")
         if token.auth_method and token.auth_method != known.auth_method:
             raise RPCError(f"Cannot change AuthMethod of {accessor}")
         if token.expiration_ttl or (token.expiration_time and not _same(token.expiration_time, known.expiration_time)):
@@ -272,7 +272,7 @@ class Tokens(ACLFamily):
         if known is None or self._is_over(known):
             raise (
                 TokenNotFound(f"token does not exist: {TokenNotFound()}")
-                if self._place.presented.later_errors
+                if self._place.presented.unknown_token_is_error
                 else TokenNotFound()
             )
         if known.auth_method:
@@ -348,7 +348,7 @@ def management_token(description: str, secret_id: str = "") -> ACLToken:
     return ACLToken(secret_id=secret_id, description=description, policies=(link,), type="management")
 
 
-def _expiration(token: ACLToken, now_ns: int, most: Duration, *, later: bool) -> GoTime | None:
+def _expiration(token: ACLToken, now_ns: int, most: Duration, *, reworded: bool) -> GoTime | None:
     """When a new token ends. Raises RPCError."""
     ends, ttl = token.expiration_time, token.expiration_ttl
     if ends is None or ends.is_zero:
@@ -356,7 +356,7 @@ def _expiration(token: ACLToken, now_ns: int, most: Duration, *, later: bool) ->
             return None
         ends = instant(now_ns + ttl)
     elif ttl:
-        time = "Expiration Time" if later else "Token Expiration Time"
+        time = "Expiration Time" if reworded else "Token Expiration Time"
         raise RPCError(f"Token Expiration TTL and {time} cannot both be set")
     left = Duration(unix_ns(ends) - now_ns)
     if left < 0:
