@@ -133,6 +133,11 @@ def _dials_beside_a_redirect(found: Difference, steps: Steps) -> bool:
     return bool(is_direct and _bodies(steps, '"Redirect"') and _bodies(steps, '"DialedDirectly": true'))
 
 
+def _dials_a_denied_upstream(found: Difference, steps: Steps) -> bool:
+    is_extra = found.ours in EMPTY and "passthrough~api." in str(found.real)
+    return bool(is_extra and _bodies(steps, '"DestinationName": "api"') and _bodies(steps, r'"(api|\*)".*"deny"'))
+
+
 def _intention_pairs(step: Request) -> list[tuple[str, str]]:
     """The sources and destinations that a step writes."""
     body, asked = step.body if isinstance(step.body, dict) else {}, dict(parse_qsl(step.path.partition("?")[2]))
@@ -453,6 +458,11 @@ EXCEPTIONS = [
             r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*\.Dialed\.\*)$",
             holds=_dials_beside_a_redirect,
         ),
+    ),
+    Documented(
+        PAGE,
+        "A listed upstream that intentions deny cannot be dialed directly.",
+        Case(r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Dialed\.\*)?)$", holds=_dials_a_denied_upstream),
     ),
     Documented(
         PAGE,

@@ -41,7 +41,8 @@ class TransparentWatch:
     ) -> Transparent:
         """Return what is known so far. `resolve` looks up the chains and instances of upstreams."""
         own = proxy.destination_service_name
-        local = [("", name) for name in self._allowed("upstreams", ALLOWED_SERVICES, own)]
+        allowed = self._allowed("upstreams", ALLOWED_SERVICES, own)
+        local = [("", name) for name in allowed]
         # An imported service keeps its virtual IP after its export has ended.
         imported = [(peer, name) for peer, name in self._imported() if self._instances(peer, name)]
         upstreams = [
@@ -49,7 +50,9 @@ class TransparentWatch:
             for each in resolve(inferred_upstreams(proxy, [*local, *imported]))
         ]
         egresses = [self._egress(name) for name in self._allowed("destinations", ALLOWED_DESTINATIONS, own)]
-        return Transparent(upstreams, [each for each in egresses if each is not None], passes_through)
+        return Transparent(
+            upstreams, [each for each in egresses if each is not None], passes_through, frozenset(allowed)
+        )
 
     def _request(self, service: str) -> ServiceSpecificRequest:
         return ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=service)

@@ -100,6 +100,8 @@ class Transparent(Record):
     upstreams: Sequence[InferredUpstream]
     egresses: Sequence[Egress]
     passes_through: bool
+    allowed: frozenset[str]
+    """The local services that intentions let it call, including those that it lists as upstreams."""
 
 
 class Destination(Record):

@@ -228,12 +228,14 @@ def _needs_virtual_ip(inferred: InferredUpstream) -> bool:
 
 
 def _local_targets(snapshot: ProxySnapshot) -> Iterator[tuple[DiscoveryTarget, Sequence[CheckServiceNode]]]:
-    """Yield the targets of all upstreams in this datacenter with their instances.
+    """Yield the targets of the allowed upstreams in this datacenter with their instances.
 
     An inferred upstream also counts as a target itself, because its chain may lead to another service or to a subset.
     """
-    inferred = snapshot.transparent.upstreams if snapshot.transparent else ()
-    for resolved in (*(each.resolved for each in inferred), *snapshot.upstreams):
+    assert snapshot.transparent is not None
+    inferred = snapshot.transparent.upstreams
+    listed = [each for each in snapshot.upstreams if each.upstream.destination_name in snapshot.transparent.allowed]
+    for resolved in (*(each.resolved for each in inferred), *listed):
         for target in (resolved.chain.targets or {}).values():
             if not (target.peer or target.external) and target.datacenter == snapshot.datacenter:
                 yield target, resolved.instances.get(target.id, ())

@@ -224,6 +224,10 @@ def test_an_instance_is_dialed_directly_only_if_it_says_so_and_with_its_identity
             assert await proxy.target("10.1.0.2") == "passthrough~db", "routing does not apply"
             await meshed(api, "new", "10.1.0.2", direct)
             assert await proxy.target("10.1.0.2") == "passthrough~new", "the address was reused"
+            await api.ok(REGISTER, web(Mode="transparent", Upstreams=[{"DestinationName": "new", "LocalBindPort": 1}]))
+            assert await proxy.target("10.1.0.2") == "passthrough~new"
+            await intend(api, "*", "deny")
+            assert await proxy.target("10.1.0.2") == "original-destination", "listing an upstream allows nothing"
 
     simulate(scenario)
 
