@@ -16,6 +16,15 @@ if TYPE_CHECKING:
 
 JOIN_TOKEN = patterns.pattern(r"(PYC1-(?:server|client)-)[a-z2-7]+")
 
+
+@dataclass(frozen=True, slots=True)
+class FlagGroup:
+    """Flags that several commands share. The reference lists them under `name`."""
+
+    name: str
+    flags: tuple[Flag, ...]
+
+
 CLIENT_FLAGS = (
     Flag("http-addr", "string", "Address of the agent's HTTP API: an IP or DNS name with a port, a URL, or unix:// "
          "and a path. Also from CONSUL_HTTP_ADDR. The default is http://127.0.0.1:8500.", shown="address"),
@@ -48,7 +57,12 @@ LEGACY_FLAGS = (
 )
 FORMAT = Flag("format", "string", "Output format: pretty or json.", "pretty")
 
-GROUPS = {"C": CLIENT_FLAGS, "S": SERVER_FLAGS, "N": NAMESPACE_FLAGS, "P": PARTITION_FLAGS, "L": LEGACY_FLAGS}
+CONNECTION = FlagGroup("connection", CLIENT_FLAGS)
+SERVERS = FlagGroup("servers", SERVER_FLAGS)
+NAMESPACE = FlagGroup("namespace", NAMESPACE_FLAGS)
+PARTITION = FlagGroup("partition", PARTITION_FLAGS)
+LEGACY = FlagGroup("legacy", LEGACY_FLAGS)
+FLAG_GROUPS = (CONNECTION, SERVERS, NAMESPACE, PARTITION, LEGACY)
 
 
 @dataclass(slots=True)
@@ -133,7 +147,7 @@ class Context:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One command. `groups` names the shared flags: C client, S server, N namespace, L legacy.
+    """One command. It takes its own `flags`, and those of the groups in `shared_flags`.
 
     `usage_line` calls the program `consul`; help says what it was called by.
     """
@@ -142,7 +156,7 @@ class Command:
     help: str
     run: Callable[[Context, Sequence[str]], int]
     flags: tuple[Flag, ...] = ()
-    groups: str = ""
+    shared_flags: tuple[FlagGroup, ...] = ()
     flags_follow: bool = False
     """Whether flags may also stand behind its arguments."""
     runs_program: bool = False
@@ -150,11 +164,11 @@ class Command:
 
     def all_flags(self) -> tuple[Flag, ...]:
         """Own flags and shared ones."""
-        return (*self.flags, *(flag for group in self.groups for flag in GROUPS[group]))
+        return (*self.flags, *(flag for group in self.shared_flags for flag in group.flags))
 
     def usage_text(self, program: str, example: str = "") -> str:
         """The whole help. `example` is a command line without the program."""
-        shared = [flag for group in self.groups for flag in GROUPS[group]]
+        shared = [flag for group in self.shared_flags for flag in group.flags]
         line = program + self.usage_line.removeprefix("consul")
         text = f"Example:\n\n  $ {program} {example}\n\n{self.help}" if example else self.help
         return usage(line, text, [("Command Options", self.flags), ("HTTP API Options", shared)])

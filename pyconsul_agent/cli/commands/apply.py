@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from pyconsul_agent.cli.command import FORMAT, SERVER_FLAGS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVER_FLAGS, Command, Context
 from pyconsul_agent.cli.diffs import difference, printable
 from pyconsul_agent.cli.failures import Failure, at_most, opening
 from pyconsul_agent.cli.flags import Flag
@@ -173,6 +173,6 @@ APPLY = Command(
             "kinds, that DIR contains.",
         ),
     ),
-    groups="C",
+    shared_flags=(CONNECTION,),
     flags_follow=True,
 )

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration, parse_uint
@@ -118,14 +118,18 @@ def _word(value: object) -> object:
 
 
 GET = Command(
-    "consul operator autopilot get-config [options]", "Shows autopilot's settings.", run_get, (FORMAT,), groups="CS"
-)  # fmt: skip
+    "consul operator autopilot get-config [options]",
+    "Shows autopilot's settings.",
+    run_get,
+    (FORMAT,),
+    shared_flags=(CONNECTION, SERVERS),
+)
 SET = Command(
     "consul operator autopilot set-config [options]",
     "Changes autopilot's settings; what is not given stays.",
     run_set,
     tuple(Flag(name, "string", text, shown="value") for name, (_, _, text) in SETTINGS.items()),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 STATE = Command(
     # compat: 1.10.11 names the neighbouring command in its own usage line.
@@ -133,5 +137,5 @@ STATE = Command(
     "Shows how autopilot sees the servers: who votes, who is healthy.",
     run_state,
     (FORMAT,),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )

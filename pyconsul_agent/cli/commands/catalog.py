@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.catalog import Catalog
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import at_most
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -99,7 +99,11 @@ def _services(context: Context) -> dict[str, set[str]]:
 
 
 DATACENTERS = Command(
-    "consul catalog datacenters [options]", "Lists the known datacenters.", run_datacenters, (FORMAT,), groups="CS"
+    "consul catalog datacenters [options]",
+    "Lists the known datacenters.",
+    run_datacenters,
+    (FORMAT,),
+    shared_flags=(CONNECTION, SERVERS),
 )
 NODES = Command(
     "consul catalog nodes [options]",
@@ -113,7 +117,7 @@ NODES = Command(
         NODE_META,
         Flag("service", "string", "Only nodes with an instance of this service."),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 SERVICES = Command(
     "consul catalog services [options]",
@@ -125,5 +129,5 @@ SERVICES = Command(
         NODE_META,
         Flag("tags", "bool", "Show tags too."),
     ),
-    groups="CSN",
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from pyconsul_agent.api import command_calls
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
 from pyconsul_agent.cli.failures import Failure, at_most, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, decoded
@@ -390,7 +390,7 @@ REMOVE = Command(
         Flag("dry-run", "bool", "Show what the removal would do, and change nothing."),
         Flag("yes", "bool", "Do not ask for confirmation."),
     ),
-    groups="C",
+    shared_flags=(CONNECTION,),
     flags_follow=True,
 )
 ROTATE_ADMIN = Command(
@@ -398,21 +398,21 @@ ROTATE_ADMIN = Command(
     f"Replaces {ADMIN_FILE} on all servers. The old token stops working at once. No other token changes.",
     run_rotate_admin,
     (DATA_DIR,),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )
 ROTATE_CA = Command(
     "consul cluster rotate ca [options]",
     f"Replaces the agents' certificate authority and all their certificates. {_GOES_ON}",
     partial(run_rotate, "ca"),
     (DATA_DIR,),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )
 ROTATE_GOSSIP = Command(
     "consul cluster rotate gossip [options]",
     f"Replaces the key that encrypts gossip. {_GOES_ON}",
     partial(run_rotate, "gossip"),
     (DATA_DIR,),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )
 TOKEN = Command(
     "consul cluster token [options]",
@@ -429,5 +429,5 @@ TOKEN = Command(
         Flag("ttl", "duration", "How long machines can enroll with it.", "24h"),
         Flag("uses", "uint", "How many machines can enroll with it; 0 is any number."),
     ),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )

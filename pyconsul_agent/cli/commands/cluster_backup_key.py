@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Sequence
 
 from pyconsul_agent.cli.archives import BACKUP_KEY_FILE, create_private_file, read_backup_keys
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask
 from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
@@ -51,5 +51,5 @@ ROTATE_BACKUP = Command(
     "earlier keys that the servers or -backup-key-file have. The servers receive only the public key.",
     run_rotate_backup,
     (BACKUP_KEY_FILE, DATA_DIR, Flag("out", "string", "The new key file. It must not exist.", shown="path")),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
 from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask, state_of_files, utc, wants_json_list
 from pyconsul_agent.cli.commands.tls import save_new
 from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
@@ -130,6 +130,6 @@ CREDENTIALS = Command(
         Flag("renew", "string", f"Directory with the earlier files of NAME, whose {KEY} is kept.", shown="path"),
         Flag("ttl", "duration", "How long the files last, at most until the CA is due for rotation.", "8760h"),
     ),
-    groups="C",
+    shared_flags=(CONNECTION,),
     flags_follow=True,
 )

@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
 from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask, span, utc
 from pyconsul_agent.cli.failures import at_most, failing
 from pyconsul_agent.cli.http_api import APIError
@@ -91,7 +91,7 @@ MACHINES = Command(
     "Lists every enrolled machine, including absent ones and the holders of `cluster credentials`.",
     run_machines,
     (DATA_DIR, FORMAT),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )
 RETIRE = Command(
     "consul cluster retire [options] NAME...",
@@ -100,6 +100,6 @@ RETIRE = Command(
     "refused. For a stolen machine, use `cluster remove`.",
     run_retire,
     (DATA_DIR,),
-    groups="C",
+    shared_flags=(CONNECTION,),
     flags_follow=True,
 )

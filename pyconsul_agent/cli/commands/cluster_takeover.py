@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask
 from pyconsul_agent.cli.failures import at_most, failing
 from pyconsul_agent.cli.flags import Flag
@@ -55,5 +55,5 @@ TAKEOVER = Command(
     "leader stays where it is.",
     run,
     (DATA_DIR, Flag("wait", "duration", "How long to wait for the clients to return.", "1m")),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )

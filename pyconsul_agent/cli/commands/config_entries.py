@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.mesh import ConfigEntries
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import Failure, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -148,17 +148,26 @@ WRITE = Command(
         Flag("cas", "bool", "Write only if the entry's index is still -modify-index; 0: only if there is none."),
         Flag("modify-index", "uint", "The index for -cas.", 0),
     ),
-    groups="CSN",
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 READ = Command(
     "consul config read [options] -kind <config kind> -name <config name>",
-    "Shows a central configuration entry.", run_read, (FORMAT, KIND, NAME), groups="CSN",
-)  # fmt: skip
+    "Shows a central configuration entry.",
+    run_read,
+    (FORMAT, KIND, NAME),
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
+)
 LIST = Command(
     "consul config list [options] -kind <config kind>",
-    "Lists the names of the central configuration entries of a kind.", run_list, (FORMAT, KIND), groups="CSN",
-)  # fmt: skip
+    "Lists the names of the central configuration entries of a kind.",
+    run_list,
+    (FORMAT, KIND),
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
+)
 DELETE = Command(
     "consul config delete [options] -kind <config kind> -name <config name>",
-    "Deletes a central configuration entry.", run_delete, (KIND, NAME), groups="CSN",
-)  # fmt: skip
+    "Deletes a central configuration entry.",
+    run_delete,
+    (KIND, NAME),
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
+)

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Sequence
 
 from pyconsul_agent.api.mesh import CA
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -61,7 +61,7 @@ GET_CONFIG = Command(
     "Shows the configuration of Connect's CA.",
     run_get,
     (FORMAT,),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 SET_CONFIG = Command(
     "consul connect ca set-config [options]",
@@ -74,5 +74,5 @@ SET_CONFIG = Command(
         Flag("private-key-file", "string", "PEM file whose content is sent as PrivateKey."),
         Flag("root-cert-file", "string", "PEM file whose content is sent as RootCert."),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )  # fmt: skip

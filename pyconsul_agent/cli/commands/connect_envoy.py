@@ -11,7 +11,7 @@ from typing import Any
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli import envoy_gateway as gateways
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, Command, Context
 from pyconsul_agent.cli.envoy_grpc import agent_of, resolved, trusting
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -180,5 +180,5 @@ ENVOY = Command(
         *(Flag(name, "bool", "", hidden=True)
           for name in ("mesh-gateway", "expose-servers", "ignore-envoy-compatibility", "enable-config-gen-logging")),
     ),
-    groups="CN",
+    shared_flags=(CONNECTION, NAMESPACE),
 )  # fmt: skip

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.api.mesh import ConfigEntries, Intentions
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -86,5 +86,5 @@ EXPOSE = Command(
         Flag("protocol", "string", "Protocol of the listener.", default="tcp"),
         Flag("host", "strings", "Host name that is routed to the service. May be repeated.", shown="value"),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API
@@ -112,5 +112,5 @@ PROXY = Command(
         Flag("log-json", "bool", "Log as JSON."),
         Flag("pprof-addr", "string", "Accepted without effect: it serves Go's profiler."),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )  # fmt: skip

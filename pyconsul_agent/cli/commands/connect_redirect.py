@@ -8,7 +8,7 @@ from typing import Any
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.catalog import Catalog
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, Command, Context
 from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -165,5 +165,5 @@ REDIRECT_TRAFFIC = Command(
         Flag("consul-dns-port", "int", "Redirect DNS queries for -consul-dns-ip, or else 127.0.0.1, to this port."),
         Flag("netns", "string", "Path of the network namespace, such as /run/netns/web. Unset, the command's own."),
     ),
-    groups="CN",
+    shared_flags=(CONNECTION, NAMESPACE),
 )

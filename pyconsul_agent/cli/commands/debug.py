@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli import children
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -239,5 +239,5 @@ DEBUG = Command(
         Flag("interval", "duration", "How often to record what changes.", "30s"),
         Flag("output", "string", "Folder, and name of the archive; unset, consul-debug- and the time."),
     ),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )

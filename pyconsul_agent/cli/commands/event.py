@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.events import Events
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -50,5 +50,5 @@ EVENT = Command(
         Flag("service", "string", "Regular expression: only nodes with an instance of a matching service."),
         Flag("tag", "string", "Regular expression: only services with a matching tag. Needs -service."),
     ),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )

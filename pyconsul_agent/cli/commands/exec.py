@@ -24,7 +24,7 @@ from pyconsul_agent.api.health import Health
 from pyconsul_agent.api.kv_calls import delete_tree, read_key, read_names, write_key
 from pyconsul_agent.api.sessions import Sessions
 from pyconsul_agent.cli import children
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.event import filters_of
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
@@ -266,6 +266,6 @@ EXEC = Command(
         Flag("wait", "duration", "The job is over when nothing was heard for this time.", "2s"),
         Flag("wait-repl", "duration", "Time for the servers to copy the job before nodes hear of it.", "200ms"),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
     runs_program=True,
 )

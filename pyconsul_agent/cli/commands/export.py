@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import quote
 
-from pyconsul_agent.cli.command import SERVER_FLAGS, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, SERVER_FLAGS, Command, Context
 from pyconsul_agent.cli.commands.apply import NO_TOKEN, reading_cluster, refuse
 from pyconsul_agent.cli.commands.config_entries import KINDS
 from pyconsul_agent.cli.diffs import printable
@@ -204,6 +204,6 @@ EXPORT = Command(
         Flag("force", "bool", "Export even if that removes every file in the four directories."),
         Flag("partial", "bool", "Export what the token may read, instead of failing if it may not read everything."),
     ),
-    groups="C",
+    shared_flags=(CONNECTION,),
     flags_follow=True,
 )

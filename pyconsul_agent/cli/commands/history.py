@@ -24,7 +24,7 @@ from pyconsul_agent.api.changes import (
 from pyconsul_agent.api.client import BlockingClient
 from pyconsul_agent.api.errors import ChangesGone, LockConflict, RequestFailed
 from pyconsul_agent.cli.actors import ActorNames
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.diffs import difference, preview, printable
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
@@ -409,7 +409,7 @@ HISTORY = Command(
         Flag("type", "string", "Only config entries of this kind, or ACL objects of this type."),
         Flag("until", "string", "Only before this time."),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 KV_HISTORY = Command(
     "consul kv history [options] KEY",
@@ -420,7 +420,7 @@ KV_HISTORY = Command(
         _FORMAT,
         Flag("limit", "uint", "How many versions.", 100),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 KV_ROLLBACK = Command(
     "consul kv rollback [options] KEY INDEX",
@@ -438,7 +438,7 @@ KV_ROLLBACK = Command(
         ),
         Flag("recurse", "bool", "KEY is a prefix."),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 KV_FORGET = Command(
     "consul kv forget [options] KEY",
@@ -446,19 +446,19 @@ KV_FORGET = Command(
     "Exits with 2 if a server has not confirmed it.",
     _asking(forget, "KEY"),
     (Flag("recurse", "bool", "KEY is a prefix."),),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 CONFIG_HISTORY = Command(
     "consul config history [options]",
     "Shows the versions of a config entry, oldest first, and who wrote them.",
     _asking(show_entry_versions),
     (_FORMAT, _ENTRY[0], Flag("limit", "uint", "How many versions.", 100), _ENTRY[1]),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 CONFIG_ROLLBACK = Command(
     "consul config rollback [options] INDEX",
     "Writes the version INDEX of a config entry again, by check-and-set; or deletes the entry as that did.",
     _asking(roll_back_entry, "INDEX"),
     _ENTRY,
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, LEGACY, Command, Context
 from pyconsul_agent.cli.http_api import call
 
 
@@ -31,5 +31,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 INFO = Command(
-    "consul info [options]", "Shows what the agent knows of itself, for operators.", run, (FORMAT,), groups="CL"
+    "consul info [options]",
+    "Shows what the agent knows of itself, for operators.",
+    run,
+    (FORMAT,),
+    shared_flags=(CONNECTION, LEGACY),
 )

@@ -12,7 +12,7 @@ from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.mesh import Intentions
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded
@@ -255,17 +255,23 @@ CREATE = Command(
         Flag("meta", "pairs", "Metadata as key=value; may be given several times.", shown="<key>=<value>"),
         Flag("replace", "bool", "Replace an intention between the same names."),
     ),
-    groups="CSN",
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 DELETE = Command(
     "consul intention delete [options] SRC DST", "Deletes the intention from SRC to DST, or that with the given ID.",
-    run_delete, groups="CSN",
+    run_delete, shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )  # fmt: skip
 GET = Command(
     "consul intention get [options] SRC DST", "Shows the intention from SRC to DST, or that with the given ID.",
-    run_get, (FORMAT,), groups="CSN",
+    run_get, (FORMAT,), shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )  # fmt: skip
-LIST = Command("consul intention list", "Shows every intention.", run_list, (FORMAT,), groups="CSN")
+LIST = Command(
+    "consul intention list",
+    "Shows every intention.",
+    run_list,
+    (FORMAT,),
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
+)
 MATCH = Command(
     "consul intention match [options] SRC|DST",
     "Shows the intentions that apply to a destination (or source), in the order in which they are looked at.",
@@ -275,12 +281,12 @@ MATCH = Command(
         FORMAT,
         Flag("source", "bool", "The argument is a source."),
     ),
-    groups="CSN",
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 CHECK = Command(
     "consul intention check [options] SRC DST",
     "Tells whether SRC may connect to DST. Exit code 0: it may, 1: it may not, 2: an error.",
     run_check,
     (FORMAT,),
-    groups="CSN",
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

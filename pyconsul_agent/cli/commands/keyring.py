@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.api.calls import Query
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, LEGACY, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
@@ -90,5 +90,5 @@ KEYRING = Command(
         Flag("remove", "string", "Remove a key that is not in use from every member."),
         Flag("use", "string", "Encrypt with a key that every member has."),
     ),
-    groups="CL",
+    shared_flags=(CONNECTION, LEGACY),
 )

@@ -21,7 +21,7 @@ from pyconsul_agent.api.kv_calls import (
     write_key,
 )
 from pyconsul_agent.api.transport import Reply
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
@@ -310,7 +310,7 @@ GET = Command(
         Flag("recurse", "bool", "Everything below the prefix."),
         Flag("separator", "string", "With -keys: names are cut after this text.", "/"),
     ),
-    groups="CSN",
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 PUT = Command(
     "consul kv put [options] KEY [DATA]",
@@ -328,7 +328,7 @@ PUT = Command(
         Flag("release", "bool", "Give the lock of the key back for -session."),
         Flag("session", "string", "Session for -acquire and -release."),
     ),
-    groups="CSN",
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 DELETE = Command(
     "consul kv delete [options] KEY_OR_PREFIX",
@@ -339,7 +339,7 @@ DELETE = Command(
         Flag("modify-index", "uint", "The index for -cas.", 0),
         Flag("recurse", "bool", "Everything below the prefix."),
     ),
-    groups="CSN",
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 EXPORT = Command(
     "consul kv export [KEY_OR_PREFIX]",
@@ -350,5 +350,5 @@ EXPORT = Command(
         Flag("backup-key-file", "string", "The backup.key that opens the file of -backup.", shown="path"),
         FORMAT,
     ),
-    groups="CSN",
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

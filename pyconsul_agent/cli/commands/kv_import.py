@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.kv_calls import fits_a_path, read_any_key, write_any_key
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.kv import Pair, data_of
 from pyconsul_agent.cli.diffs import difference, printable
 from pyconsul_agent.cli.failures import Failure, at_most, failing
@@ -206,5 +206,5 @@ IMPORT = Command(
         Flag("dry-run", "bool", "Write nothing; show what would change, as a diff, and fail where the import would."),
         Flag("prefix", "string", "Write below this key."),
     ),
-    groups="CSN",
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.api import command_calls
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
@@ -80,5 +80,5 @@ KEEP = Command(
         Flag("none", "bool", "Keep no values."),
         Flag("reset", "bool", "Let each server use its history.kv_prefixes again."),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )

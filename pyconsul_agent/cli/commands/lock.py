@@ -15,7 +15,7 @@ from pyconsul_agent.api.kv_calls import KV_PATH
 from pyconsul_agent.api.semaphores import SEMAPHORE_KEY, SemaphoreHold
 from pyconsul_agent.api.sessions import SESSION
 from pyconsul_agent.cli import children
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.lock_holders import run_holders
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
@@ -242,6 +242,6 @@ LOCK = Command(
         Flag("try", "duration", "Old name of -timeout.", "0", store="timeout"),
         Flag("verbose", "bool", "Say what happens."),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
     runs_program=True,
 )

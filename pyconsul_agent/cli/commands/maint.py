@@ -8,7 +8,7 @@ from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.api.health import Health
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -85,5 +85,5 @@ MAINT = Command(
         Flag("reason", "string", "Why; shown as the notes of the check that does it."),
         Flag("service", "string", "ID of a service of the node; unset, the whole node."),
     ),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.agent import MEMBER_STATUSES, LocalAgent
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, LEGACY, PARTITION, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
@@ -117,5 +117,5 @@ MEMBERS = Command(
         Flag("status", "string", "Show only members whose status matches this regular expression.", ".*"),
         Flag("wan", "bool", "Show the WAN pool (servers only)."),
     ),
-    groups="CLP",
+    shared_flags=(CONNECTION, LEGACY, PARTITION),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, LEGACY, PARTITION, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.wire.cloud_join import refusal_of_join
@@ -81,10 +81,13 @@ JOIN = Command(
     "Makes a running agent join the cluster of at least one of the addresses.",
     run_join,
     (Flag("wan", "bool", "Join the WAN pool (servers only)."),),
-    groups="CLP",
+    shared_flags=(CONNECTION, LEGACY, PARTITION),
 )
 LEAVE = Command(
-    "consul leave [options]", "Makes the agent leave the cluster in order and stop.", run_leave, groups="CL"
+    "consul leave [options]",
+    "Makes the agent leave the cluster in order and stop.",
+    run_leave,
+    shared_flags=(CONNECTION, LEGACY),
 )
 FORCE_LEAVE = Command(
     "consul force-leave [options] name",
@@ -95,8 +98,11 @@ FORCE_LEAVE = Command(
         Flag("prune", "bool", "Forget the member at once."),
         Flag("wan", "bool", "Only in the WAN pool, where the name ends with the datacenter."),
     ),
-    groups="CLP",
+    shared_flags=(CONNECTION, LEGACY, PARTITION),
 )
 RELOAD = Command(
-    "consul reload [options]", "Makes the agent read its configuration again (as SIGHUP does).", run_reload, groups="CL"
+    "consul reload [options]",
+    "Makes the agent read its configuration again (as SIGHUP does).",
+    run_reload,
+    shared_flags=(CONNECTION, LEGACY),
 )

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from pyconsul_agent.api.operator import Snapshots
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.validate import judged
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
@@ -100,5 +100,5 @@ CHECK = Command(
         FORMAT,
         Flag("snapshot", "string", "Read this snapshot file instead of asking the cluster.", shown="path"),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.api import command_calls
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, LEGACY, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
 
@@ -39,5 +39,5 @@ MONITOR = Command(
         Flag("log-json", "bool", "Show lines as JSON."),
         Flag("log-level", "string", "Level of the lines to show.", "INFO"),
     ),
-    groups="CL",
+    shared_flags=(CONNECTION, LEGACY),
 )

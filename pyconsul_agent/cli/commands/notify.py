@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.api import command_calls
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import at_most
 from pyconsul_agent.cli.listings import needing
@@ -38,5 +38,5 @@ TEST = Command(
     "Makes the leader send a test message to each receiver in its `notifications`.",
     run,
     (ADMIN_DATA_DIR, FORMAT),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.tables import columnize
@@ -57,11 +57,11 @@ TRANSFER_LEADER = Command(
     "Hands leadership to another server, for example before maintenance of the leader.",
     run_transfer_leader,
     (Flag("id", "string", "Id of the server that is to lead. Unset, the leader chooses."),),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 LIST_PEERS = Command(
     "consul operator raft list-peers [options]", "Shows the servers of raft's configuration.", run_list_peers,
-    (FORMAT,), groups="CS",
+    (FORMAT,), shared_flags=(CONNECTION, SERVERS),
 )  # fmt: skip
 REMOVE_PEER = Command(
     "consul operator raft remove-peer [options]",
@@ -71,7 +71,7 @@ REMOVE_PEER = Command(
         Flag("address", "string", "Address of the server, IP:port."),
         Flag("id", "string", "Id of the server."),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 
 
@@ -93,5 +93,5 @@ RAFT = Command(
         Flag("address", "string", "Address of the server, IP:port."),
         Flag("id", "string", "Id of the server."),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )

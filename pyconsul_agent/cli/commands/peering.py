@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from pyconsul_agent.api import command_calls
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, NAMESPACE, PARTITION, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.exports import add_exports, names_in
 from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
@@ -265,7 +265,7 @@ GENERATE_TOKEN = Command(
             "Use it behind NAT or a load balancer.",
         ),
     ),
-    groups="CP",
+    shared_flags=(CONNECTION, PARTITION),
 )
 ESTABLISH = Command(
     "consul peering establish [options] -name <peer> -peering-token <token>",
@@ -280,28 +280,28 @@ ESTABLISH = Command(
         Flag("peering-token", "string", "The token. Other users of this machine can see it, so prefer a file."),
         Flag("peering-token-file", "string", "The file that holds the token.", shown="path"),
     ),
-    groups="CP",
+    shared_flags=(CONNECTION, PARTITION),
 )
 LIST = Command(
     "consul peering list [options]",
     "Lists the peerings. For each, it shows the state, for how long the leader has seen it, and its cause.",
     run_list,
     (ADMIN_DATA_DIR, FORMAT),
-    groups="CP",
+    shared_flags=(CONNECTION, PARTITION),
 )
 READ = Command(
     "consul peering read [options] -name <peer name>",
     "Shows a peering.",
     run_read,
     (ADMIN_DATA_DIR, FORMAT, NAME),
-    groups="CP",
+    shared_flags=(CONNECTION, PARTITION),
 )
 DELETE = Command(
     "consul peering delete [options] -name <peer name>",
     "Deletes a peering. Both clusters then remove what they have imported through it.",
     run_delete,
     (ADMIN_DATA_DIR, NAME),
-    groups="CP",
+    shared_flags=(CONNECTION, PARTITION),
 )
 EXPORT = Command(
     "consul services export [options] -name <name> -consumer-peers <peers>",
@@ -313,12 +313,12 @@ EXPORT = Command(
         Flag("consumer-peers", "string", "The peers, separated by commas. Required."),
         Flag("name", "string", "The service, or * for all. Required."),
     ),
-    groups="CNP",
+    shared_flags=(CONNECTION, NAMESPACE, PARTITION),
 )
 EXPORTS = Command(
     "consul services exported-services [options]",
     "Lists the exported services with their peers.",
     run_exports,
     (ADMIN_DATA_DIR, FORMAT),
-    groups="CP",
+    shared_flags=(CONNECTION, PARTITION),
 )

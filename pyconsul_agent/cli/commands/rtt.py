@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -94,5 +94,5 @@ RTT = Command(
         FORMAT,
         Flag("wan", "bool", "Servers of different datacenters, by their WAN coordinates."),
     ),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )

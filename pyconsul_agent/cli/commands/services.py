@@ -8,7 +8,7 @@ from typing import Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent, registering
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -157,12 +157,12 @@ REGISTER = Command(
         Flag("tag", "strings", "Tag of the service. May be given several times."),
         Flag("tagged-address", "pairs", "Further address, name=address:port. May be given several times."),
     ),
-    groups="CSN",
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 DEREGISTER = Command(
     "consul services deregister [options] [FILE...]",
     "Deregisters services from the agent, by -id or those of configuration files.",
     run_deregister,
     (Flag("id", "string", "ID of the service."), NODE),
-    groups="CSN",
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

@@ -21,7 +21,7 @@ from pyconsul_agent.cli.archives import (
     read_archive,
     sync_directory_of,
 )
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import Failure, at_most, failing, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -346,14 +346,14 @@ SAVE = Command(
         CA_IN_CLEAR,
         CA_KEY_FILE,
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 RESTORE = Command(
     "consul snapshot restore [options] FILE",
     "Replaces the state of all servers by that in FILE. The leader first saves a backup of the state that it replaces.",
     run_restore,
     (BACKUP_KEY_FILE, CA_KEY_FILE, Flag("skip-backup", "bool", "Do not save a backup of the current state first.")),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 DECODE = Command(
     "consul snapshot decode [options] FILE",

@@ -17,7 +17,7 @@ from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.api.kv_calls import read_names
 from pyconsul_agent.api.operator import Snapshots
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.snapshot import (
     CA_FLAGS_CONFLICT,
     CA_IN_CLEAR,
@@ -183,5 +183,5 @@ SNAPSHOT_AGENT = Command(
         Flag("retain", "int", "How many archives to keep.", 30),
         Flag("restore", "bool", "First restore the newest archive, if the cluster has neither keys nor services yet."),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure, at_most
 from pyconsul_agent.cli.flags import Flag
@@ -116,6 +116,6 @@ STATUS = Command(
     "1 if an instance or a finding is critical. An instance in maintenance is listed, but does not count as critical.",
     run,
     (ADMIN_DATA_DIR, FORMAT, Flag("watch", "bool", "Keep running, and print the overview again when it changes.")),
-    groups="C",
+    shared_flags=(CONNECTION,),
     flags_follow=True,
 )

@@ -20,7 +20,7 @@ from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.catalog import Catalog
 from pyconsul_agent.api.health import Health
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, UNVERIFIED, APIError, call
 from pyconsul_agent.cli.recovery_token import DATA_DIR, clients
@@ -419,5 +419,5 @@ TROUBLESHOOT = Command(
         Flag("format", "string", "Output format: pretty or json.", "pretty"),
         Flag("wait", "duration", "How long to wait until nothing is broken.", "0"),
     ),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
 from pyconsul_agent.cli.envoy_admin import EnvoyAdmin, EnvoyConfig, Json, Path
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
@@ -201,12 +201,12 @@ PROXY = Command(
         Flag("upstream-envoy-id", "string", "ID of an explicit upstream. Also from UPSTREAM_ENVOY_ID."),
         Flag("upstream-ip", "string", "Address that is dialed through a transparent proxy. Also from UPSTREAM_IP."),
     ),
-    "CS",
+    shared_flags=(CONNECTION, SERVERS),
 )
 UPSTREAMS = Command(
     "consul troubleshoot upstreams [options]",
     "Lists the upstreams that an Envoy has, by the IDs and addresses that `troubleshoot proxy` takes.",
     run_upstreams,
     (ADMIN, FORMAT),
-    "CS",
+    shared_flags=(CONNECTION, SERVERS),
 )

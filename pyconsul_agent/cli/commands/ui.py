@@ -10,7 +10,7 @@ from urllib.parse import quote
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.calls import Call
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.commands.cluster import ADMIN_FILE, DATA_DIR
 from pyconsul_agent.cli.failures import Failure, at_most, failing
 from pyconsul_agent.cli.flags import Flag
@@ -73,5 +73,5 @@ UI = Command(
     "minutes, which the page exchanges for a management token that expires.",
     run,
     (DATA_DIR, Flag("user", "string", "The name that the history shows for this login. Default: your login name.")),
-    groups="C",
+    shared_flags=(CONNECTION,),
 )

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.operator import Operator
-from pyconsul_agent.cli.command import FORMAT, Command, Context
+from pyconsul_agent.cli.command import CONNECTION, FORMAT, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
@@ -82,5 +82,5 @@ INSTANCES = Command(
         Flag("connect", "bool", "Show only the service mesh."),
         FORMAT,
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )

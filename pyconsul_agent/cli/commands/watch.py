@@ -12,7 +12,7 @@ from typing import Any
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.calls import Call, Unchecked, escaped
 from pyconsul_agent.cli import children
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
@@ -156,6 +156,6 @@ WATCH = Command(
         Flag("tag", "strings", "With type service: only instances with this tag. May be given several times."),
         Flag("type", "string", "What is watched: key, keyprefix, services, nodes, service, checks or event."),
     ),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
     runs_program=True,
 )

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
 from pyconsul_agent.cli.commands.acl.shared import command, filled_data_of
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.http_api import call
@@ -46,5 +46,5 @@ SET = command(
     "acl set-agent-token [options] TYPE TOKEN",
     "Gives one agent a token for its own use. It outlasts a restart only with acl.enable_token_persistence. TOKEN is "
     f"a secret, @FILE, or - for standard input. TYPE is one of: {', '.join(TYPES)}.",
-    _set, groups="CS",
+    _set, shared_flags=(CONNECTION, SERVERS),
 )  # fmt: skip

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent.acl.translate import translate
 from pyconsul_agent.api.acl import ACL
-from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
 from pyconsul_agent.cli.commands.acl.shared import TOKEN, command, filled_data_of
 from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
@@ -52,5 +52,5 @@ TRANSLATE = command(
     "Prints legacy rules in the syntax of policies. TRANSLATE is the text, @FILE, or - for standard input; with one "
     "of the flags below it names a legacy token.",
     _translate, TOKEN_SECRET, Flag("token-accessor", "bool", "The legacy token is named by its AccessorID."),
-    groups="CS",
+    shared_flags=(CONNECTION, SERVERS),
 )  # fmt: skip

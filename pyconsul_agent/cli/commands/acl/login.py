@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from pyconsul_agent.api.acl import ACL
-from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
 from pyconsul_agent.cli.commands.acl.shared import ask, command, file_text, required
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
@@ -65,5 +65,8 @@ LOGIN = command(
     Flag("type", "string", "Type of the auth method. Not needed: the servers know it."),
 )
 LOGOUT = command(
-    "logout [options]", "Deletes the token that it is called with, if a login made it.", _logout, groups="CS"
+    "logout [options]",
+    "Deletes the token that it is called with, if a login made it.",
+    _logout,
+    shared_flags=(CONNECTION, SERVERS),
 )

@@ -9,7 +9,7 @@ from typing import Any
 from pyconsul_agent.api.acl import ACL, lookup, removal, storing
 from pyconsul_agent.api.calls import Call, Unchecked
 from pyconsul_agent.api.rows import document
-from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, SERVERS, Command, Context, FlagGroup
 from pyconsul_agent.cli.failures import Failure, opening
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
@@ -32,7 +32,11 @@ NO_MERGE = Flag("no-merge", "bool", "Replace the whole object: what is not given
 
 
 def command(
-    usage: str, text: str, work: Callable[[Context, Sequence[str]], None], *flags: Flag, groups: str = "CSN"
+    usage: str,
+    text: str,
+    work: Callable[[Context, Sequence[str]], None],
+    *flags: Flag,
+    shared_flags: tuple[FlagGroup, ...] = (CONNECTION, SERVERS, NAMESPACE),
 ) -> Command:
     """A command whose `work` raises Failure."""
 
@@ -43,7 +47,7 @@ def command(
         work(context, arguments)
         return 0
 
-    return Command(f"consul {usage}", text, run, flags, groups)
+    return Command(f"consul {usage}", text, run, flags, shared_flags)
 
 
 def required(context: Context, flag: str, missing: str = "") -> str:

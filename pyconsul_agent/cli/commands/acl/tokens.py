@@ -7,7 +7,7 @@ from textwrap import indent
 
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.cli.command import Context
+from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
 from pyconsul_agent.cli.commands.acl import grants, policies, roles
 from pyconsul_agent.cli.commands.acl.output import Layout, labelled, metadata, picked, time_text
 from pyconsul_agent.cli.commands.acl.shared import (
@@ -172,7 +172,7 @@ BOOTSTRAP = command(
     "acl bootstrap [options] [FILE]",
     "Creates the first token, which may do everything. This works once. FILE, or - for standard input, holds a UUID "
     "that becomes its secret; without one the servers choose.",
-    _bootstrap, FORMAT, groups="CS",
+    _bootstrap, FORMAT, shared_flags=(CONNECTION, SERVERS),
 )  # fmt: skip
 CREATE = command(
     "acl token create [options]",
