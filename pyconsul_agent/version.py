@@ -348,27 +348,27 @@ class VersionGate:
     presented: Presented = REFERENCE
     servers: Callable[[], Iterable[Server]] = tuple
 
-    def refusal(self, row: str, what: str) -> str:
-        """Why `what`, which needs this row of `Presented`, is refused; empty if it is not."""
+    def refusal(self, row: str, what: str) -> str | None:
+        """Return why `what`, which needs this row of `Presented`, is refused, or None if it is not."""
         if not getattr(self.presented, row):
             return f"{what} needs present_version {first_with(row)}, this agent has {self.presented.version}"
         if self.presented.is_default or row in _ABILITIES:
             return self.lacking_server(row, what)
-        return ""
+        return None
 
-    def lacking_server(self, row: str, what: str) -> str:
-        """Name a server that cannot store `what`, whatever this agent presents. Empty if all can."""
+    def lacking_server(self, row: str, what: str) -> str | None:
+        """Name a server that cannot store `what`, whatever this agent presents. None if all can."""
         for server in self.servers():
             if not server.is_ours and not getattr(theirs := of_release(server.build), row):
                 return f"{what} is not supported by server {server.name}, which is Consul {theirs.version}"
             if server.is_ours and row in _ABILITIES and _ABILITIES[row] not in server.abilities:
                 return f"{what} is not supported by server {server.name}, which is an older pyconsul; upgrade it first"
-        return ""
+        return None
 
-    def own_refusal(self, what: str) -> str:
-        """Why `what`, which no version of Consul stores, is refused; empty if it is not."""
+    def own_refusal(self, what: str) -> str | None:
+        """Return why `what`, which no version of Consul stores, is refused, or None if it is not."""
         theirs = next((server.name for server in self.servers() if not server.is_ours), "")
-        return theirs and f"{what} is not supported by server {theirs}, which is Consul"
+        return f"{what} is not supported by server {theirs}, which is Consul" if theirs else None
 
 
 REFERENCE_GATE = VersionGate()

@@ -55,8 +55,8 @@ def decode(serf_event: UserEvent) -> Event:
     return Event(payload=sent.payload or None, ltime=serf_event.lamport_time, **shared)
 
 
-def filter_problem(event: Event) -> str:
-    """Why an event's filters cannot be used, in Consul's words; empty if they can."""
+def filter_problem(event: Event) -> str | None:
+    """Return why an event's filters cannot be used, in Consul's words, or None if they can."""
     if event.tag_filter and not event.service_filter:
         return "Cannot provide tag filter without service filter"
     filters = (("node", event.node_filter), ("service", event.service_filter), ("tag", event.tag_filter))
@@ -66,7 +66,7 @@ def filter_problem(event: Event) -> str:
                 compile_regexp(pattern)
         except BadRegexp as error:
             return f"Invalid {kind} filter: {error}"
-    return ""
+    return None
 
 
 def _matches(pattern: str, text: str, budget: Budget) -> bool:

@@ -61,18 +61,18 @@ def _check_credentials(s3: S3Options) -> None:
             raise ConfigError(f"backup.s3.{key} has a line break or surrounding spaces: remove them")
 
 
-def ca_file_problem(options: Options, files: Files) -> str:
-    """Return why `backup.s3.ca_file` cannot be used on this machine, or an empty text."""
+def ca_file_problem(options: Options, files: Files) -> str | None:
+    """Return why `backup.s3.ca_file` cannot be used on this machine, or None."""
     path = options.backup.s3.ca_file
     if not (path and copies_backups(options)):
-        return ""
+        return None
     try:
         content = files.read(path, bytes_max=CA_FILE_BYTES_MAX)
     except OSError as error:
         return f"backup.s3.ca_file: cannot open {reason_of(error)}"
     if b"-----BEGIN CERTIFICATE-----" not in content:
         return f"backup.s3.ca_file: {path} has no certificate in PEM format and ASCII"
-    return ""
+    return None
 
 
 def check_ca_file(options: Options, files: Files) -> None:

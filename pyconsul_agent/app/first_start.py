@@ -105,15 +105,15 @@ def _report_unused_token(options: Options, env: Env, log: Log) -> None:
         log.info("The join token is not used: this machine is enrolled already")
 
 
-def _token_mismatch(text: str, files: Files, data_dir: str) -> str:
-    """Return how a join token contradicts the enrollment in `data_dir`, and what to do; "" if it does not."""
+def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
+    """Return how a join token contradicts the enrollment in `data_dir`, and what to do, or None if it does not."""
     identity = stored_identity(files, data_dir)
     try:
         token = parse_join_token(text)
     except DecodeError:
-        return ""
+        return None
     if identity is None:
-        return ""
+        return None
     trust = identity.grant.trust
     known = [*certificates.authorities_in(trust.succession), *map(certificates.fingerprint_of, trust.authorities)]
     if token.authority not in known:
@@ -123,7 +123,7 @@ def _token_mismatch(text: str, files: Files, data_dir: str) -> str:
         )
     if token.role != identity.grant.role:
         return f"it is for a {token.role}, and this machine stays a {identity.grant.role}"
-    return ""
+    return None
 
 
 def _census_of(options: Options, env: Env, log: Log, key: issuing.Key) -> Census:

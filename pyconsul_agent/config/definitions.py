@@ -117,8 +117,8 @@ def _sidecars(services: Sequence[ServiceDefinition]) -> list[ServiceDefinition]:
     return [each.connect.sidecar_service for each in services if each.connect and each.connect.sidecar_service]
 
 
-def port_problem(services: Sequence[ServiceDefinition], ports: tuple[int, int]) -> str:
-    """Why a sidecar would get none of these ports, even at an agent that has no other services."""
+def port_problem(services: Sequence[ServiceDefinition], ports: tuple[int, int]) -> str | None:
+    """Return why a sidecar would get none of these ports, even at an agent that has no other services."""
     taken = {service_of(each).port for each in (*services, *_sidecars(services))}
     for number, service in enumerate(services):
         if not all(sidecar.port for sidecar in _sidecars([service])):
@@ -126,7 +126,7 @@ def port_problem(services: Sequence[ServiceDefinition], ports: tuple[int, int]) 
                 taken.add(free_port(service_of(service), taken, ports))
             except NoSidecarPort as error:
                 return f"services[{number}]: {error}"
-    return ""
+    return None
 
 
 def startup_warnings(

@@ -98,16 +98,16 @@ WITHOUT_MEANING = ("service_id", "serviceid")
 WITHOUT_MEANING_IN_FILES = (*WITHOUT_MEANING, "token")
 
 
-def _fine(check: CheckType) -> str:
-    return ""
+def _fine(check: CheckType) -> str | None:
+    return None
 
 
-def _python_problem(check: CheckType) -> str:
-    return "" if _PYTHON.fullmatch(check.python) else "python must be 'module:function'"
+def _python_problem(check: CheckType) -> str | None:
+    return None if _PYTHON.fullmatch(check.python) else "python must be 'module:function'"
 
 
-def _unit_problem(check: CheckType) -> str:
-    return "" if _UNIT.fullmatch(check.os_service) else "os_service must be the name of a unit"
+def _unit_problem(check: CheckType) -> str | None:
+    return None if _UNIT.fullmatch(check.os_service) else "os_service must be the name of a unit"
 
 
 _PYTHON = patterns.pattern(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
@@ -128,7 +128,7 @@ class Kind(Record):
     """It runs again and again, so it needs an interval."""
     runs_code: bool = False
     """It executes what the definition's author wrote, so the agent's options must allow it."""
-    problem: Callable[[CheckType], str] = _fine
+    problem: Callable[[CheckType], str | None] = _fine
     """Why its fields cannot be used, empty if they can."""
     type_rank: int = 9
 
@@ -170,8 +170,8 @@ def runs_code(check: CheckType) -> bool:
     return any(kind.runs_code for kind in kinds_of(check))
 
 
-def check_problem(check: CheckType, *, reworded: bool = False) -> str:
-    """Why a definition cannot run, empty if it can."""
+def check_problem(check: CheckType, *, reworded: bool = False) -> str | None:
+    """Return why a definition cannot run, or None if it can."""
     kinds = kinds_of(check)
     repeats = any(kind.repeats for kind in kinds)
     if check.interval > 0 and check.ttl > 0:
@@ -189,4 +189,4 @@ def check_problem(check: CheckType, *, reworded: bool = False) -> str:
         return "FailuresBeforeWarning can't be higher than FailuresBeforeCritical"
     if check.output_max_size < 0:
         return "MaxOutputMaxSize must be positive"
-    return next((problem for kind in kinds if (problem := kind.problem(check))), "")
+    return next((problem for kind in kinds if (problem := kind.problem(check))), None)

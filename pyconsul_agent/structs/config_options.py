@@ -70,15 +70,15 @@ class RequestNormalizationMeshConfig(Open):
     path_with_escaped_slashes_action: str = wire("PathWithEscapedSlashesAction", default="", json_omit=True)
     headers_with_underscores_action: str = wire("HeadersWithUnderscoresAction", default="", json_omit=True)
 
-    def problem(self) -> str:
-        """Name an action that Envoy does not have. Empty if both are valid."""
+    def problem(self) -> str | None:
+        """Name an action that Envoy does not have. None if both are valid."""
         for name, action, known in (
             ("PathWithEscapedSlashesAction", self.path_with_escaped_slashes_action, ESCAPED_SLASHES_ACTIONS),
             ("HeadersWithUnderscoresAction", self.headers_with_underscores_action, UNDERSCORES_ACTIONS),
         ):
             if action and action not in known:
                 return f"RequestNormalization.{name} must be one of {', '.join(known)}"
-        return ""
+        return None
 
 
 class MeshDirectionalHTTPConfig(Open):

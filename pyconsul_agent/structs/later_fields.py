@@ -59,8 +59,8 @@ PLACES: Mapping[type, tuple[str, ...]] = {
 """Of each struct, those fields and the ones that lead to them."""
 
 
-def unavailable(item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED + THRESHOLDS) -> str:
-    """Names the first field that is set although it cannot be stored; empty if there is none."""
+def unavailable(item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED + THRESHOLDS) -> str | None:
+    """Return why the first field that is set but cannot be stored is refused, or None if there is no such field."""
     for each in item if isinstance(item, tuple) else (item,):
         for name in PLACES[type(each)]:
             if not (inner := getattr(each, name)) or name in ignored:
@@ -75,7 +75,7 @@ def unavailable(item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED
                     return problem
             elif problem := gate.refusal(ROWS[name], name):
                 return problem
-    return ""
+    return None
 
 
 def as_presented(item: T, gate: VersionGate) -> T:

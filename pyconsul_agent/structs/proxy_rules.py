@@ -14,8 +14,8 @@ LOOPBACK = "127.0.0.1"
 NATIVE_WITHOUT_PORT = "Port or SocketPath must be set for a Connect native service."
 
 
-def service_problems(service: NodeService, *, reworded: bool = False) -> str:
-    """Why a service of a special kind, or with a sidecar, cannot be registered, empty if it can."""
+def service_problems(service: NodeService, *, reworded: bool = False) -> str | None:
+    """Return why a service of a special kind, or with a sidecar, cannot be registered, or None if it can."""
     problems: list[str] = []
     if service.kind == CONNECT_PROXY:
         problems += _of_proxy(service, reworded)
@@ -25,12 +25,14 @@ def service_problems(service: NodeService, *, reworded: bool = False) -> str:
         problems += _of_sidecar(service.connect.sidecar_service)
     if service.connect.peer_meta is not None:
         problems.append("Connect.PeerMeta can be set only by a cluster peer")
-    return multi_error(problems)
+    return multi_error(problems) if problems else None
 
 
-def native_problem(service: NodeService) -> str:
-    """Why later versions refuse a Connect native service, empty if they do not."""
-    return multi_error([NATIVE_WITHOUT_PORT] * (service.connect.native and not (service.port or service.socket_path)))
+def native_problem(service: NodeService) -> str | None:
+    """Return why later versions refuse a Connect native service, or None if they do not."""
+    if service.connect.native and not (service.port or service.socket_path):
+        return multi_error([NATIVE_WITHOUT_PORT])
+    return None
 
 
 def _of_proxy(service: NodeService, reworded: bool) -> Iterable[str]:

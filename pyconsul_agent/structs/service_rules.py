@@ -119,18 +119,18 @@ def ids_of(definition: ServiceDefinition) -> tuple[str, ...]:
     return (identity,) if asked is None else (identity, identity + SUFFIX)
 
 
-def meta_problem(meta: Mapping[str, str] | None, *, allow_reserved: bool = False) -> str:
-    """What is wrong with a node's or service's metadata, empty if nothing."""
+def meta_problem(meta: Mapping[str, str] | None, *, allow_reserved: bool = False) -> str | None:
+    """Return what is wrong with a node's or service's metadata, or None if nothing."""
     pairs = meta or {}
     if len(pairs) > META_PAIRS_MAX:
         return f"Node metadata cannot contain more than {META_PAIRS_MAX} key/value pairs"
     for key, value in sorted(pairs.items()):
         if problem := _pair_problem(key, value, allow_reserved):
             return f"Couldn't load metadata pair ('{key}', '{value}'): {problem}"
-    return ""
+    return None
 
 
-def _pair_problem(key: str, value: str, allow_reserved: bool) -> str:
+def _pair_problem(key: str, value: str, allow_reserved: bool) -> str | None:
     if not key:
         return "Key cannot be blank"
     if not _META_KEY.fullmatch(key):
@@ -141,7 +141,7 @@ def _pair_problem(key: str, value: str, allow_reserved: bool) -> str:
         return f"Key prefix '{META_RESERVED_PREFIX}' is reserved for internal use"
     if len(value.encode("utf-8", "surrogateescape")) > META_VALUE_MAX:
         return f"Value is too long (limit: {META_VALUE_MAX} characters)"
-    return ""
+    return None
 
 
 def default_port(ports: Sequence[ServicePort] | None) -> int:
@@ -149,10 +149,10 @@ def default_port(ports: Sequence[ServicePort] | None) -> int:
     return next((each.port for each in ports or () if each.default), 0)
 
 
-def ports_problem(ports: Sequence[ServicePort] | None, port: int) -> str:
-    """Why named ports cannot be taken beside this `Port`, empty if they can."""
+def ports_problem(ports: Sequence[ServicePort] | None, port: int) -> str | None:
+    """Return why named ports cannot be taken beside this `Port`, or None if they can."""
     if not ports:
-        return ""
+        return None
     names: set[str] = set()
     for each in ports:
         if not each.name.strip():
@@ -164,26 +164,26 @@ def ports_problem(ports: Sequence[ServicePort] | None, port: int) -> str:
         names.add(each.name.lower())
     if sum(each.default for each in ports) != 1:
         return "exactly one of the Ports must be marked as Default"
-    return "" if port in (0, default_port(ports)) else "Port differs from the default of Ports"
+    return None if port in (0, default_port(ports)) else "Port differs from the default of Ports"
 
 
-def weight_problem(weights: Weights) -> str:
-    """Why weights cannot be taken, empty if they can."""
+def weight_problem(weights: Weights) -> str | None:
+    """Return why weights cannot be taken, or None if they can."""
     if weights.passing < 1:
         return "Passing must be greater than 0"
     if weights.warning < 0:
         return "Warning must be greater or equal than 0"
     if weights.passing > WEIGHT_MAX or weights.warning > WEIGHT_MAX:
         return "DNS Weight must be between 0 and 65535"
-    return ""
+    return None
 
 
-def tagged_address_problem(addresses: Mapping[str, ServiceAddress] | None) -> str:
-    """Why tagged addresses cannot be taken: some names promise a family. Empty if they can."""
+def tagged_address_problem(addresses: Mapping[str, ServiceAddress] | None) -> str | None:
+    """Return why tagged addresses cannot be taken: some names promise a family. None if they can."""
     for name, family in _FAMILIES.items():
         if name in (addresses or {}) and _family((addresses or {})[name].address) != family:
             return f'Service tagged address "{name}" must be a valid ipv{family} address'
-    return ""
+    return None
 
 
 def _family(address: str) -> int:

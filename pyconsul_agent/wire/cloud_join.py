@@ -44,11 +44,11 @@ def is_cloud(address: str) -> bool:
     )
 
 
-def refusal_of_join(address: str) -> str:
-    """Return why `join` does not take an address; "" for a plain one."""
+def refusal_of_join(address: str) -> str | None:
+    """Return why `join` does not take an address; None for a plain one."""
     if address.startswith(EXEC):
         return NOT_FOR_JOIN_EXEC
-    return NOT_FOR_JOIN if is_cloud(address) else ""
+    return NOT_FOR_JOIN if is_cloud(address) else None
 
 
 def words(text: str) -> list[str]:

@@ -32,41 +32,41 @@ _MISSING = object()
 # --- definitions ---------------------------------------------------------------------------------------------------
 
 
-def expectation_problem(check: CheckType) -> str:
-    """Why the expectations of an agent's check cannot be used; empty if they can."""
+def expectation_problem(check: CheckType) -> str | None:
+    """Return why the expectations of an agent's check cannot be used, or None if they can."""
     if check.expect is None:
-        return ""
+        return None
     return _problem(check.expect, is_http=[kind.name for kind in kinds_of(check)][:1] == ["http"], method=check.method)
 
 
-def new_expectation_problem(check: CheckType) -> str:
+def new_expectation_problem(check: CheckType) -> str | None:
     """The same for a check that is not a stored one."""
     return expectation_problem(check) or cost_problem(check.expect)
 
 
-def catalog_expectation_problem(check: HealthCheck) -> str:
+def catalog_expectation_problem(check: HealthCheck) -> str | None:
     """The same for a check in the catalog."""
     definition = check.definition
     if definition.expect is None:
-        return ""
+        return None
     problem = _problem(definition.expect, is_http=bool(definition.http), method=definition.method)
     return problem and f"Invalid check {_shown(check.check_id or check.name)}: {problem}"
 
 
-def cost_problem(expect: Expectation | None) -> str:
-    """Why a valid expectation is not taken anew: a large body would fail it for the cost of the search.
+def cost_problem(expect: Expectation | None) -> str | None:
+    """Return why a valid expectation is not taken anew: a large body would fail it for the cost of the search.
 
     One that an earlier release has stored still runs, since without it its service would have no check.
     """
     if expect is None or not expect.body or (width := compile_regexp(expect.body).width) <= WIDTH_MAX:
-        return ""
+        return None
     return (
         f"Expect.Body: too costly for a body of {BODY_BYTES_MAX // 1024} KiB, with {width} steps a byte where "
         f"{WIDTH_MAX} are allowed; use * or + for long counted repeats"
     )
 
 
-def _problem(expect: Expectation, *, is_http: bool, method: str) -> str:
+def _problem(expect: Expectation, *, is_http: bool, method: str) -> str | None:
     statuses, paths = expect.status or (), expect.json or {}
     if not is_http:
         return "Expect is only for HTTP checks"
@@ -87,7 +87,7 @@ def _problem(expect: Expectation, *, is_http: bool, method: str) -> str:
             compile_regexp(expect.body)
     except BadRegexp as error:
         return f"Expect.Body: {error}"
-    return ""
+    return None
 
 
 def _is_scalar(value: Any) -> bool:

@@ -265,7 +265,7 @@ def test_a_route_that_envoy_would_reject_is_refused():
 def test_what_consul_1_16_would_drop_is_refused_while_it_is_a_server(entry, part):
     gate = VersionGate(DEFAULT, lambda: [SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)])
     refusal = gate.refusal(*needed_row(entry_of(entry)))
-    assert refusal == (part and f"{part} is not supported by server c, which is Consul 1.16.4")
+    assert refusal == (f"{part} is not supported by server c, which is Consul 1.16.4" if part else None)
 
 
 @pytest.mark.parametrize("may_read_keys", [True, False])

@@ -92,7 +92,7 @@ def test_a_consul_server_without_the_fields_blocks_them_whatever_is_presented(pr
         return VersionGate(presented, lambda: [server]).refusal("later_mesh_fields", "Contains")
 
     assert refusal((1, 16, 4)) == "Contains is not supported by server c, which is Consul 1.16.4"
-    assert refusal((1, 20, 1)) == ""
+    assert refusal((1, 20, 1)) is None
 
 
 def test_earlier_agents_get_an_expression_and_ours_the_fields():

@@ -76,6 +76,7 @@ def check_claims(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> 
         if not isinstance(claims.get(name), str | None):
             raise ValueError(f"failed to unmarshal claims: {name} is no text")
     audiences = _audiences(claims, may_be_null=is_discovered)
+    problem: str | None
     if not _is_of_issuer(config, claims.get("iss")):
         problem = f"{FAILED}, invalid issuer claim (iss)"
     else:
@@ -92,7 +93,7 @@ def _is_of_issuer(config: JWTConfig, given: str | None) -> bool:
     return all(issuer in ("", given) for issuer in (config.bound_issuer, config.oidc_discovery_url))
 
 
-def _time_problem(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> str:
+def _time_problem(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> str | None:
     """With static keys and JWKS: one time is enough, the leeways make the others."""
     issued, begins, ends = (_instant(claims.get(name), name) for name in ("iat", "nbf", "exp"))
     if not (issued or begins or ends):
@@ -106,10 +107,10 @@ def _time_problem(config: JWTConfig, claims: Mapping[str, Any], now_s: float) ->
         return f"{FAILED}, token is expired (exp)"
     if now_s + skew < issued:
         return "square/go-jose/jwt: validation field, token issued in the future (iat)"
-    return ""
+    return None
 
 
-def _id_token_time_problem(claims: Mapping[str, Any], now_s: float) -> str:
+def _id_token_time_problem(claims: Mapping[str, Any], now_s: float) -> str | None:
     """With discovery: good until `exp` and never without it, whatever the leeways say. Times may be quoted."""
     times = {}
     for name in ("iat", "nbf", "exp"):
@@ -121,7 +122,7 @@ def _id_token_time_problem(claims: Mapping[str, Any], now_s: float) -> str:
         return "oidc: token is expired" if times["exp"] else "oidc: token is expired: it has no exp"
     if now_s + CLOCK_LEEWAY_S < times["nbf"]:
         return "oidc: current time before the nbf (not before) time"
-    return ""
+    return None
 
 
 def _audiences(claims: Mapping[str, Any], *, may_be_null: bool) -> list[str]:
@@ -132,12 +133,12 @@ def _audiences(claims: Mapping[str, Any], *, may_be_null: bool) -> list[str]:
     return [each or "" for each in audiences]
 
 
-def _audience_problem(config: JWTConfig, audiences: list[str]) -> str:
+def _audience_problem(config: JWTConfig, audiences: list[str]) -> str | None:
     if not config.bound_audiences:
         is_unexpected = audiences and not config.oidc_discovery_url  # every ID token has one
-        return "audience claim found in JWT but no audiences are bound" if is_unexpected else ""
+        return "audience claim found in JWT but no audiences are bound" if is_unexpected else None
     if any(audience in audiences for audience in config.bound_audiences):
-        return ""
+        return None
     return "aud claim does not match any bound audience"
 
 

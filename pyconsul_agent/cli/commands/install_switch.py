@@ -142,15 +142,15 @@ def _health(api: API) -> bytes:
     return reply.body
 
 
-def quorum_obstacle(servers: Sequence[Mapping[str, Any]] | None, name: str) -> str:
-    """Return why the server `name` must not be stopped now; "" if it may be."""
+def quorum_obstacle(servers: Sequence[Mapping[str, Any]] | None, name: str) -> str | None:
+    """Return why the server `name` must not be stopped now, or None if it may be."""
     if not servers:
         return "the leader has not examined the servers yet"
     voters = [server for server in servers if server["Voter"]]
     others = [server for server in voters if server["Name"] != name]
     if len(voters) < REDUNDANT_VOTERS_MIN or len(others) == len(voters):
-        return ""
+        return None
     unhealthy = sorted(server["Name"] for server in others if not server["Healthy"])
     if len(others) - len(unhealthy) > len(voters) // 2:
-        return ""
+        return None
     return f"the cluster has no quorum without this server while these are unhealthy: {', '.join(unhealthy)}"

@@ -158,15 +158,15 @@ def _entry(item: object, number: int) -> Entry:
     return entry
 
 
-def _malformed(key: str, entry: Entry) -> str:
-    """Why no agent would take a key; empty if one may."""
+def _malformed(key: str, entry: Entry) -> str | None:
+    """Return why no agent would take a key, or None if one may."""
     try:
         from_base64(entry.value)
     except ValueError as error:
         return f"Error base 64 decoding value for key {key}: {error}"
     if key.startswith("/"):
         return f"Error! Failed writing data for key {key}: Invalid key. Key must not begin with a '/': {key}"
-    return "" if key else "Error! An entry has no key"
+    return None if key else "Error! An entry has no key"
 
 
 def too_large(api: API, values: Sizes, transactions: Sizes) -> Iterator[tuple[str, str]]:

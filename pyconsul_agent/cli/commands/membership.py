@@ -15,7 +15,7 @@ def run_join(context: Context, addresses: Sequence[str]) -> int:
     """Join each address; success when one of them answered."""
     if not addresses:
         return context.misused("At least one address to join must be specified.")
-    if refusal := next(filter(None, map(refusal_of_join, addresses)), ""):
+    if refusal := next(filter(None, map(refusal_of_join, addresses)), None):
         return context.complain(refusal)
     if address := context.rpc_address():
         from pyconsul_agent.cli import legacy

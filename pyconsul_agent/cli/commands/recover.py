@@ -99,8 +99,8 @@ def _show(context: Context, survivors: Sequence[Survivor], best: Survivor, *, co
     context.say(columnize(rows))
 
 
-def _objection(survivors: Sequence[Survivor], best: Survivor, others: Mapping[str, str]) -> str:
-    """Why this must not be done, "" if it may."""
+def _objection(survivors: Sequence[Survivor], best: Survivor, others: Mapping[str, str]) -> str | None:
+    """Return why this must not be done, or None if it may."""
     names = [one.node_id for one in survivors]
     if len(set(names)) < len(names):
         return "Two of these directories have one node ID: one is a copy. Name the one that ran last"
@@ -117,7 +117,7 @@ def _objection(survivors: Sequence[Survivor], best: Survivor, others: Mapping[st
             f"{len(present)} of {len(best.voters)} voters are left, which is a quorum: just start them, "
             "and nothing is lost"
         )
-    return ""
+    return None
 
 
 def _is_address(text: str) -> bool:

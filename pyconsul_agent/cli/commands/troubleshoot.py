@@ -258,11 +258,11 @@ def dial_member(address: str, port: int) -> str:
     return ""
 
 
-def dns_fault(seen: Seen) -> str:
-    """Why its DNS does not know the agent itself, "" when it does."""
+def dns_fault(seen: Seen) -> str | None:
+    """Return why its DNS does not know the agent itself, or None when it does."""
     host, _, port = seen.dns.rpartition(":")
     if not host:
-        return ""
+        return None
     from pyconsul_agent.cli.dns_question import trouble_with
 
     name = f"{seen.name}.node.{seen.domain}"
@@ -270,7 +270,7 @@ def dns_fault(seen: Seen) -> str:
     wrong = trouble_with("::1" if host == "::" else host, int(port), name)
     refused = seen.has_acls and wrong in ("NXDOMAIN", "SERVFAIL")
     hint = ". May its token (acl.tokens.dns, else acl.tokens.default) read nodes and services?" if refused else ""
-    return f"but its DNS at {seen.dns} does not know it: {wrong} for {name}{hint}" if wrong else ""
+    return f"but its DNS at {seen.dns} does not know it: {wrong} for {name}{hint}" if wrong else None
 
 
 # --- judging and telling ------------------------------------------------------------------------------------------

@@ -68,7 +68,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return 0
 
 
-def _filter_refusal(api: API) -> str:
+def _filter_refusal(api: API) -> str | None:
     """compat: 1.10.11 has no `-filter` here, and its servers would ignore one for the type `services`."""
     hint = f"-filter needs an agent with present_version {first_with('watch_filter')} or later."
     try:
@@ -79,7 +79,7 @@ def _filter_refusal(api: API) -> str:
     if shown.get("PyconsulAdditions") or (
         version and (version not in PRESENTABLE or PRESENTABLE[version].watch_filter)
     ):
-        return ""
+        return None
     return f"flag provided but not defined: -filter\nUsage:\n  {hint}"
 
 

@@ -32,8 +32,8 @@ def is_backup(name: str) -> bool:
     return _BACKUP.match(name.lower()) is not None
 
 
-def name_problem(path: str) -> str:
-    """Return why a name with slashes cannot be a file that `apply` reads back, or "" if it can."""
+def name_problem(path: str) -> str | None:
+    """Return why a name with slashes cannot be a file that `apply` reads back, or None if it can."""
     if path.endswith("/"):
         return "it ends with a slash"
     if any(character == "\ufffd" or "\ud800" <= character <= "\udfff" for character in path):
@@ -51,7 +51,7 @@ def name_problem(path: str) -> str:
             return f'apply ignores files named "{part}"'
         if os.name == "nt" and _NOT_ON_WINDOWS.search(part):
             return "Windows does not allow this name"
-    return ""
+    return None
 
 
 def parents(path: str) -> Iterator[str]:
@@ -81,8 +81,8 @@ class Tree:
         for each in (*parents(path), path):
             self._spellings.setdefault(_folded(each), each)
 
-    def problem(self, path: str) -> str:
-        """Return why a file cannot be added, or "" if it can. Add the files in a directory before its namesake."""
+    def problem(self, path: str) -> str | None:
+        """Return why a file cannot be added, or None if it can. Add the files in a directory before its namesake."""
         if problem := name_problem(path):
             return problem
         if path in self._directories:
@@ -91,7 +91,7 @@ class Tree:
             other = self._spellings.get(_folded(each), each)
             if other != each:
                 return f'it collides with "{other}" on file systems that ignore case'
-        return ""
+        return None
 
 
 def unwritable(paths: Iterable[str]) -> dict[str, str]:

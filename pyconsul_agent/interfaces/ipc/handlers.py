@@ -160,7 +160,7 @@ class Handlers:
     def _without_encryption(self, name: str, key: str) -> KeyringAnswer:
         """What every node of an unencrypted pool answers, without asking: pools are encrypted as a whole."""
         text = EMPTY_KEYRING if name == LIST_KEYS else NO_KEYRING
-        problem = "" if name == LIST_KEYS else base64_problem(key)
+        problem = None if name == LIST_KEYS else base64_problem(key)
         responses = []
         for wan, members in ((True, self._delegate.wan_members()), (False, self._delegate.lan_members())):
             alive = [member.name for member in members if member.status is MemberStatus.ALIVE]

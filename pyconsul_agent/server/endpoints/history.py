@@ -178,8 +178,8 @@ class History:
     def _selection(self, journal: Journal, request: ChangesRequest, rights: Authorizer) -> Selection:
         return Selection(request, rights, journal.values, journal.oldest_ns, lists=self._lists)
 
-    def _not_of_this_log(self, journal: Journal, request: ChangesRequest) -> str:
-        """Return why the request's position does not belong to this server's log, or "" if it may."""
+    def _not_of_this_log(self, journal: Journal, request: ChangesRequest) -> str | None:
+        """Return why the request's position does not belong to this server's log, or None if it may."""
         if request.after > self._last_index():
             return f"index {request.after} is in the future: the log ends at {self._last_index()}"
         # A request for the rest of one commit cannot cross a gap.
@@ -189,7 +189,7 @@ class History:
             if request.after < journal.since:
                 return _dropped(journal)
             return OTHER_HISTORY if journal.terms.history_at(request.after) else UNKNOWN_HISTORY
-        return ""
+        return None
 
     def _reply(self, journal: Journal, page: Page, request: ChangesRequest, through: int) -> IndexedChanges:
         more = page.is_full or page.is_closed

@@ -204,7 +204,9 @@ class Admission(Family):
             return GrantReply(refusal=refusal)
         return replace(_row(request, token.role), join_token=token.id, retire_after_s=token.retire_after_s)
 
-    def _refusal(self, token: StoredJoinToken, request: AdmitRequest, trust: Trust, holder: Machine | None) -> str:
+    def _refusal(
+        self, token: StoredJoinToken, request: AdmitRequest, trust: Trust, holder: Machine | None
+    ) -> str | None:
         is_successor = holder is not None and token.retire_after_s > 0 and holder.join_token == token.id
         voucher = vouchers.verified(trust, request.name, request.voucher)
         is_returning = voucher is not None and token.retire_after_s > 0 and voucher.join_token == token.id
@@ -223,7 +225,7 @@ class Admission(Family):
             )
         if (other := self._with_key(request)) is not None and other.name != request.name:
             return f"this machine's key is enrolled as {other.name}: use that name, or an empty data directory"
-        return ""
+        return None
 
     def _needs_later_release(self, token: StoredJoinToken, trust: Trust) -> bool:
         if token.role != SERVER:

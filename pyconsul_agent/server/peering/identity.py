@@ -55,18 +55,18 @@ def dial_addresses(core: Core, peering: Peering) -> tuple[str, ...]:
     return (*own, *peering.dial_addresses)
 
 
-def address_problem(address: str) -> str:
-    """Return why a text is not `host:port`, or an empty text."""
+def address_problem(address: str) -> str | None:
+    """Return why a text is not `host:port`, or None."""
     host, port = hostport.split(address, 0)
     if not _HOST.fullmatch(host) or not (
         port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65536
     ):
         return f"{address[:100]!r} is not a host with a port, such as 203.0.113.5:8503"
-    return ""
+    return None
 
 
-def roots_problem(pems: Sequence[str]) -> str:
-    """Return why these cannot be the roots of a peer, or an empty text."""
+def roots_problem(pems: Sequence[str]) -> str | None:
+    """Return why these cannot be the roots of a peer, or None."""
     if not 0 < len(pems) <= ROOTS_MAX or any(len(pem) > ROOT_CHARACTERS_MAX for pem in pems):
         return f"it must have 1 to {ROOTS_MAX} CA certificates of at most {ROOT_CHARACTERS_MAX} characters"
     try:
@@ -74,4 +74,4 @@ def roots_problem(pems: Sequence[str]) -> str:
             issuing.load_certificate(pem)
     except ValueError:
         return "a CA certificate is damaged"
-    return ""
+    return None

@@ -100,7 +100,7 @@ class Tokens:
             raise
         return ExchangeOutcome(stream_secret=secret)
 
-    def _refusal(self, request: ExchangeRequest) -> str:
+    def _refusal(self, request: ExchangeRequest) -> str | None:
         peering = self._rows.with_id(request.peer_id)
         if peering is None or peering.has_ended or peering.dial_addresses:
             return "the token's peering does not exist there: it was deleted, or the token is from another cluster"
@@ -108,7 +108,7 @@ class Tokens:
             return "invalid peering establishment secret: the token was already used, or a newer one has replaced it"
         if self.has_token_expired(peering.id):
             return f"the token has expired, because it is older than {TOKEN_LIFE_S // 3600} hours"
-        return ""
+        return None
 
     def has_token_expired(self, peering_id: str) -> bool:
         """Return whether a peering has a token that was not used in time."""
@@ -274,7 +274,7 @@ def _check_partition(request: PeeringRequest) -> None:
         raise RPCError("Partitions are a Consul Enterprise feature")
 
 
-def _addresses_problem(addresses: tuple[str, ...]) -> str:
+def _addresses_problem(addresses: tuple[str, ...]) -> str | None:
     if len(addresses) > ADDRESSES_MAX:
         return f"there are more than {ADDRESSES_MAX} addresses"
-    return next(filter(None, map(identity.address_problem, addresses)), "")
+    return next(filter(None, map(identity.address_problem, addresses)), None)

@@ -177,13 +177,13 @@ def from_base64(text: str) -> bytes:
         raise ValueError(f"illegal base64 data at input byte {wrong}") from None
 
 
-def base64_problem(text: str) -> str:
-    """Go's words for text that is not base64; empty when it is."""
+def base64_problem(text: str) -> str | None:
+    """Go's words for text that is not base64, or None when it is."""
     try:
         from_base64(text)
     except ValueError as error:
         return str(error)
-    return ""
+    return None
 
 
 _BASE64 = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"

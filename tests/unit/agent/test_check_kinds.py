@@ -43,11 +43,11 @@ class Names:
 @pytest.mark.parametrize(
     ("check", "kind", "problem"),
     [
-        (CheckType(udp="h:1", interval=TEN), "udp", ""),
+        (CheckType(udp="h:1", interval=TEN), "udp", None),
         (CheckType(udp="h:1"), "udp", "Interval must be > 0 for Script, HTTP, H2PING, or TCP checks"),
-        (CheckType(os_service="ssh.service", interval=TEN), "os_service", ""),
+        (CheckType(os_service="ssh.service", interval=TEN), "os_service", None),
         (CheckType(os_service="--help", interval=TEN), "os_service", "os_service must be the name of a unit"),
-        (CheckType(python="a.b:c", interval=TEN), "python", ""),
+        (CheckType(python="a.b:c", interval=TEN), "python", None),
         (CheckType(python="a.b", interval=TEN), "python", "python must be 'module:function'"),
         (CheckType(python="-c:x", interval=TEN), "python", "python must be 'module:function'"),
         (CheckType(python="a:b\n", interval=TEN), "python", "python must be 'module:function'"),

@@ -18,10 +18,10 @@ TEN = duration(10)
 @pytest.mark.parametrize(
     ("check", "problem"),
     [
-        (CheckType(ttl=TEN), ""),
-        (CheckType(http="http://x", interval=TEN), ""),
-        (CheckType(alias_service="x"), ""),
-        (CheckType(alias_service="x", interval=TEN), ""),
+        (CheckType(ttl=TEN), None),
+        (CheckType(http="http://x", interval=TEN), None),
+        (CheckType(alias_service="x"), None),
+        (CheckType(alias_service="x", interval=TEN), None),
         (CheckType(ttl=TEN, interval=TEN), "Interval and TTL cannot both be specified"),
         (CheckType(http="http://x"), "Interval must be > 0 for Script, HTTP, H2PING, or TCP checks"),
         (CheckType(alias_service="x", tcp="y:1", interval=TEN), "Interval cannot be set for Alias checks"),

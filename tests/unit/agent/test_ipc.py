@@ -223,7 +223,7 @@ def test_the_body_that_newer_clients_send_after_list_keys_is_dropped():
 @pytest.mark.parametrize(("text", "at"), [("abc", 0), ("ab?d", 2), ("AAAAabc", 4), ("é", 0)])
 def test_bad_base64_is_told_in_gos_words(text, at):
     assert base64_problem(text) == f"illegal base64 data at input byte {at}"
-    assert base64_problem("AAAA") == ""
+    assert base64_problem("AAAA") is None
 
 
 # --- rules ---------------------------------------------------------------------------------------------------------

@@ -190,7 +190,7 @@ def servers(health):
     ],
 )
 def test_a_server_may_stop_if_the_others_have_a_quorum(health, may_stop):
-    assert (install_switch.quorum_obstacle(servers(health), "n1") == "") == may_stop
+    assert (install_switch.quorum_obstacle(servers(health), "n1") is None) == may_stop
 
 
 def test_a_leader_waits_for_a_quorum_of_the_others_and_hands_leadership_over(system, monkeypatch):

@@ -14,8 +14,8 @@ OF_PEERS = (
 """The starts of the paths that read imported rows with `?peer=`."""
 
 
-def refused_parameter(path: str, query: Query, presented: Presented) -> str:
-    """Why a request is refused that names a place which does not exist here; empty if it names none."""
+def refused_parameter(path: str, query: Query, presented: Presented) -> str | None:
+    """Return why a request is refused that names a place which does not exist here, or None if it names none."""
     for name, text in query.pairs:
         if not text:
             continue
@@ -27,4 +27,4 @@ def refused_parameter(path: str, query: Query, presented: Presented) -> str:
             return 'Invalid query parameter: "sameness-group" - Sameness groups are a Consul Enterprise feature'
         if name == "peer" and presented.peer_parameter and not path.startswith(OF_PEERS):
             return 'Invalid query parameter: "peer" - only reads of the catalog and of health can name a peer'
-    return ""
+    return None

@@ -94,14 +94,14 @@ class Policies(ACLFamily):
             self._log.warn("A policy may not mean what it says", policy=policy.name, problem=warning)
         return policy
 
-    def _name_problem(self, name: str) -> str:
+    def _name_problem(self, name: str) -> str | None:
         if len(name) > NAME_LENGTH_MAX:
             return f"Length must be greater than 0 and less than {NAME_LENGTH_MAX}"
         if name.lower().startswith(("/", "builtin/")):
             return "Names cannot be prefixed with '/' or 'builtin/'"
         if not POLICY_NAME.fullmatch(name) or ("/" in name and not self._place.presented.policy_name_slash):
             return "Only alphanumeric characters, a single '/', '-' and '_' are allowed"
-        return ""
+        return None
 
     @serves(methods.POLICY_DELETE)
     async def delete(self, request: ACLPolicyDeleteRequest) -> str:
