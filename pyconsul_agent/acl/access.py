@@ -30,8 +30,21 @@ Filter = Callable[[Any, Authorizer], tuple[Any, bool]]
 
 DENIED = "Permission denied"
 CALL_BYTES_FREE = 4 * 1024
-ALLOWED_RESOURCES = ("acl", "agent", "event", "intention", "key", "keyring", "mesh", "node", "operator", "peering",
-                     "query", "service", "session")  # fmt: skip
+ALLOWED_RESOURCES = (
+    "acl",
+    "agent",
+    "event",
+    "intention",
+    "key",
+    "keyring",
+    "mesh",
+    "node",
+    "operator",
+    "peering",
+    "query",
+    "service",
+    "session",
+)
 _WITH_NAME = frozenset((*NAMED, "intention"))
 
 

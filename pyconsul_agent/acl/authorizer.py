@@ -139,9 +139,21 @@ class Authorizer:
     """
 
     __slots__ = (
-        "acl", "agents", "default_allow", "events", "intentions", "keyring", "keys", "mesh", "nodes", "operator",
-        "peering", "queries", "services", "sessions",
-    )  # fmt: skip
+        "acl",
+        "agents",
+        "default_allow",
+        "events",
+        "intentions",
+        "keyring",
+        "keys",
+        "mesh",
+        "nodes",
+        "operator",
+        "peering",
+        "queries",
+        "services",
+        "sessions",
+    )
 
     def __init__(self, rules: Rules, *, default_allow: bool, acl_default: int = DENY) -> None:
         """`rules` as `merged` returns them. The default policy never opens ACLs; `acl_default` is for `MANAGE`."""

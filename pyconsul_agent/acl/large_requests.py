@@ -23,9 +23,15 @@ CALL_BYTES_READ = 256 * 1024
 """The same for an RPC call; `Access.free_bytes` are decoded for anybody."""
 
 _RULES = {
-    "agent": "agents", "event": "events", "intention": "intentions", "key": "keys", "node": "nodes",
-    "query": "queries", "service": "services", "session": "sessions",
-}  # fmt: skip
+    "agent": "agents",
+    "event": "events",
+    "intention": "intentions",
+    "key": "keys",
+    "node": "nodes",
+    "query": "queries",
+    "service": "services",
+    "session": "sessions",
+}
 _ANY_READ = tuple(f"{resource}:read" for resource in (*_RULES, "acl", "keyring", "operator"))
 
 

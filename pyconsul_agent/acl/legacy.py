@@ -21,13 +21,11 @@ FORMS: dict[str, tuple[str, Callable[[Rule], Any]]] = {
     "agent": ("agents", lambda rule: AgentRule(node=rule.name, policy=rule.policy)),
     "key": ("keys", lambda rule: KeyRule(prefix=rule.name, policy=rule.policy)),
     "node": ("nodes", lambda rule: NodeRule(name=rule.name, policy=rule.policy)),
-    "service": ("services",
-        lambda rule: ServiceRule(name=rule.name, policy=rule.policy, intentions=rule.intentions)),
+    "service": ("services", lambda rule: ServiceRule(name=rule.name, policy=rule.policy, intentions=rule.intentions)),
     "session": ("sessions", lambda rule: SessionRule(node=rule.name, policy=rule.policy)),
     "event": ("events", lambda rule: EventRule(event=rule.name, policy=rule.policy)),
-    "query": ("prepared_queries",
-        lambda rule: PreparedQueryRule(prefix=rule.name, policy=rule.policy)),
-}  # fmt: skip
+    "query": ("prepared_queries", lambda rule: PreparedQueryRule(prefix=rule.name, policy=rule.policy)),
+}
 """By kind: the field of its rules, and the form of one."""
 
 

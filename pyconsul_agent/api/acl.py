@@ -129,18 +129,29 @@ class ACL(Group[M]):
 
     @operation
     def create_policy(
-        self, name: str, rules: str, *, description: str = "", datacenters: Sequence[str] = (),
+        self,
+        name: str,
+        rules: str,
+        *,
+        description: str = "",
+        datacenters: Sequence[str] = (),
         **options: Unpack[Options],
-    ) -> Call[Policy]:  # fmt: skip
+    ) -> Call[Policy]:
         """A new policy; `rules` are HCL or JSON."""
         body = _policy(name, rules, description, datacenters)
         return storing("policy", None, one(Policy), options, body)
 
     @operation
     def replace_policy(
-        self, id: str, name: str, rules: str, *, description: str = "", datacenters: Sequence[str] = (),
+        self,
+        id: str,
+        name: str,
+        rules: str,
+        *,
+        description: str = "",
+        datacenters: Sequence[str] = (),
         **options: Unpack[Options],
-    ) -> Call[Policy]:  # fmt: skip
+    ) -> Call[Policy]:
         """Set a policy anew."""
         body = _policy(name, rules, description, datacenters)
         return storing("policy", id, one(Policy), options, body)
@@ -202,18 +213,32 @@ class ACL(Group[M]):
 
     @operation
     def create_auth_method(
-        self, name: str, type: str, config: Document, *, description: str = "", max_token_ttl: Duration = 0,
-        extra: Document | None = None, **options: Unpack[Options],
-    ) -> Call[AuthMethod]:  # fmt: skip
+        self,
+        name: str,
+        type: str,
+        config: Document,
+        *,
+        description: str = "",
+        max_token_ttl: Duration = 0,
+        extra: Document | None = None,
+        **options: Unpack[Options],
+    ) -> Call[AuthMethod]:
         """A new auth method of a type such as "jwt" or "kubernetes"; `config` and `extra` have Consul's names."""
         body = _auth_method(name, type, config, description, max_token_ttl, extra)
         return storing("auth-method", None, one(AuthMethod), options, body)
 
     @operation
     def replace_auth_method(
-        self, name: str, type: str, config: Document, *, description: str = "", max_token_ttl: Duration = 0,
-        extra: Document | None = None, **options: Unpack[Options],
-    ) -> Call[AuthMethod]:  # fmt: skip
+        self,
+        name: str,
+        type: str,
+        config: Document,
+        *,
+        description: str = "",
+        max_token_ttl: Duration = 0,
+        extra: Document | None = None,
+        **options: Unpack[Options],
+    ) -> Call[AuthMethod]:
         """Set an auth method anew."""
         body = _auth_method(name, type, config, description, max_token_ttl, extra)
         return storing("auth-method", name, one(AuthMethod), options, body)
@@ -235,18 +260,31 @@ class ACL(Group[M]):
 
     @operation
     def create_binding_rule(
-        self, method: str, bind_type: Literal["service", "node", "role", "policy"], bind_name: str, *,
-        selector: str = "", description: str = "", **options: Unpack[Options],
-    ) -> Call[BindingRule]:  # fmt: skip
+        self,
+        method: str,
+        bind_type: Literal["service", "node", "role", "policy"],
+        bind_name: str,
+        *,
+        selector: str = "",
+        description: str = "",
+        **options: Unpack[Options],
+    ) -> Call[BindingRule]:
         """A new rule: logins by `method` that match `selector` get this identity, role or policy."""
         body = _binding_rule(method, bind_type, bind_name, selector, description)
         return storing("binding-rule", None, one(BindingRule), options, body)
 
     @operation
     def replace_binding_rule(
-        self, id: str, method: str, bind_type: Literal["service", "node", "role", "policy"], bind_name: str, *,
-        selector: str = "", description: str = "", **options: Unpack[Options],
-    ) -> Call[BindingRule]:  # fmt: skip
+        self,
+        id: str,
+        method: str,
+        bind_type: Literal["service", "node", "role", "policy"],
+        bind_name: str,
+        *,
+        selector: str = "",
+        description: str = "",
+        **options: Unpack[Options],
+    ) -> Call[BindingRule]:
         """Set a binding rule anew."""
         body = _binding_rule(method, bind_type, bind_name, selector, description)
         return storing("binding-rule", id, one(BindingRule), options, body)

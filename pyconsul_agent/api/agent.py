@@ -198,9 +198,13 @@ def service_definition(
         if not isinstance(value, str | None):
             raise TypeError(f"meta[{key!r}] is a str, not {type(value).__name__}")
     return {
-        "ID": id or name, "Name": name, "Port": port, "Address": address, "Tags": listed("tags", tags),
+        "ID": id or name,
+        "Name": name,
+        "Port": port,
+        "Address": address,
+        "Tags": listed("tags", tags),
         "Meta": dict(meta or {}),
-    }  # fmt: skip
+    }
 
 
 def check_definitions(checks: Sequence[Check]) -> Mapping[str, Any]:

@@ -23,9 +23,12 @@ MALFORMED = (KeyError, IndexError, TypeError, ValueError, AttributeError, Overfl
 MISSING = (NOT_FOUND,)
 LOCAL = ("/v1/agent/", "/v1/event/list")
 WITHOUT_DC = (
-    "/v1/catalog/datacenters", "/v1/coordinate/datacenters", "/v1/operator/keyring", "/v1/operator/usage",
+    "/v1/catalog/datacenters",
+    "/v1/coordinate/datacenters",
+    "/v1/operator/keyring",
+    "/v1/operator/usage",
     "/v1/operator/raft/transfer-leader",
-)  # fmt: skip
+)
 """HashiCorp's Consul ignores `dc` here."""
 _OTHER_WORDS = {"datacenter": "dc", "wait": "timeout"}
 

@@ -250,14 +250,27 @@ def _change(row: Any, history: str) -> Change:
         return Change(*head, row["Key"], _value(row), row["Flags"], row["Session"], previous, **every)
     if "Type" in row:
         return Change(
-            *head, type=row["Type"], name=row["Name"], id=row.get("ID", ""), entry=_entry(row), fields=tuple(fields),
-            previous_entry=ConfigVersion(was["Index"], None, _entry(was)) if was else None, **every,
-        )  # fmt: skip
+            *head,
+            type=row["Type"],
+            name=row["Name"],
+            id=row.get("ID", ""),
+            entry=_entry(row),
+            fields=tuple(fields),
+            previous_entry=ConfigVersion(was["Index"], None, _entry(was)) if was else None,
+            **every,
+        )
     return Change(
-        *head, node=row.get("Node", ""), service_id=row.get("ServiceID", ""), service_name=row.get("ServiceName", ""),
-        check_id=row.get("CheckID", ""), status=row.get("Status", ""), previous_status=row.get("PreviousStatus", ""),
-        output=row.get("Output", ""), fields=tuple(fields), **every,
-    )  # fmt: skip
+        *head,
+        node=row.get("Node", ""),
+        service_id=row.get("ServiceID", ""),
+        service_name=row.get("ServiceName", ""),
+        check_id=row.get("CheckID", ""),
+        status=row.get("Status", ""),
+        previous_status=row.get("PreviousStatus", ""),
+        output=row.get("Output", ""),
+        fields=tuple(fields),
+        **every,
+    )
 
 
 def _entry(row: Any) -> Document | None:

@@ -38,10 +38,17 @@ class ProbeOptions(CheckOptions, total=False):
 
 
 _FIELDS = {
-    "id": "CheckID", "name": "Name", "notes": "Notes", "status": "Status", "interval": "Interval", "timeout": "Timeout",
-    "deregister_after": "DeregisterCriticalServiceAfter", "success_before_passing": "SuccessBeforePassing",
-    "failures_before_warning": "FailuresBeforeWarning", "failures_before_critical": "FailuresBeforeCritical",
-}  # fmt: skip
+    "id": "CheckID",
+    "name": "Name",
+    "notes": "Notes",
+    "status": "Status",
+    "interval": "Interval",
+    "timeout": "Timeout",
+    "deregister_after": "DeregisterCriticalServiceAfter",
+    "success_before_passing": "SuccessBeforePassing",
+    "failures_before_warning": "FailuresBeforeWarning",
+    "failures_before_critical": "FailuresBeforeCritical",
+}
 _DURATIONS = {"TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter"}
 
 
@@ -97,9 +104,16 @@ class Check:
         expect = given(Status=list(expect_status), Body=expect_body, JSON=dict(expect_json or {}))
         header = {name: [value] for name, value in (headers or {}).items()}
         return cls._probe(
-            options, HTTP=url, Method=method, Header=header, Body=body, TLSSkipVerify=not verify,
-            TLSServerName=server_name, DisableRedirects=not follow_redirects, Expect=expect,
-        )  # fmt: skip
+            options,
+            HTTP=url,
+            Method=method,
+            Header=header,
+            Body=body,
+            TLSSkipVerify=not verify,
+            TLSServerName=server_name,
+            DisableRedirects=not follow_redirects,
+            Expect=expect,
+        )
 
     @classmethod
     def tcp(cls, address: str, **options: Unpack[ProbeOptions]) -> Self:
@@ -113,17 +127,27 @@ class Check:
 
     @classmethod
     def grpc(
-        cls, address: str, *, tls: bool = False, verify: bool = True, server_name: str = "",
+        cls,
+        address: str,
+        *,
+        tls: bool = False,
+        verify: bool = True,
+        server_name: str = "",
         **options: Unpack[ProbeOptions],
-    ) -> Self:  # fmt: skip
+    ) -> Self:
         """By gRPC's health protocol at `host:port` or `host:port/service`."""
         return cls._probe(options, GRPC=address, GRPCUseTLS=tls, TLSSkipVerify=not verify, TLSServerName=server_name)
 
     @classmethod
     def h2ping(
-        cls, address: str, *, tls: bool = True, verify: bool = True, server_name: str = "",
+        cls,
+        address: str,
+        *,
+        tls: bool = True,
+        verify: bool = True,
+        server_name: str = "",
         **options: Unpack[ProbeOptions],
-    ) -> Self:  # fmt: skip
+    ) -> Self:
         """Passing while `host:port` answers an HTTP/2 ping."""
         check = cls._probe(options, H2PING=address, TLSSkipVerify=not verify, TLSServerName=server_name)
         return check if tls else cls({**check.definition, "H2PingUseTLS": False})

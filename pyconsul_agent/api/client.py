@@ -52,10 +52,20 @@ T = TypeVar("T")
 
 LEADER_KEY = "service/{}/leader"
 _GROUPS = {
-    "health": Health, "agent": LocalAgent, "catalog": Catalog, "sessions": Sessions, "events": Events,
-    "queries": Queries, "acl": ACL, "intentions": Intentions, "config": ConfigEntries, "ca": CA, "operator": Operator,
-    "snapshots": Snapshots, "peerings": Peerings,
-}  # fmt: skip
+    "health": Health,
+    "agent": LocalAgent,
+    "catalog": Catalog,
+    "sessions": Sessions,
+    "events": Events,
+    "queries": Queries,
+    "acl": ACL,
+    "intentions": Intentions,
+    "config": ConfigEntries,
+    "ca": CA,
+    "operator": Operator,
+    "snapshots": Snapshots,
+    "peerings": Peerings,
+}
 
 
 class Calls(Group[M]):
@@ -222,9 +232,14 @@ class Client(AwaitedCalls):
     ) -> Lock:
         """Wait to be elected, and lead while the block runs: a lock on `service/<service>/leader`."""
         return self.lock(
-            LEADER_KEY.format(service), value=candidate, ttl=ttl, timeout=timeout, interrupt=interrupt, on_lost=on_lost,
+            LEADER_KEY.format(service),
+            value=candidate,
+            ttl=ttl,
+            timeout=timeout,
+            interrupt=interrupt,
+            on_lost=on_lost,
             delete_key=delete_key,
-        )  # fmt: skip
+        )
 
     def election(
         self,

@@ -144,9 +144,16 @@ def _is_write(method: str) -> bool:
 # --- refusals ------------------------------------------------------------------------------------------------------
 
 _BY_STATUS: dict[int, type[APIError]] = {
-    301: BadRequest, 400: BadRequest, 403: PermissionDenied, 404: NotFound, 405: BadRequest, 413: TooLarge,
-    414: TooLarge, 429: RateLimited, 431: TooLarge,
-}  # fmt: skip
+    301: BadRequest,
+    400: BadRequest,
+    403: PermissionDenied,
+    404: NotFound,
+    405: BadRequest,
+    413: TooLarge,
+    414: TooLarge,
+    429: RateLimited,
+    431: TooLarge,
+}
 _NO_LEADER_REACHED = (
     "No cluster leader|No known Consul servers|node is not the leader|leadership transfer in progress"
     "|Raft leader not found|Not ready to serve consistent reads|rpc error getting client"
@@ -172,24 +179,36 @@ _BY_TEXT: tuple[tuple[str, type[APIError]], ...] = (
 )
 """Errors that crossed an RPC come with status 500, whatever their cause."""
 _GO_TYPES = (
-    (r"u?int", "an integer"), ("float", "a number"), ("string", "a string"), ("bool", "a boolean"), (r"\[\]", "a list"),
-    ("time.Duration", "a duration"), ("", "a mapping"),
-)  # fmt: skip
+    (r"u?int", "an integer"),
+    ("float", "a number"),
+    ("string", "a string"),
+    ("bool", "a boolean"),
+    (r"\[\]", "a list"),
+    ("time.Duration", "a duration"),
+    ("", "a mapping"),
+)
 _JSON_TYPES = {"array": "a list", "object": "a mapping", "bool": "a boolean"}
 _REWORDED: tuple[tuple[str, str | Callable[[re.Match[str]], str]], ...] = (
-    (r"^(?:rpc error making call: |(?:Bad request: )?Request decod(?:e|ing) failed: |json: |(?:raft )?apply failed: )+",
-     ""),
+    (
+        r"^(?:rpc error making call: |(?:Bad request: )?Request decod(?:e|ing) failed: "
+        r"|json: |(?:raft )?apply failed: )+",
+        "",
+    ),
     ("^EOF$", "the agent's connection to a server broke: EOF"),
     (r"\d+ error\(s\) decoding:", "1 error occurred:"),
     (r"strconv\.\w+: parsing ", ""),
     (r"time: (?=invalid duration|missing unit|unknown unit)", ""),
-    (r"failed ([a-z ]+) lookup: index error: (?:UUID must be 36 characters|Invalid UUID.*)",
-     r"the ID of the \1 must be a UUID"),
-    (r"(?<=Invalid Session TTL )'(\d+)', must be between \[(\w+)=(\w+)\]",
-     lambda found: f"of {int(found[1]) / 1e9:g} s, must be between {found[2]} and {found[3]}"),
+    (
+        r"failed ([a-z ]+) lookup: index error: (?:UUID must be 36 characters|Invalid UUID.*)",
+        r"the ID of the \1 must be a UUID",
+    ),
+    (
+        r"(?<=Invalid Session TTL )'(\d+)', must be between \[(\w+)=(\w+)\]",
+        lambda found: f"of {int(found[1]) / 1e9:g} s, must be between {found[2]} and {found[3]}",
+    ),
     (r"expected a map, got '\w+'", "must be a mapping"),
     (r"expected type '([^']+)', got unconvertible type .*", lambda found: f"must be {_python_type(found[1])}"),
-)  # fmt: skip
+)
 """Go's decoders and the wrappers of its layers, in the order in which they are replaced."""
 
 

@@ -42,9 +42,14 @@ class ServiceAdapter(HTTPAdapter):
         self._directory = directory
 
     def send(
-        self, request: requests.PreparedRequest, stream: bool = False, timeout: Any = None, verify: Any = True,
-        cert: Any = None, proxies: Any = None,
-    ) -> requests.Response:  # fmt: skip
+        self,
+        request: requests.PreparedRequest,
+        stream: bool = False,
+        timeout: Any = None,
+        verify: Any = True,
+        cert: Any = None,
+        proxies: Any = None,
+    ) -> requests.Response:
         """See requests. Instances are reached without a proxy."""
         host = urlsplit(request.url or "").hostname or ""
         if not is_service(host):

@@ -150,9 +150,19 @@ def instance_of(node: Node, service: ServiceInfo, checks: tuple[HealthCheck, ...
     status = worst(check.status for check in checks)
     weight = service.weights.get(status.title(), int(status != "critical"))
     return Instance(
-        service.name, service.id, node.name, service.address or node.address, service.port, service.tags, service.meta,
-        status, node.datacenter, weight, checks, node.peer,
-    )  # fmt: skip
+        service.name,
+        service.id,
+        node.name,
+        service.address or node.address,
+        service.port,
+        service.tags,
+        service.meta,
+        status,
+        node.datacenter,
+        weight,
+        checks,
+        node.peer,
+    )
 
 
 def worst(statuses: Iterable[str]) -> Status:

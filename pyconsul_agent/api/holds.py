@@ -215,10 +215,12 @@ class Hold(ABC):
     async def _open(self) -> None:
         ttl_s, sent = self._terms.ttl_s, self._caller.now()
         body = {
-            "Name": self._name, "TTL": duration_text(ttl_s), "NodeChecks": [],
+            "Name": self._name,
+            "TTL": duration_text(ttl_s),
+            "NodeChecks": [],
             "Behavior": "delete" if self._terms.deletes_key else self.behavior,
             "LockDelay": duration_text(self._lock_delay_s()),
-        }  # fmt: skip
+        }
         call = writing("PUT", "/v1/session/create", id_of, {"timeout": self._limit_s()}, body)
 
         async def create() -> None:

@@ -119,9 +119,12 @@ def _definition(name: str, service: str, options: QueryOptions) -> tuple[Options
         NearestN=options.get("failover_nearest"), Datacenters=listed("failover", options.get("failover", ()))
     )
     lookup = given(
-        Service=service, Tags=listed("tags", options.get("tags", ())), OnlyPassing=options.get("only_passing"),
-        Near=options.get("near"), Failover=failover,
-    )  # fmt: skip
+        Service=service,
+        Tags=listed("tags", options.get("tags", ())),
+        OnlyPassing=options.get("only_passing"),
+        Near=options.get("near"),
+        Failover=failover,
+    )
     dns = {"DNS": {"TTL": duration_text(options["dns_ttl"])}} if "dns_ttl" in options else {}
     body = {"Name": name, **dns, **extra, "Service": {**lookup, **extra.get("Service", {})}}
     return common(options), body

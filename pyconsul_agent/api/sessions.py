@@ -49,11 +49,13 @@ class Sessions(Group[M]):
         Its keys are then released or deleted, and cannot be acquired for `lock_delay`.
         """
         body = {
-            "Name": name, "Behavior": behavior, "LockDelay": duration_text(lock_delay),
+            "Name": name,
+            "Behavior": behavior,
+            "LockDelay": duration_text(lock_delay),
             "NodeChecks": listed("node_checks", node_checks),
             **given(Node=node, ServiceChecks=[{"ID": check} for check in listed("service_checks", service_checks)]),
             **({} if ttl is None else {"TTL": duration_text(ttl)}),
-        }  # fmt: skip
+        }
         return writing("PUT", f"{SESSION}/create", id_of, options, body)
 
     @operation

@@ -74,9 +74,15 @@ class WebService(Generic[C, R]):
         self._url, self._token, self._tls = url, token, tls
         self._timeout, self._limits = timeout, limits
         self._definition: dict[str, Any] = {
-            "port": port, "address": address, "id": id, "tags": tags, "meta": meta, "ttl": ttl, "connect": connect,
+            "port": port,
+            "address": address,
+            "id": id,
+            "tags": tags,
+            "meta": meta,
+            "ttl": ttl,
+            "connect": connect,
             "checks": checks,
-        }  # fmt: skip
+        }
         self._running: tuple[Any, Any] | None = None
         self._under_wsgi: tuple[Any, Any] | None = None
         self._unstarted: tuple[Connection, blocking.Consul] | None = None

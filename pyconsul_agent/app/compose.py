@@ -325,9 +325,15 @@ class Agent:
         if problem := missing_servers(self.options):
             raise ConfigError(self.options.origins.located(problem))
         source = factories.make_auto_encrypt(
-            self.options, self._env, self._tls, self._take_certificate, self._own_tokens, self.delegate, self._log,
+            self.options,
+            self._env,
+            self._tls,
+            self._take_certificate,
+            self._own_tokens,
+            self.delegate,
+            self._log,
             self._joins.find,
-        )  # fmt: skip
+        )
         await source.obtain()
         self._log.info("auto-config started")
         self._tasks.start(source.run(), "auto encrypt")

@@ -24,14 +24,34 @@ from pyconsul_agent.wire.redaction import redacted, redacted_arguments, redacted
 
 HIDDEN = "hidden"
 CIRCONUS = (
-    "APIApp", "APIURL", "BrokerID", "BrokerSelectTag", "CheckDisplayName", "CheckForceMetricActivation", "CheckID",
-    "CheckInstanceID", "CheckSearchTag", "CheckTags", "SubmissionInterval", "SubmissionURL",
-)  # fmt: skip
+    "APIApp",
+    "APIURL",
+    "BrokerID",
+    "BrokerSelectTag",
+    "CheckDisplayName",
+    "CheckForceMetricActivation",
+    "CheckID",
+    "CheckInstanceID",
+    "CheckSearchTag",
+    "CheckTags",
+    "SubmissionInterval",
+    "SubmissionURL",
+)
 JWT_CONFIG = {
-    "BoundAudiences": None, "BoundIssuer": "", "ClaimMappings": None, "ClockSkewLeeway": 0, "ExpirationLeeway": 0,
-    "JWKSCACert": "", "JWKSURL": "", "JWTSupportedAlgs": None, "JWTValidationPubKeys": None, "ListClaimMappings": None,
-    "NotBeforeLeeway": 0, "OIDCDiscoveryCACert": "", "OIDCDiscoveryURL": "",
-}  # fmt: skip
+    "BoundAudiences": None,
+    "BoundIssuer": "",
+    "ClaimMappings": None,
+    "ClockSkewLeeway": 0,
+    "ExpirationLeeway": 0,
+    "JWKSCACert": "",
+    "JWKSURL": "",
+    "JWTSupportedAlgs": None,
+    "JWTValidationPubKeys": None,
+    "ListClaimMappings": None,
+    "NotBeforeLeeway": 0,
+    "OIDCDiscoveryCACert": "",
+    "OIDCDiscoveryURL": "",
+}
 
 
 def debug_config(options: Options, node_id: str) -> Mapping[str, Any]:
@@ -176,10 +196,17 @@ def _security(options: Options) -> dict[str, Any]:
 
 def _auto_config() -> dict[str, Any]:
     method = {
-        "ACLAuthMethodEnterpriseFields": {}, "Config": dict(JWT_CONFIG), "Description": "", "DisplayName": "",
-        "EnterpriseMeta": {}, "MaxTokenTTL": "0s", "Name": "Auto Config Authorizer",
-        "RaftIndex": {"CreateIndex": 0, "ModifyIndex": 0}, "TokenLocality": "", "Type": "jwt",
-    }  # fmt: skip
+        "ACLAuthMethodEnterpriseFields": {},
+        "Config": dict(JWT_CONFIG),
+        "Description": "",
+        "DisplayName": "",
+        "EnterpriseMeta": {},
+        "MaxTokenTTL": "0s",
+        "Name": "Auto Config Authorizer",
+        "RaftIndex": {"CreateIndex": 0, "ModifyIndex": 0},
+        "TokenLocality": "",
+        "Type": "jwt",
+    }
     return {
         "Authorizer": {"AllowReuse": False, "AuthMethod": method, "ClaimAssertions": [], "Enabled": False},
         "DNSSANs": [],

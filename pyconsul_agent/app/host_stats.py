@@ -17,10 +17,21 @@ from pyconsul_agent.wire.go.gojson import Ordered
 PROC_BYTES_MAX = 256 * 1024
 KIB = 1024
 MEMORY = {
-    "total": "MemTotal", "available": "MemAvailable", "free": "MemFree", "active": "Active", "inactive": "Inactive",
-    "buffers": "Buffers", "cached": "Cached", "shared": "Shmem", "slab": "Slab", "mapped": "Mapped",
-    "swaptotal": "SwapTotal", "swapfree": "SwapFree", "committedas": "Committed_AS", "commitlimit": "CommitLimit",
-}  # fmt: skip
+    "total": "MemTotal",
+    "available": "MemAvailable",
+    "free": "MemFree",
+    "active": "Active",
+    "inactive": "Inactive",
+    "buffers": "Buffers",
+    "cached": "Cached",
+    "shared": "Shmem",
+    "slab": "Slab",
+    "mapped": "Mapped",
+    "swaptotal": "SwapTotal",
+    "swapfree": "SwapFree",
+    "committedas": "Committed_AS",
+    "commitlimit": "CommitLimit",
+}
 """Our key -> the kernel's."""
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "i686": "386"}
 """Names of the kernel -> Consul's names, which scripts know."""

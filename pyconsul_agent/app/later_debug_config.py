@@ -14,12 +14,29 @@ from pyconsul_agent.wire.go.gotypes import format_duration
 HIDDEN = "hidden"
 OF_RESOLVER = ("ACLDefaultPolicy", "ACLDownPolicy", "ACLPolicyTTL", "ACLRoleTTL", "ACLTokenTTL")
 STATIC = ("EncryptVerifyIncoming", "EncryptVerifyOutgoing")
-GONE = frozenset({
-    *OF_RESOLVER, *STATIC, "ACLDatacenter", "ACLDisabledTTL", "ACLMasterToken", "CAFile", "CAPath", "CertFile",
-    "KeyFile", "StartJoinAddrsLAN", "StartJoinAddrsWAN", "TLSCipherSuites", "TLSMinVersion",
-    "TLSPreferServerCipherSuites", "VerifyIncoming", "VerifyIncomingHTTPS", "VerifyIncomingRPC", "VerifyOutgoing",
-    "VerifyServerHostname",
-})  # fmt: skip
+GONE = frozenset(
+    {
+        *OF_RESOLVER,
+        *STATIC,
+        "ACLDatacenter",
+        "ACLDisabledTTL",
+        "ACLMasterToken",
+        "CAFile",
+        "CAPath",
+        "CertFile",
+        "KeyFile",
+        "StartJoinAddrsLAN",
+        "StartJoinAddrsWAN",
+        "TLSCipherSuites",
+        "TLSMinVersion",
+        "TLSPreferServerCipherSuites",
+        "VerifyIncoming",
+        "VerifyIncomingHTTPS",
+        "VerifyIncomingRPC",
+        "VerifyOutgoing",
+        "VerifyServerHostname",
+    }
+)
 WITHOUT_EFFECT: Mapping[str, Any] = {
     "AutoReloadConfigCoalesceInterval": "1s",
     "BuildDate": "1970-01-01 00:00:01 +0000 UTC",

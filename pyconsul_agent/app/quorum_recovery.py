@@ -48,9 +48,7 @@ async def examine(env: Env, data_dir: str, log: Log) -> Survivor:
     if not files.exists(f"{directory}/{LOG_FILE}") or not files.exists(f"{data_dir}/node-id"):
         raise ConfigError(f"{data_dir} is no data directory of a server")
     unlock = lock_data_dir(files, data_dir)
-    storage = SqliteRaftStorage(
-        directory, blocking=env.blocking.worker("raft log"), wall_ns=env.clock.wall_ns, log=log
-    )  # fmt: skip
+    storage = SqliteRaftStorage(directory, blocking=env.blocking.worker("raft log"), wall_ns=env.clock.wall_ns, log=log)
     try:
         state = await storage.load()
     finally:

@@ -117,10 +117,14 @@ def _subject(common_name: str) -> Any:
     from cryptography.x509.oid import NameOID
 
     parts = (
-        (NameOID.COUNTRY_NAME, "US"), (NameOID.STATE_OR_PROVINCE_NAME, "CA"), (NameOID.LOCALITY_NAME, "San Francisco"),
-        (NameOID.STREET_ADDRESS, "101 Second Street"), (NameOID.POSTAL_CODE, "94105"),
-        (NameOID.ORGANIZATION_NAME, "HashiCorp Inc."), (NameOID.COMMON_NAME, common_name),
-    )  # fmt: skip
+        (NameOID.COUNTRY_NAME, "US"),
+        (NameOID.STATE_OR_PROVINCE_NAME, "CA"),
+        (NameOID.LOCALITY_NAME, "San Francisco"),
+        (NameOID.STREET_ADDRESS, "101 Second Street"),
+        (NameOID.POSTAL_CODE, "94105"),
+        (NameOID.ORGANIZATION_NAME, "HashiCorp Inc."),
+        (NameOID.COMMON_NAME, common_name),
+    )
     return x509.Name([x509.NameAttribute(oid, text) for oid, text in parts])
 
 

@@ -38,9 +38,14 @@ def start(
     out.flush()
     err.flush()
     return subprocess.Popen(  # noqa: S603 - the user's own command
-        list(arguments), env=dict(environ), stdin=stdin, stdout=_descriptor(out, sys.stdout),
-        stderr=_descriptor(err, sys.stderr), process_group=0 if own_group else None, preexec_fn=before,
-    )  # fmt: skip
+        list(arguments),
+        env=dict(environ),
+        stdin=stdin,
+        stdout=_descriptor(out, sys.stdout),
+        stderr=_descriptor(err, sys.stderr),
+        process_group=0 if own_group else None,
+        preexec_fn=before,
+    )
 
 
 def _descriptor(stream: TextIO, ours: TextIO) -> int | None:
@@ -71,12 +76,22 @@ def outcome(code: int) -> str:
 
 
 _SIGNALS: dict[int, str] = {
-    signal.SIGHUP: "hangup", signal.SIGINT: "interrupt", signal.SIGQUIT: "quit", signal.SIGILL: "illegal instruction",
-    signal.SIGTRAP: "trace/breakpoint trap", signal.SIGABRT: "aborted", signal.SIGBUS: "bus error",
-    signal.SIGFPE: "floating point exception", signal.SIGKILL: "killed", signal.SIGUSR1: "user defined signal 1",
-    signal.SIGSEGV: "segmentation fault", signal.SIGUSR2: "user defined signal 2", signal.SIGPIPE: "broken pipe",
-    signal.SIGALRM: "alarm clock", signal.SIGTERM: "terminated",
-}  # fmt: skip
+    signal.SIGHUP: "hangup",
+    signal.SIGINT: "interrupt",
+    signal.SIGQUIT: "quit",
+    signal.SIGILL: "illegal instruction",
+    signal.SIGTRAP: "trace/breakpoint trap",
+    signal.SIGABRT: "aborted",
+    signal.SIGBUS: "bus error",
+    signal.SIGFPE: "floating point exception",
+    signal.SIGKILL: "killed",
+    signal.SIGUSR1: "user defined signal 1",
+    signal.SIGSEGV: "segmentation fault",
+    signal.SIGUSR2: "user defined signal 2",
+    signal.SIGPIPE: "broken pipe",
+    signal.SIGALRM: "alarm clock",
+    signal.SIGTERM: "terminated",
+}
 
 
 def on_signals(handler: Signals, *numbers: int) -> None:

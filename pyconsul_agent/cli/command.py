@@ -26,17 +26,26 @@ class FlagGroup:
 
 
 CLIENT_FLAGS = (
-    Flag("http-addr", "string", "Address of the agent's HTTP API: an IP or DNS name with a port, a URL, or unix:// "
-         "and a path. Also from CONSUL_HTTP_ADDR. The default is http://127.0.0.1:8500.", shown="address"),
+    Flag(
+        "http-addr",
+        "string",
+        "Address of the agent's HTTP API: an IP or DNS name with a port, a URL, or unix:// "
+        "and a path. Also from CONSUL_HTTP_ADDR. The default is http://127.0.0.1:8500.",
+        shown="address",
+    ),
     Flag("token", "string", "ACL token of the request. Also from CONSUL_HTTP_TOKEN.", shown="value"),
     Flag("token-file", "string", "File that holds the ACL token. Also from CONSUL_HTTP_TOKEN_FILE.", shown="value"),
     Flag("ca-file", "string", "File of certificate authorities for TLS. Also from CONSUL_CACERT.", shown="value"),
     Flag("ca-path", "string", "Folder of certificate authorities for TLS. Also from CONSUL_CAPATH.", shown="value"),
     Flag("client-cert", "string", "Client certificate file for TLS. Also from CONSUL_CLIENT_CERT.", shown="value"),
     Flag("client-key", "string", "Client key file for TLS. Also from CONSUL_CLIENT_KEY.", shown="value"),
-    Flag("tls-server-name", "string", "Name to expect in the server's certificate. Also from "
-         "CONSUL_TLS_SERVER_NAME.", shown="value"),
-)  # fmt: skip
+    Flag(
+        "tls-server-name",
+        "string",
+        "Name to expect in the server's certificate. Also from CONSUL_TLS_SERVER_NAME.",
+        shown="value",
+    ),
+)
 SERVER_FLAGS = (
     Flag("datacenter", "string", "Datacenter to ask. Unset, the agent's own.", shown="value"),
     Flag("stale", "bool", "Let any server answer, not only the leader."),

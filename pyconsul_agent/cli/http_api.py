@@ -268,10 +268,15 @@ _DIAL_ERRORS = {errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno
 
 
 VARIABLES = {
-    "http-addr": "CONSUL_HTTP_ADDR", "token": "CONSUL_HTTP_TOKEN", "token-file": "CONSUL_HTTP_TOKEN_FILE",
-    "ca-file": "CONSUL_CACERT", "ca-path": "CONSUL_CAPATH", "client-cert": "CONSUL_CLIENT_CERT",
-    "client-key": "CONSUL_CLIENT_KEY", "tls-server-name": "CONSUL_TLS_SERVER_NAME",
-}  # fmt: skip
+    "http-addr": "CONSUL_HTTP_ADDR",
+    "token": "CONSUL_HTTP_TOKEN",
+    "token-file": "CONSUL_HTTP_TOKEN_FILE",
+    "ca-file": "CONSUL_CACERT",
+    "ca-path": "CONSUL_CAPATH",
+    "client-cert": "CONSUL_CLIENT_CERT",
+    "client-key": "CONSUL_CLIENT_KEY",
+    "tls-server-name": "CONSUL_TLS_SERVER_NAME",
+}
 """The variable that each flag overrides."""
 _FAILED_STEPS = {
     "CONSUL_HTTP_TOKEN_FILE": "Error loading token file: ",

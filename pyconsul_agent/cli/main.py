@@ -224,16 +224,19 @@ COMMANDS: dict[str, Entry] = {
     "snapshot save": Entry("Saves snapshot of Consul server state", "snapshot:SAVE"),
     "status": Entry("Shows the leader, the findings and the failing instances", "status:STATUS"),
     "tls": Entry(
-        "Certificates for agents", group_usage="<subcommand> <subcommand> [options]",
+        "Certificates for agents",
+        group_usage="<subcommand> <subcommand> [options]",
         help="Makes an authority and certificates for agents. Needs no agent.",
     ),
     "tls ca": Entry(
-        "An authority for agents' certificates", group_usage="<subcommand> [options] filename-prefix",
+        "An authority for agents' certificates",
+        group_usage="<subcommand> [options] filename-prefix",
         help="Makes a certificate authority for agents.",
     ),
     "tls ca create": Entry("Makes a certificate authority", "tls:CA_CREATE"),
     "tls cert": Entry(
-        "Agents' certificates", group_usage="<subcommand> [options] [filename-prefix]",
+        "Agents' certificates",
+        group_usage="<subcommand> [options] [filename-prefix]",
         help="Makes certificates for agents and the command line.",
     ),
     "tls cert create": Entry("Makes a certificate", "tls:CERT_CREATE"),
@@ -247,7 +250,7 @@ COMMANDS: dict[str, Entry] = {
     "validate": Entry("Validate config files/directories", "validate:VALIDATE"),
     "version": Entry("Prints the Consul version", "version:VERSION_COMMAND"),
     "watch": Entry("Waits for changes of a view of the cluster", "watch:WATCH"),
-}  # fmt: skip
+}
 
 
 def main(

@@ -26,9 +26,12 @@ class ProcessGroup:
     ) -> None:
         """Start it. Raises OSError."""
         self._guard = subprocess.Popen(  # noqa: S603 - our own file
-            [sys.executable, "-I", "-S", GUARD], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, bufsize=0,
+            [sys.executable, "-I", "-S", GUARD],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            bufsize=0,
             start_new_session=True,
-        )  # fmt: skip
+        )
         self._deadline = 0.0
         self._has_terminal = False
         assert self._guard.stdin is not None, "a pipe"

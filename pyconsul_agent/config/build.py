@@ -47,27 +47,57 @@ RENAMED = {"master": "initial_management", "agent_master": "agent_recovery"}
 """Keys of `acl.tokens` before 1.11, which most files still have: no warning."""
 
 ENTERPRISE = {
-    "license_path", "audit", "segment", "segments", "read_replica", "non_voting_server",
-    "autopilot.redundancy_zone_tag", "autopilot.disable_upgrade_migration", "autopilot.upgrade_version_tag",
-    "acl.tokens.managed_service_provider", "acl.msp_disable_bootstrap", "dns_config.prefer_namespace",
-    "partition", "locality", "reporting", "global_registry",
-}  # fmt: skip
+    "license_path",
+    "audit",
+    "segment",
+    "segments",
+    "read_replica",
+    "non_voting_server",
+    "autopilot.redundancy_zone_tag",
+    "autopilot.disable_upgrade_migration",
+    "autopilot.upgrade_version_tag",
+    "acl.tokens.managed_service_provider",
+    "acl.msp_disable_bootstrap",
+    "dns_config.prefer_namespace",
+    "partition",
+    "locality",
+    "reporting",
+    "global_registry",
+}
 
 GONE = {
-    "atlas_infrastructure", "atlas_token", "atlas_acl_token", "atlas_join", "atlas_endpoint", "advertise_addrs",
-    "acl_enforce_version_8", "reap",
-}  # fmt: skip
+    "atlas_infrastructure",
+    "atlas_token",
+    "atlas_acl_token",
+    "atlas_join",
+    "atlas_endpoint",
+    "advertise_addrs",
+    "acl_enforce_version_8",
+    "reap",
+}
 """Keys of old files; accepted with a warning, without effect."""
 
 WITHOUT_EFFECT = {
-    "auto_config", "primary_gateways", "primary_gateways_interval",
+    "auto_config",
+    "primary_gateways",
+    "primary_gateways_interval",
     "peering.test_allow_peer_registrations",
-    "xds", "enable_xds_load_balancing", "performance.enable_xds_load_balancing",
-    "performance.grpc_keepalive_interval", "performance.grpc_keepalive_timeout", "feature_gates", "experiments",
-    "cloud", "raft_logstore", "raft_boltdb", "server_rejoin_age_max",
-    "telemetry.retry_failed_connection", "telemetry.enable_host_metrics", "telemetry.certificate",
+    "xds",
+    "enable_xds_load_balancing",
+    "performance.enable_xds_load_balancing",
+    "performance.grpc_keepalive_interval",
+    "performance.grpc_keepalive_timeout",
+    "feature_gates",
+    "experiments",
+    "cloud",
+    "raft_logstore",
+    "raft_boltdb",
+    "server_rejoin_age_max",
+    "telemetry.retry_failed_connection",
+    "telemetry.enable_host_metrics",
+    "telemetry.certificate",
     "telemetry.disable_per_tenancy_usage_metrics",
-}  # fmt: skip
+}
 """Keys of today's Consul for things that this agent does not have; accepted with a warning."""
 
 CIRCONUS = "telemetry.circonus_"
@@ -90,11 +120,24 @@ REFUSED = {
 """Keys that protect and cannot be honored, with the reason. Empty or false they ask for nothing."""
 
 SILENT = {
-    "snapshot_agent", "acl_disabled_ttl", "ae_interval", "check_deregister_interval_min", "check_reap_interval",
-    "consul", "revision", "segment_limit", "segment_name_limit", "sync_coordinate_interval_min",
-    "sync_coordinate_rate_target", "version", "version_prerelease", "license_poll_base_time", "license_poll_max_time",
-    "license_update_base_time", "license_update_max_time",
-}  # fmt: skip
+    "snapshot_agent",
+    "acl_disabled_ttl",
+    "ae_interval",
+    "check_deregister_interval_min",
+    "check_reap_interval",
+    "consul",
+    "revision",
+    "segment_limit",
+    "segment_name_limit",
+    "sync_coordinate_interval_min",
+    "sync_coordinate_rate_target",
+    "version",
+    "version_prerelease",
+    "license_poll_base_time",
+    "license_poll_max_time",
+    "license_update_base_time",
+    "license_update_max_time",
+}
 """Decoded by Consul and always overridden."""
 
 

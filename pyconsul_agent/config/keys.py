@@ -10,9 +10,13 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.record import Record, fields
 
 TYPES = {
-    "text": "string", "flag": "boolean", "texts": "list of strings", "text_map": "map of strings",
-    "duration_map": "map of durations", "blocks": "list of blocks",
-}  # fmt: skip
+    "text": "string",
+    "flag": "boolean",
+    "texts": "list of strings",
+    "text_map": "map of strings",
+    "duration_map": "map of durations",
+    "blocks": "list of blocks",
+}
 """The kinds of `config.fields` that the manual calls by another name."""
 
 OLDER_TLS = ("ca_file", "ca_path", "cert_file", "key_file", "tls_min_version", "tls_cipher_suites", "verify_")

@@ -147,10 +147,15 @@ def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: So
     from pyconsul_agent.config.trial import confined
 
     found = enrolled(
-        plain.data_dir, files, sources.environ,
-        init=sources.init, token=sources.join_token, token_file=sources.join_token_file, restore=sources.restore,
+        plain.data_dir,
+        files,
+        sources.environ,
+        init=sources.init,
+        token=sources.join_token,
+        token_file=sources.join_token_file,
+        restore=sources.restore,
         trial=sources.trial,
-    )  # fmt: skip
+    )
     merged = merge([defaults(found.role), remembered_names(files, plain.data_dir), *parts])
     options = build(merged, warnings=plain.warnings, dev_mode=plain.dev_mode)
     if found.address is not None and "bind_addr" in merged:

@@ -25,11 +25,16 @@ TOGETHER = (("ca_file", "ca_path"), ("cert_file", "key_file"))
 def settled(options: Options) -> Options:
     """With `options.tls` complete. Raises ConfigError, in Consul's words where it has some."""
     top = ServerTLS(
-        ca_file=options.ca_file, ca_path=options.ca_path, cert_file=options.cert_file, key_file=options.key_file,
-        tls_min_version=options.tls_min_version, tls_cipher_suites=options.tls_cipher_suites,
-        verify_incoming=options.verify_incoming, verify_outgoing=options.verify_outgoing,
+        ca_file=options.ca_file,
+        ca_path=options.ca_path,
+        cert_file=options.cert_file,
+        key_file=options.key_file,
+        tls_min_version=options.tls_min_version,
+        tls_cipher_suites=options.tls_cipher_suites,
+        verify_incoming=options.verify_incoming,
+        verify_outgoing=options.verify_outgoing,
         verify_server_hostname=options.verify_server_hostname,
-    )  # fmt: skip
+    )
     given = options.tls
     defaults = _completed(given.defaults, top)
     rpc, https = _completed(given.internal_rpc, defaults), _completed(given.https, defaults)

@@ -193,9 +193,17 @@ class Agent(AgentProperties):
         """
         address = address or self._service_address()
         return await register(
-            self._caller, name, port=port, address=address, id=id, tags=tags, meta=meta, status=status, ttl=ttl,
+            self._caller,
+            name,
+            port=port,
+            address=address,
+            id=id,
+            tags=tags,
+            meta=meta,
+            status=status,
+            ttl=ttl,
             check=check,
-        )  # fmt: skip
+        )
 
     def _service_address(self) -> str:
         return "" if {"bind_addr", "advertise_addr"} & self._member.config.keys() else SHARED

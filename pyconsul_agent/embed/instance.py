@@ -142,9 +142,12 @@ class Instance:
         level = parse_level(self.options.log_level)
         assert level is not None, "validated with the configuration"
         self._logs = LogStream(
-            write=self.log.append, wall_ns=self._env.clock.wall_ns, format="modern", level=level,
+            write=self.log.append,
+            wall_ns=self._env.clock.wall_ns,
+            format="modern",
+            level=level,
             role="server" if self.options.server else "client",
-        )  # fmt: skip
+        )
         self._stopping: asyncio.Task[None] | None = None
         self._asked: set[asyncio.Future[Answer]] = set()
         with files.locks:
@@ -235,9 +238,12 @@ class Instance:
         index = 0
         while not (self.failure or self._stopping):
             request = NodeSpecificRequest(
-                datacenter=self.options.datacenter, node=self.options.node_name, min_query_index=index,
-                max_query_time=duration(WAIT_S), token=token,
-            )  # fmt: skip
+                datacenter=self.options.datacenter,
+                node=self.options.node_name,
+                min_query_index=index,
+                max_query_time=duration(WAIT_S),
+                token=token,
+            )
             try:
                 async with timeout(SILENCE_S):
                     reply = await self._agent.delegate.call(HEALTH_NODE_CHECKS, request)

@@ -26,9 +26,13 @@ ExtensionT = TypeVar("ExtensionT", bound=x509.ExtensionType)
 
 CURVES = {curve.key_size: curve for curve in (ec.SECP224R1(), ec.SECP256R1(), ec.SECP384R1(), ec.SECP521R1())}
 MALFORMED = (
-    ValueError, TypeError, UnsupportedAlgorithm,
-    x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType,
-)  # fmt: skip
+    ValueError,
+    TypeError,
+    UnsupportedAlgorithm,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
 """What the library raises for input that it cannot read."""
 
 
@@ -54,10 +58,16 @@ def issue(template: Template, signer: Key, parent: x509.Certificate | None = Non
     ca, (begin, end) = template.ca, template.validity
     own_id = _digest(template.public_key)
     usage = x509.KeyUsage(
-        digital_signature=True, content_commitment=False, key_encipherment=not ca,
-        data_encipherment=template.key_agreement, key_agreement=template.key_agreement,
-        key_cert_sign=ca, crl_sign=ca, encipher_only=False, decipher_only=False,
-    )  # fmt: skip
+        digital_signature=True,
+        content_commitment=False,
+        key_encipherment=not ca,
+        data_encipherment=template.key_agreement,
+        key_agreement=template.key_agreement,
+        key_cert_sign=ca,
+        crl_sign=ca,
+        encipher_only=False,
+        decipher_only=False,
+    )
     builder = (
         x509.CertificateBuilder()
         .serial_number(template.serial)

@@ -11,9 +11,20 @@ from pyconsul_agent import patterns
 SYSLOG_PATH = "/dev/log"
 SYSLOG_TAG = "consul"
 FACILITIES = {
-    "KERN": 0, "USER": 1, "MAIL": 2, "DAEMON": 3, "AUTH": 4, "SYSLOG": 5, "LPR": 6, "NEWS": 7, "UUCP": 8, "CRON": 9,
-    "AUTHPRIV": 10, "FTP": 11, **{f"LOCAL{number}": 16 + number for number in range(8)},
-}  # fmt: skip
+    "KERN": 0,
+    "USER": 1,
+    "MAIL": 2,
+    "DAEMON": 3,
+    "AUTH": 4,
+    "SYSLOG": 5,
+    "LPR": 6,
+    "NEWS": 7,
+    "UUCP": 8,
+    "CRON": 9,
+    "AUTHPRIV": 10,
+    "FTP": 11,
+    **{f"LOCAL{number}": 16 + number for number in range(8)},
+}
 _SEVERITIES = {"TRACE": 7, "DEBUG": 7, "INFO": 6, "WARN": 4, "ERR": 3, "ERROR": 3}
 _LEVEL = patterns.pattern(r'\[(TRACE|DEBUG|INFO|WARN|ERR|ERROR)\]\s+|"@level":"(\w+)"')
 

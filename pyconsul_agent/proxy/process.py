@@ -76,10 +76,13 @@ async def _serve(proxy: Proxy, caller: Caller, options: Options, log: Log) -> No
 def _registration(caller: Caller, config: ProxyConfig, proxy_id: str) -> Registration:
     (bind,) = (listener.bind for listener in config.listeners if isinstance(listener.target, LocalService))
     definition = {
-        "Kind": "connect-proxy", "ID": proxy_id, "Name": f"{config.service}-proxy", "Port": bind[1],
+        "Kind": "connect-proxy",
+        "ID": proxy_id,
+        "Name": f"{config.service}-proxy",
+        "Port": bind[1],
         "Address": "" if bind[0] in (EVERY_ADDRESS, "::") else bind[0],
         "Proxy": {"DestinationServiceName": config.service},
-    }  # fmt: skip
+    }
     return Registration(caller, definition, TTL_S)
 
 

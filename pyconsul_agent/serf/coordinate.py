@@ -110,8 +110,9 @@ class CoordinateClient:
         if not is_valid(other) or not math.isfinite(_raw_distance(self._me, other)):
             raise CoordinateError("coordinate is invalid")
         if not 0.0 <= rtt_s <= RTT_MAX_S:
-            raise CoordinateError(f"round trip time not in valid range, duration {rtt_s}s is not a positive value "
-                                  f"less than {RTT_MAX_S}s")  # fmt: skip
+            raise CoordinateError(
+                f"round trip time not in valid range, duration {rtt_s}s is not a positive value less than {RTT_MAX_S}s"
+            )
         if node not in self._latencies and len(self._latencies) >= NODES_MAX:
             raise CoordinateError("too many nodes")
         rtt_s = self._filtered(node, rtt_s)

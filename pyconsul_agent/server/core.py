@@ -129,11 +129,19 @@ def make_core(
 def make_pools(config: ServerConfig, env: Env, log: Log, meter: GossipMeter) -> tuple[GossipPool, GossipPool | None]:
     """Create the LAN and the WAN gossip pool; no WAN where its port is off."""
     tags = ServerTags(
-        datacenter=config.datacenter, node_id=config.node_id, build=config.build, port=config.rpc_port,
-        bootstrap=config.bootstrap, expect=config.expect, wan_join_port=config.wan_port, use_tls=config.has_ca,
-        acls=ACLS_OFF if config.acl is None else ACLS_ON, release=VERSION,
-        grpc_port=config.grpc_port, grpc_tls_port=config.grpc_tls_port,
-    )  # fmt: skip
+        datacenter=config.datacenter,
+        node_id=config.node_id,
+        build=config.build,
+        port=config.rpc_port,
+        bootstrap=config.bootstrap,
+        expect=config.expect,
+        wan_join_port=config.wan_port,
+        use_tls=config.has_ca,
+        acls=ACLS_OFF if config.acl is None else ACLS_ON,
+        release=VERSION,
+        grpc_port=config.grpc_port,
+        grpc_tls_port=config.grpc_tls_port,
+    )
     lan = lan_pool(config, env, log, meter, server_tags(tags))
     if config.wan_port <= 0:
         return lan, None

@@ -79,8 +79,13 @@ def offered(
     `introduce` is for sessions of nodes that the leader has not registered yet.
     """
     config, env, log, store, raft, datacenters = (
-        core.config, core.env, core.log, core.store, core.raft, core.datacenters,
-    )  # fmt: skip
+        core.config,
+        core.env,
+        core.log,
+        core.store,
+        core.raft,
+        core.datacenters,
+    )
     own, now = config.datacenter, env.clock.monotonic
     near, gate = DistanceSorter(store, own), VersionGate(config.presented, lambda: datacenters.servers_in(own))
     waits = Waits(config.query_default_s, config.query_max_s)
@@ -104,31 +109,53 @@ def offered(
         history,
         KeptValuesSetting(store, raft, blocking, config.history, log, history.unconfirmed_prefixes),
         Sessions(
-            store, raft, blocking, timers,
-            now=now, uuid=env.uuid, ttl_min_s=config.session_ttl_min_s, introduce=introduce, prove=consistency.prove,
+            store,
+            raft,
+            blocking,
+            timers,
+            now=now,
+            uuid=env.uuid,
+            ttl_min_s=config.session_ttl_min_s,
+            introduce=introduce,
+            prove=consistency.prove,
         ),
         Txn(store, raft, blocking, now, ready=consistency.ready, prove=consistency.prove, gate=gate, proposed=proposed),
         Internal(
-            store, blocking, lambda name, payload: core.lan.user_event(name, payload),
+            store,
+            blocking,
+            lambda name, payload: core.lan.user_event(name, payload),
             error_omits_segment=config.presented.event_error_omits_segment,
         ),
         RecordedMetrics(core.meters.recorder),
         Keyrings(
-            core.lan, core.wan, datacenter=own, datacenters=datacenters.names, elsewhere=forwarder.to_datacenter,
+            core.lan,
+            core.wan,
+            datacenter=own,
+            datacenters=datacenters.names,
+            elsewhere=forwarder.to_datacenter,
             names_permissions=config.presented.names_permissions,
         ),
         coordinates,
         AutopilotOperator(store, raft, blocking, server_states),
         PreparedQueries(
-            store, raft, blocking, near,
-            datacenter=own, draw=env.random, uuid=env.uuid, others=datacenters.others, remote=remote,
-            tokens=access.tokens, log=log, gate=gate,
+            store,
+            raft,
+            blocking,
+            near,
+            datacenter=own,
+            draw=env.random,
+            uuid=env.uuid,
+            others=datacenters.others,
+            remote=remote,
+            tokens=access.tokens,
+            log=log,
+            gate=gate,
         ),
         RaftOperator(raft, raft, core.lan, server_states, config.presented),
         UsageOperator(store, blocking, own, datacenters.others, remote),
         *_of_mesh(core, blocking, consistency, connect, gate, access),
         *access.families(blocking),
-    )  # fmt: skip
+    )
     federation = Federation(
         store, raft, blocking, remote, datacenters, env.clock, log, token=lambda: core.tokens.replication
     )
@@ -200,11 +227,17 @@ def _of_mesh(
         ConnectCA(store, blocking, ca=connect.ca),
         FederationStates(store, raft, blocking),
         Intentions(
-            store, raft, blocking,
-            uuid=env.uuid, wall_ns=env.clock.wall_ns, connect_enabled=connect.is_on,
-            default_allow=default_allow, gate=gate, follows_state=config.connect_follows_state,
+            store,
+            raft,
+            blocking,
+            uuid=env.uuid,
+            wall_ns=env.clock.wall_ns,
+            connect_enabled=connect.is_on,
+            default_allow=default_allow,
+            gate=gate,
+            follows_state=config.connect_follows_state,
         ),
-    )  # fmt: skip
+    )
 
 
 def _ca_duty(core: Core, blocking: Blocking, remote: Remote, http: HTTPCall | None) -> CADuty:

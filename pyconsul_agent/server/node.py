@@ -109,9 +109,16 @@ class ServerNode(ServerDelegate):
 
         self._access = access = access_control(core, remote, web)
         methods = offered(
-            core, consistency, timers, server_states, forwarder, remote,
-            lambda name: self._leader.introduce(name), access, http,
-        )  # fmt: skip
+            core,
+            consistency,
+            timers,
+            server_states,
+            forwarder,
+            remote,
+            lambda name: self._leader.introduce(name),
+            access,
+            http,
+        )
         self._enrolling = None if enrolling is None else enrolling(core, remote, lambda: self._leader.ready)
         if self._enrolling is not None:
             methods.endpoints.extend(self._enrolling.endpoints())
@@ -123,20 +130,32 @@ class ServerNode(ServerDelegate):
             core, autopilot, timers, methods, access, self._leader_wait.news, self.peering.lead, self._enrolling
         )
         dispatcher: Dispatcher = Dispatcher(
-            metered(methods.endpoints, core.meters.rpc, env.clock), consistency, forwarder, self._leader_wait,
-            guard=access.guard, strip_local_token=access.strip_local_token, admit_large=access.admit_large,
+            metered(methods.endpoints, core.meters.rpc, env.clock),
+            consistency,
+            forwarder,
+            self._leader_wait,
+            guard=access.guard,
+            strip_local_token=access.strip_local_token,
+            admit_large=access.admit_large,
             off={} if config.acl else {"ACL": ACLS_OFF},
-            datacenter=config.datacenter, primary_datacenter=config.primary_datacenter,
+            datacenter=config.datacenter,
+            primary_datacenter=config.primary_datacenter,
             is_leaving=lambda: self._leaving or core.raft.is_stray or self._may_be_stray(),
-            settled=lambda: core.raft.settled, version=core.store.version,
-            caught_up=lambda: core.raft.has_caught_up and state_watch.is_usable(), replies=core.pool.equal_replies,
+            settled=lambda: core.raft.settled,
+            version=core.store.version,
+            caught_up=lambda: core.raft.has_caught_up and state_watch.is_usable(),
+            replies=core.pool.equal_replies,
             is_transferring=lambda: core.raft.is_transferring,
-        )  # fmt: skip
+        )
         self._bootstrapper = Bootstrapper(
-            core.raft, core.pool, log,
+            core.raft,
+            core.pool,
+            log,
             expect=config.expect if config.expect > 1 else 0,
-            datacenter=config.datacenter, own_name=config.node_name, members=core.lan.members,
-        )  # fmt: skip
+            datacenter=config.datacenter,
+            own_name=config.node_name,
+            members=core.lan.members,
+        )
         diverging = DivergenceWatch(
             lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented
         ).lines
@@ -147,19 +166,31 @@ class ServerNode(ServerDelegate):
             MeteredDispatch(dispatcher, core.meters.rpc, env.clock, self._make_limiter(core)),
             self._make_snapshots(core, consistency, access.admit),
             ServerMeasures(
-                core.raft, lambda: core.store, core.lan.members, server_states, lambda: len(timers),
-                datacenter=config.datacenter, journal=core.history.journal, more=self.peering.gauges,
+                core.raft,
+                lambda: core.store,
+                core.lan.members,
+                server_states,
+                lambda: len(timers),
+                datacenter=config.datacenter,
+                journal=core.history.journal,
+                more=self.peering.gauges,
             ),
             LeaderWatch(
                 lambda: facts_of(core, self._bootstrapper.expect, self._search.names()), env.clock, log, diverging
             ),
             access.tokens,
-        )  # fmt: skip
+        )
         core.raft.on_leader_change(self._leader_changed)
         self._watcher = PoolWatcher(
-            core.directory, self._bootstrapper, self._leader, listeners, log,
-            wan=core.wan, server_moved=self._server_moved, met=self._search.member_event,
-        )  # fmt: skip
+            core.directory,
+            self._bootstrapper,
+            self._leader,
+            listeners,
+            log,
+            wan=core.wan,
+            server_moved=self._server_moved,
+            met=self._search.member_event,
+        )
         self._streaming, self._rpc = self._make_ports(core)
 
     # --- parts ------------------------------------------------------------------------------------------------
@@ -171,31 +202,46 @@ class ServerNode(ServerDelegate):
     def _make_snapshots(self, core: Core, consistency: Consistency, admit: Admit) -> Snapshots:
         env, log = core.env, core.log.named("snapshot")
         return Snapshots(
-            core.raft, core.raft, core.directory,
+            core.raft,
+            core.raft,
+            core.directory,
             lambda server, request, archive: call_snapshot(core.dialer, log, server, request, archive),
-            datacenter=core.config.datacenter, worker=env.blocking.worker("snapshot archives"),
-            wall_ns=env.clock.wall_ns, consistent=consistency.prove, reassert=self._leader.reassert,
-            admit=lambda secret: admit("snapshot", SNAPSHOT, secret), log=log,
+            datacenter=core.config.datacenter,
+            worker=env.blocking.worker("snapshot archives"),
+            wall_ns=env.clock.wall_ns,
+            consistent=consistency.prove,
+            reassert=self._leader.reassert,
+            admit=lambda secret: admit("snapshot", SNAPSHOT, secret),
+            log=log,
             restored_behind=core.history.restored_behind,
             around_restore=RestoreRecord(core, self._access.tokens, self._enrolling, consistency.prove).around,
-        )  # fmt: skip
+        )
 
     def _make_ports(self, core: Core) -> tuple[Streaming, RPCServer]:
         """What listens on the server port: subscriptions, and everything with them."""
         config, env, log = core.config, core.env, core.log
         streaming = Streaming(
-            core.dialer, env.clock, log.named("grpc"), core.store, core.directory, self.tokens,
-            datacenter=config.datacenter, call=self._service.call,
+            core.dialer,
+            env.clock,
+            log.named("grpc"),
+            core.store,
+            core.directory,
+            self.tokens,
+            datacenter=config.datacenter,
+            call=self._service.call,
             settled=lambda: core.raft.settled and self._state_watch.is_usable(),
             leader_address=lambda: core.raft.leader_address,
-        )  # fmt: skip
+        )
         certificates = None
         if config.auto_encrypt:
             certificates = AgentCertificates(self._service.call, core.tls, config.datacenter)
             core.tls.admit(lambda: [root.root_cert for root in core.store.tables.ca_roots.scan()])
         anonymous: RPCService = AnonymousService(connect_enabled=config.connect_enabled, certificates=certificates)
         rpc = RPCServer(
-            env.net, env.clock, log.named("rpc"), self._service,
+            env.net,
+            env.clock,
+            log.named("rpc"),
+            self._service,
             plain=self.writes.serve if has_shortcuts(env.environ) else None,
             raft_accept=self._accept_raft,
             snapshot=SnapshotPort(self._snapshots.answer, log.named("snapshot")).serve,
@@ -204,9 +250,11 @@ class ServerNode(ServerDelegate):
                 handshake_timeout_s=config.rpc_handshake_timeout_s,
                 connections_per_client_max=config.rpc_connections_per_client,
             ),
-            accepted=core.meters.rpc.accepted.add, tls=core.tls, datacenter=config.datacenter,
+            accepted=core.meters.rpc.accepted.add,
+            tls=core.tls,
+            datacenter=config.datacenter,
             anonymous=anonymous if self._enrolling is None else self._enrolling.anonymous(anonymous),
-        )  # fmt: skip
+        )
         return streaming, rpc
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
@@ -305,9 +353,13 @@ class ServerNode(ServerDelegate):
         self._search.leave()
         me, clock = self._config.raft_server, self._core.env.clock
         departure = Departure(
-            self._raft, clock, self._log,
-            node_id=me.id, address=me.address, drain_s=self._config.leave_drain_s,
-        )  # fmt: skip
+            self._raft,
+            clock,
+            self._log,
+            node_id=me.id,
+            address=me.address,
+            drain_s=self._config.leave_drain_s,
+        )
         await departure.run([pool for pool in (self._wan, self._lan) if pool is not None], self._has_left)
 
     # --- callbacks --------------------------------------------------------------------------------------------

@@ -37,11 +37,17 @@ ReplyT = TypeVar("ReplyT")
 _SHOWING: dict[str, tuple[Method[Any, Any], ...]] = {
     KV: (KVS_GET, methods.KVS_LIST, methods.KVS_LIST_KEYS),
     CATALOG: (
-        methods.CATALOG_LIST_NODES, methods.CATALOG_LIST_SERVICES, methods.CATALOG_NODE_SERVICES,
-        methods.CATALOG_NODE_SERVICE_LIST, methods.CATALOG_SERVICE_NODES, methods.HEALTH_CHECKS_IN_STATE,
-        methods.HEALTH_NODE_CHECKS, methods.HEALTH_SERVICE_CHECKS, methods.HEALTH_SERVICE_NODES,
+        methods.CATALOG_LIST_NODES,
+        methods.CATALOG_LIST_SERVICES,
+        methods.CATALOG_NODE_SERVICES,
+        methods.CATALOG_NODE_SERVICE_LIST,
+        methods.CATALOG_SERVICE_NODES,
+        methods.HEALTH_CHECKS_IN_STATE,
+        methods.HEALTH_NODE_CHECKS,
+        methods.HEALTH_SERVICE_CHECKS,
+        methods.HEALTH_SERVICE_NODES,
     ),
-}  # fmt: skip
+}
 METHODS = {method.name: (method, part) for part, reads in _SHOWING.items() for method in reads}
 """Reads whose reply depends only on the request, the caller's rights and that part of the state."""
 
@@ -103,10 +109,13 @@ class ServerReads:
         self._unproven: list[tuple[bytes, str, Answered]] = []
         """The key, token and callback of each consistent read in this loop iteration."""
         to_leader = partial(
-            Relay, core.pool, self._log, shared=True,
+            Relay,
+            core.pool,
+            self._log,
+            shared=True,
             server=lambda: core.directory.server_at(raft.leader_address),
             retries=lambda server, error, took_s: error.may_retry(is_read=True),
-        )  # fmt: skip
+        )
         self._own = to_leader(count=meter.own_reads)
         self._relayed = to_leader(count=meter.network_reads)
 

@@ -179,9 +179,14 @@ def run_seed(
         except ExceptionGroup as error:
             failure = f"{error!r}"
         return Outcome(
-            seed, failure, world.digest(), world.loop.time() - START_S, time.perf_counter() - began,
-            run.history, drawn,
-        )  # fmt: skip
+            seed,
+            failure,
+            world.digest(),
+            world.loop.time() - START_S,
+            time.perf_counter() - began,
+            run.history,
+            drawn,
+        )
 
 
 class SeedRun:

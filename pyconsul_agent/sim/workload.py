@@ -129,9 +129,14 @@ class Workload:
         self.history.operations.append(operation)
         try:
             answer = await request(
-                self._env.net, (node.ip, HTTP_PORT), method, path, body,
-                timeout_s=self._options.timeout_s, keep_alive=operation.number % GENERAL_EVERY != 0,
-            )  # fmt: skip
+                self._env.net,
+                (node.ip, HTTP_PORT),
+                method,
+                path,
+                body,
+                timeout_s=self._options.timeout_s,
+                keep_alive=operation.number % GENERAL_EVERY != 0,
+            )
         except NoAnswer as error:
             operation.outcome, operation.detail = "info" if error.sent else "fail", str(error)
             answer = None

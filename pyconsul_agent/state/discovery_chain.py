@@ -330,8 +330,10 @@ class _Compiler:
         if defaults is not None and defaults.external_sni:
             target = replace(target, sni=defaults.external_sni, external=True)
             for given, words in (
-                (entry.redirect, "redirects"), (entry.subsets, "subsets"), (entry.failover, "failover")
-            ):  # fmt: skip
+                (entry.redirect, "redirects"),
+                (entry.subsets, "subsets"),
+                (entry.failover, "failover"),
+            ):
                 if given:
                     raise RPCError(
                         f"service {quote(target.service)} has an external SNI set; "

@@ -45,10 +45,18 @@ class Runners:
         agent = external.owner(node.node, self.agents) if self.agents and external.is_external(node) else ""
         state, reason = self._state(node, agent, name)
         return ExternalCheck(
-            node=check.node, check_id=check.check_id, name=check.name, status=check.status,
-            service_id=check.service_id, service_name=check.service_name, state=state, reason=reason, agent=agent,
-            last_run=GoTime(last_s, 0) if last_s else None, last_run_by=last_agent if last_s else "",
-        )  # fmt: skip
+            node=check.node,
+            check_id=check.check_id,
+            name=check.name,
+            status=check.status,
+            service_id=check.service_id,
+            service_name=check.service_name,
+            state=state,
+            reason=reason,
+            agent=agent,
+            last_run=GoTime(last_s, 0) if last_s else None,
+            last_run_by=last_agent if last_s else "",
+        )
 
     def _state(self, node: Node, agent: str, name: str) -> tuple[str, str]:
         if not external.is_external(node):

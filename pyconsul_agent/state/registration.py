@@ -174,8 +174,17 @@ def same_check(one: HealthCheck, other: HealthCheck) -> bool:
 
 
 _CHECK_FIELDS = (
-    "node", "check_id", "name", "status", "notes", "output", "service_id", "service_name", "service_tags", "definition"
-)  # fmt: skip
+    "node",
+    "check_id",
+    "name",
+    "status",
+    "notes",
+    "output",
+    "service_id",
+    "service_name",
+    "service_tags",
+    "definition",
+)
 
 
 def put_check(txn: Txn, check: HealthCheck) -> None:

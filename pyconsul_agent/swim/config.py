@@ -67,10 +67,16 @@ class SwimConfig(GoStruct):
     @property
     def versions(self) -> bytes:
         """PMin PMax PCur DMin DMax DCur as they travel."""
-        return bytes((
-            self.protocol_min, self.protocol_max, self.protocol_current,
-            self.delegate_min, self.delegate_max, self.delegate_current,
-        ))  # fmt: skip
+        return bytes(
+            (
+                self.protocol_min,
+                self.protocol_max,
+                self.protocol_current,
+                self.delegate_min,
+                self.delegate_max,
+                self.delegate_current,
+            )
+        )
 
 
 LAN = SwimConfig()

@@ -244,6 +244,11 @@ def _filter(given: _Parameters, query: Query) -> None:
 
 
 _READERS = {
-    "key": _key, "keyprefix": _keyprefix, "services": _services, "nodes": _nodes, "service": _service,
-    "checks": _checks, "event": _event,
-}  # fmt: skip
+    "key": _key,
+    "keyprefix": _keyprefix,
+    "services": _services,
+    "nodes": _nodes,
+    "service": _service,
+    "checks": _checks,
+    "event": _event,
+}

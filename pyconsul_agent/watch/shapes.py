@@ -32,36 +32,70 @@ def _sorted(value: Mapping[str, Any] | None) -> Object | None:
 def pair(source: Mapping[str, Any]) -> Object:
     """A key of the store."""
     return _pick(
-        source, ("Key", ""), ("CreateIndex", 0), ("ModifyIndex", 0), ("LockIndex", 0), ("Flags", 0), ("Value", None),
+        source,
+        ("Key", ""),
+        ("CreateIndex", 0),
+        ("ModifyIndex", 0),
+        ("LockIndex", 0),
+        ("Flags", 0),
+        ("Value", None),
         ("Session", ""),
-    )  # fmt: skip
+    )
 
 
 def node(source: Mapping[str, Any]) -> Object:
     """A node of the catalog."""
     picked = _pick(
-        source, ("ID", ""), ("Node", ""), ("Address", ""), ("Datacenter", ""), ("TaggedAddresses", None),
-        ("Meta", None), ("CreateIndex", 0), ("ModifyIndex", 0), ("Locality", ...),
-    )  # fmt: skip
+        source,
+        ("ID", ""),
+        ("Node", ""),
+        ("Address", ""),
+        ("Datacenter", ""),
+        ("TaggedAddresses", None),
+        ("Meta", None),
+        ("CreateIndex", 0),
+        ("ModifyIndex", 0),
+        ("Locality", ...),
+    )
     return {**picked, "TaggedAddresses": _sorted(picked["TaggedAddresses"]), "Meta": _sorted(picked["Meta"])}
 
 
 def _proxy(source: Mapping[str, Any]) -> Object:
     picked = _pick(
-        source, ("DestinationServiceName", ...), ("DestinationServiceID", ...), ("LocalServiceAddress", ...),
-        ("LocalServicePort", ...), ("LocalServiceSocketPath", ...), ("Mode", ...), ("TransparentProxy", ...),
-        ("Config", ...), ("Upstreams", ...),
-    )  # fmt: skip
+        source,
+        ("DestinationServiceName", ...),
+        ("DestinationServiceID", ...),
+        ("LocalServiceAddress", ...),
+        ("LocalServicePort", ...),
+        ("LocalServiceSocketPath", ...),
+        ("Mode", ...),
+        ("TransparentProxy", ...),
+        ("Config", ...),
+        ("Upstreams", ...),
+    )
     return {**picked, "MeshGateway": source.get("MeshGateway") or {}, "Expose": source.get("Expose") or {}}
 
 
 def service(source: Mapping[str, Any]) -> Object:
     """An instance of a service."""
     picked = _pick(
-        source, ("Kind", ...), ("ID", ""), ("Service", ""), ("Tags", None), ("Meta", None), ("Port", 0),
-        ("Address", ""), ("SocketPath", ...), ("TaggedAddresses", ...), ("Weights", {}), ("EnableTagOverride", False),
-        ("CreateIndex", ...), ("ModifyIndex", ...), ("Ports", ...), ("Locality", ...),
-    )  # fmt: skip
+        source,
+        ("Kind", ...),
+        ("ID", ""),
+        ("Service", ""),
+        ("Tags", None),
+        ("Meta", None),
+        ("Port", 0),
+        ("Address", ""),
+        ("SocketPath", ...),
+        ("TaggedAddresses", ...),
+        ("Weights", {}),
+        ("EnableTagOverride", False),
+        ("CreateIndex", ...),
+        ("ModifyIndex", ...),
+        ("Ports", ...),
+        ("Locality", ...),
+    )
     picked["Meta"] = _sorted(picked["Meta"])
     if "TaggedAddresses" in picked:
         picked["TaggedAddresses"] = _sorted(picked["TaggedAddresses"])
@@ -76,14 +110,33 @@ def check(source: Mapping[str, Any]) -> Object:
     """A health check."""
     definition = source.get("Definition") or {}
     picked = _pick(
-        source, ("Node", ""), ("CheckID", ""), ("Name", ""), ("Status", ""), ("Notes", ""), ("Output", ""),
-        ("ServiceID", ""), ("ServiceName", ""), ("ServiceTags", None), ("Type", ""),
-    )  # fmt: skip
+        source,
+        ("Node", ""),
+        ("CheckID", ""),
+        ("Name", ""),
+        ("Status", ""),
+        ("Notes", ""),
+        ("Output", ""),
+        ("ServiceID", ""),
+        ("ServiceName", ""),
+        ("ServiceTags", None),
+        ("Type", ""),
+    )
     picked["Definition"] = _pick(
-        definition, ("Interval", "0s"), ("Timeout", "0s"), ("DeregisterCriticalServiceAfter", "0s"), ("HTTP", ""),
-        ("Header", None), ("Method", ""), ("Body", ""), ("TLSServerName", ""), ("TLSSkipVerify", False), ("TCP", ""),
-        ("GRPC", ""), ("GRPCUseTLS", False),
-    )  # fmt: skip
+        definition,
+        ("Interval", "0s"),
+        ("Timeout", "0s"),
+        ("DeregisterCriticalServiceAfter", "0s"),
+        ("HTTP", ""),
+        ("Header", None),
+        ("Method", ""),
+        ("Body", ""),
+        ("TLSServerName", ""),
+        ("TLSSkipVerify", False),
+        ("TCP", ""),
+        ("GRPC", ""),
+        ("GRPCUseTLS", False),
+    )
     return {**picked, **_pick(source, ("CreateIndex", 0), ("ModifyIndex", 0))}
 
 
@@ -99,9 +152,16 @@ def entry(source: Mapping[str, Any]) -> Object:
 def event(source: Mapping[str, Any]) -> Object:
     """A user event."""
     return _pick(
-        source, ("ID", ""), ("Name", ""), ("Payload", None), ("NodeFilter", ""), ("ServiceFilter", ""),
-        ("TagFilter", ""), ("Version", 0), ("LTime", 0),
-    )  # fmt: skip
+        source,
+        ("ID", ""),
+        ("Name", ""),
+        ("Payload", None),
+        ("NodeFilter", ""),
+        ("ServiceFilter", ""),
+        ("TagFilter", ""),
+        ("Version", 0),
+        ("LTime", 0),
+    )
 
 
 def _each(shape: Callable[[Mapping[str, Any]], Object]) -> Callable[[Any], Any]:

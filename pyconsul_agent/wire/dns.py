@@ -49,11 +49,28 @@ _COMPRESSIBLE = frozenset({NS, 3, 4, CNAME, SOA, 7, 8, 9, PTR, 14, MX})
 
 # type -> parts: a number of octets, "name" or "string". Types not named here are opaque.
 _LAYOUTS: dict[int, tuple[int | str, ...]] = {
-    A: (4,), AAAA: (16,), NS: ("name",), CNAME: ("name",), PTR: ("name",), SOA: ("name", "name", 20),
-    MX: (2, "name"), SRV: (6, "name"), 3: ("name",), 4: ("name",), 7: ("name",), 8: ("name",), 9: ("name",),
-    14: ("name", "name"), 17: ("name", "name"), 18: (2, "name"), 21: (2, "name"), 26: (2, "name", "name"),
-    35: (4, "string", "string", "string", "name"), 36: (2, "name"), 39: ("name",),
-}  # fmt: skip
+    A: (4,),
+    AAAA: (16,),
+    NS: ("name",),
+    CNAME: ("name",),
+    PTR: ("name",),
+    SOA: ("name", "name", 20),
+    MX: (2, "name"),
+    SRV: (6, "name"),
+    3: ("name",),
+    4: ("name",),
+    7: ("name",),
+    8: ("name",),
+    9: ("name",),
+    14: ("name", "name"),
+    17: ("name", "name"),
+    18: (2, "name"),
+    21: (2, "name"),
+    26: (2, "name", "name"),
+    35: (4, "string", "string", "string", "name"),
+    36: (2, "name"),
+    39: ("name",),
+}
 _STRINGS = frozenset({TXT, 99})
 
 _PLAIN_LABEL = patterns.pattern(rb"[A-Za-z0-9_\-]+")

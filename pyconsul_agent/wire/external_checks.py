@@ -62,9 +62,18 @@ def needs_runner(check: HealthCheck) -> bool:
     """Whether its definition names something to run. Other checks are set by whoever registers them."""
     asked = check.definition
     return bool(
-        asked.http or asked.tcp or asked.udp or asked.grpc or asked.h2ping or asked.script_args or asked.ttl
-        or asked.docker_container_id or asked.os_service or asked.alias_node or asked.alias_service
-    )  # fmt: skip
+        asked.http
+        or asked.tcp
+        or asked.udp
+        or asked.grpc
+        or asked.h2ping
+        or asked.script_args
+        or asked.ttl
+        or asked.docker_container_id
+        or asked.os_service
+        or asked.alias_node
+        or asked.alias_service
+    )
 
 
 def owner(node: str, agents: Sequence[str]) -> str:

@@ -32,10 +32,20 @@ class Status(enum.IntEnum):
 
 
 _NAMES = {
-    0: "OK", 1: "Canceled", 2: "Unknown", 3: "InvalidArgument", 8: "ResourceExhausted", 10: "Aborted",
-    12: "Unimplemented", 13: "Internal", 14: "Unavailable", 5: "NotFound", 7: "PermissionDenied", 16: "Unauthenticated",
+    0: "OK",
+    1: "Canceled",
+    2: "Unknown",
+    3: "InvalidArgument",
+    8: "ResourceExhausted",
+    10: "Aborted",
+    12: "Unimplemented",
+    13: "Internal",
+    14: "Unavailable",
+    5: "NotFound",
+    7: "PermissionDenied",
+    16: "Unauthenticated",
     9: "FailedPrecondition",
-}  # fmt: skip
+}
 
 
 class GRPCError(RPCError):

@@ -324,8 +324,13 @@ def fields_builder(kind: type, strict: bool = False) -> Convert:
 
 
 _AS_IS: dict[Any, str] = {
-    bytes: "bytes", bytes | None: "bytes", int: "int", Duration: "int", bool: "bool", float: "float"
-}  # fmt: skip
+    bytes: "bytes",
+    bytes | None: "bytes",
+    int: "int",
+    Duration: "int",
+    bool: "bool",
+    float: "float",
+}
 """Values of this very type need no conversion."""
 
 

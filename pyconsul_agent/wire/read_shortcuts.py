@@ -109,15 +109,24 @@ class KeyReplies:
             index, entries = found, None
         else:
             row = {
-                b"CreateIndex": found.create_index, b"Flags": found.flags, b"Key": found.key,
-                b"LockIndex": found.lock_index, b"ModifyIndex": found.modify_index, b"Session": found.session,
+                b"CreateIndex": found.create_index,
+                b"Flags": found.flags,
+                b"Key": found.key,
+                b"LockIndex": found.lock_index,
+                b"ModifyIndex": found.modify_index,
+                b"Session": found.session,
                 b"Value": found.value,
-            }  # fmt: skip
+            }
             index, entries = found.modify_index or 1, [row]
         reply = {
-            b"Backend": 0, b"ConsistencyLevel": b"", b"Entries": entries, b"Index": index, b"KnownLeader": True,
-            b"LastContact": last_contact, b"NotModified": False,
-        }  # fmt: skip
+            b"Backend": 0,
+            b"ConsistencyLevel": b"",
+            b"Entries": entries,
+            b"Index": index,
+            b"KnownLeader": True,
+            b"LastContact": last_contact,
+            b"NotModified": False,
+        }
         return self._pack(reply)
 
 
@@ -139,9 +148,14 @@ def decode_key_reply(data: bytes) -> tuple[DirEntry | int, int] | None:
         if type(row[b"Key"]) is not bytes or (value is not None and type(value) is not bytes):
             return None
         found = DirEntry(
-            lock_index=locks, key=row[b"Key"], flags=flags, value=value, session=row[b"Session"].decode(),
-            create_index=created, modify_index=index,
-        )  # fmt: skip
+            lock_index=locks,
+            key=row[b"Key"],
+            flags=flags,
+            value=value,
+            session=row[b"Session"].decode(),
+            create_index=created,
+            modify_index=index,
+        )
     except (ValueError, TypeError, KeyError, AttributeError, msgpack.UnpackException):
         return None
     return found, last_contact

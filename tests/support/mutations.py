@@ -192,7 +192,7 @@ MUTANTS = (
     Mutant("late_watcher_given_an_old_reply", "runtime/rpc/shared_waits.py", "outcome = await self._call(method, _at_once(request))", "outcome = reply", "waits"),
     Mutant("row_answered_after_the_lease", "server/dispatch.py", "return self._consistency.holds() and", "return self._leadership.is_leader and", "reads"),
     Mutant("writes_repeated_by_the_forwarder", "server/dispatch.py", "is_read=endpoint.method.is_read", "is_read=True", "server"),
-    Mutant("shortcut_shows_other_flags", "interfaces/http/server/key_reads.py", "row.key, row.flags, value", "row.key, row.flags // 2, value", "shortcuts"),
+    Mutant("shortcut_shows_other_flags", "interfaces/http/server/key_reads.py", "        row.flags,\n", "        row.flags // 2,\n", "shortcuts"),
     Mutant("shortcut_sends_other_flags", "wire/read_shortcuts.py", 'b"Flags": found.flags', 'b"Flags": found.flags // 2', "shortcuts"),
     Mutant("shortcut_reads_another_lock_index", "wire/read_shortcuts.py", "lock_index=locks,", "lock_index=0,", "shortcuts"),
     Mutant("shortcut_gives_a_missing_key_another_index", "server/read_shortcuts.py", "or max(1, self._store.index(kv.KVS, kv.TOMBSTONES))", "or 1", "shortcuts"),

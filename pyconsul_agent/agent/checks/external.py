@@ -284,9 +284,12 @@ class ExternalChecks:
         address, problem = self._probed.get(row.node, "") if is_node_check(row) else "", ""
         if expecting and not row.definition.expect and row_digest(row) in expecting:
             problem = external.HELD
-        if shared is not None and shared.is_same(row) and shared.address == address and (
-            bool(problem) == (shared.problem == external.HELD)
-        ):  # fmt: skip
+        if (
+            shared is not None
+            and shared.is_same(row)
+            and shared.address == address
+            and (bool(problem) == (shared.problem == external.HELD))
+        ):
             shared.row = row
             self._note_change(key, shared)
             return True
@@ -315,9 +318,13 @@ class ExternalChecks:
             shared.output_due = self._tools.clock.monotonic() + settings.update_interval_s
             thresholds.resume()
         work = run_probe(
-            check, partial(self._timed, shared, probe), partial(self._report, key), self._tools.random,
-            first_s_max=FIRST_RUN_S_MAX, thresholds=thresholds,
-        )  # fmt: skip
+            check,
+            partial(self._timed, shared, probe),
+            partial(self._report, key),
+            self._tools.random,
+            first_s_max=FIRST_RUN_S_MAX,
+            thresholds=thresholds,
+        )
         self._runners[key] = self._tasks.start_task(work, f"external check {row.node}/{row.check_id}")
 
     def _stop(self, key: Key) -> None:

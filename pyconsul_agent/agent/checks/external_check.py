@@ -56,9 +56,17 @@ class SharedCheck:
     """`row` is the catalog's, as far as it is known. `address` is that of a probed node, for its own check."""
 
     __slots__ = (
-        "address", "critical_since", "is_refused", "name", "output_due", "problem", "ran_unix_s", "result", "row",
+        "address",
+        "critical_since",
+        "is_refused",
+        "name",
+        "output_due",
+        "problem",
+        "ran_unix_s",
+        "result",
+        "row",
         "written_during",
-    )  # fmt: skip
+    )
 
     def __init__(self, row: HealthCheck, address: str = "", problem: str = "") -> None:
         self.row = row
@@ -80,8 +88,9 @@ class SharedCheck:
         """Whether earlier results count for `row`. A node's own check has no index before its first write."""
         own = self.row
         return own.create_index in (0, row.create_index) and (own.service_id, own.definition) == (
-            row.service_id, row.definition,
-        )  # fmt: skip
+            row.service_id,
+            row.definition,
+        )
 
     def take(self, result: Result, now: float) -> None:
         """A run has given a result that counts."""

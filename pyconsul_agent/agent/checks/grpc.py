@@ -23,10 +23,24 @@ REPLY_BYTES_MAX = 64 * 1024
 HEALTH_PATH = "/grpc.health.v1.Health/Check"
 SERVING = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
 CODES = (
-    "OK", "Canceled", "Unknown", "InvalidArgument", "DeadlineExceeded", "NotFound", "AlreadyExists",
-    "PermissionDenied", "ResourceExhausted", "FailedPrecondition", "Aborted", "OutOfRange", "Unimplemented",
-    "Internal", "Unavailable", "DataLoss", "Unauthenticated",
-)  # fmt: skip
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+)
 
 
 class RPCFailed(Exception):
@@ -69,9 +83,14 @@ async def _health(wire: Wire, service: str, target: str) -> int:
     message = bytes_field(1, name) if name else b""
     stream = wire.h2.get_next_available_stream_id()
     headers = [
-        (":method", "POST"), (":scheme", wire.scheme), (":path", HEALTH_PATH), (":authority", target.partition("/")[0]),
-        ("content-type", "application/grpc"), ("user-agent", "consul-health-check"), ("te", "trailers"),
-    ]  # fmt: skip
+        (":method", "POST"),
+        (":scheme", wire.scheme),
+        (":path", HEALTH_PATH),
+        (":authority", target.partition("/")[0]),
+        ("content-type", "application/grpc"),
+        ("user-agent", "consul-health-check"),
+        ("te", "trailers"),
+    ]
     wire.h2.send_headers(stream, headers)
     wire.h2.send_data(stream, b"\0" + len(message).to_bytes(4, "big") + message, end_stream=True)
     await wire.flush()

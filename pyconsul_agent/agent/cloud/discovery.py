@@ -62,8 +62,11 @@ async def aws_addresses(process: Process, environ: Mapping[str, str], settings: 
     try:
         result = await process.run(
             package_files.command(package_files.AWS_LOOKUP),
-            timeout_s=LOOKUP_S, output_bytes_max=OUTPUT_BYTES_MAX, environment=dict(environ), stdin=asked,
-        )  # fmt: skip
+            timeout_s=LOOKUP_S,
+            output_bytes_max=OUTPUT_BYTES_MAX,
+            environment=dict(environ),
+            stdin=asked,
+        )
     except OSError as error:
         raise NetError(f"{sys.executable}: {error.strerror or error}") from None
     last = result.output.decode(errors="replace").strip().rpartition("\n")[2]  # warnings come before it

@@ -32,10 +32,19 @@ PREFIX = "SERVICE_"
 OF_PORT = patterns.pattern(r"(\d+)_(.+)")
 NAME = patterns.pattern(r"(?:\d+_)?NAME")
 INTERVAL, CHECKS = "10s", ("CHECK_HTTP", "CHECK_HTTPS", "CHECK_TCP", "CHECK_TTL", "CHECK_SCRIPT", "CHECK_GRPC")
-OF_CHECKS = frozenset({
-    "CHECK_INTERVAL", "CHECK_TIMEOUT", "CHECK_INITIAL_STATUS", "CHECK_DEREGISTER_AFTER", "CHECK_EXPECT",
-    "CHECK_HTTP_METHOD", "CHECK_HTTPS_METHOD", "CHECK_GRPC_USE_TLS", "CHECK_TLS_SKIP_VERIFY",
-})  # fmt: skip
+OF_CHECKS = frozenset(
+    {
+        "CHECK_INTERVAL",
+        "CHECK_TIMEOUT",
+        "CHECK_INITIAL_STATUS",
+        "CHECK_DEREGISTER_AFTER",
+        "CHECK_EXPECT",
+        "CHECK_HTTP_METHOD",
+        "CHECK_HTTPS_METHOD",
+        "CHECK_GRPC_USE_TLS",
+        "CHECK_TLS_SKIP_VERIFY",
+    }
+)
 KNOWN = frozenset({"ID", "NAME", "TAGS", "IGNORE"})
 EVERY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
 COMMA = patterns.pattern(r"(?<!\\),")

@@ -162,10 +162,15 @@ class AiohttpTransport:
                 total=delivery.left_s(), sock_connect=CONNECT_S, sock_read=delivery.silence_s, ceil_threshold=math.inf
             )
             async with self._session(delivery.lane).request(
-                delivery.method, URL(self._base + delivery.target, encoded=True), data=body, allow_redirects=False,
-                server_hostname=self._connection.server_name, timeout=limits, headers=delivery.headers,
+                delivery.method,
+                URL(self._base + delivery.target, encoded=True),
+                data=body,
+                allow_redirects=False,
+                server_hostname=self._connection.server_name,
+                timeout=limits,
+                headers=delivery.headers,
                 ssl=self._connection.context() or True,
-            ) as answer:  # fmt: skip
+            ) as answer:
                 return reply_of(answer.status, answer.headers.get, await answer.read())
         except aiohttp.ClientError:
             if (refusal := attempt.unread_refusal()) is None:

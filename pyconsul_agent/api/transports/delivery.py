@@ -85,8 +85,9 @@ class Delivery:
             lanes.warned_at = self._began
             _warn(
                 "more than %d watches and locks wait at %s: the others ask every second; see Limits(watches=...)",
-                most, self._url,
-            )  # fmt: skip
+                most,
+                self._url,
+            )
         pause_s = min(POLL_S, wait_s(self.target), POLL_S if self._end is None else (self._end - self._began) / 2)
         path, _, query = self.target.partition("?")
         kept = [pair for pair in query.split("&") if not pair.startswith("wait=")]
@@ -122,8 +123,10 @@ class Delivery:
         if self._lanes.halve_watches(now := boot_clock.now()):
             _warn(
                 "%s takes no more connections from this host: for %d minutes this process keeps %d watches there",
-                self._url, HALVED_S // 60, self._lanes.watches_max(now),
-            )  # fmt: skip
+                self._url,
+                HALVED_S // 60,
+                self._lanes.watches_max(now),
+            )
 
     def _pause(self, left_s: float) -> float | None:
         if left_s <= LAST_ATTEMPT_S:

@@ -19,8 +19,12 @@ from pyconsul_agent.errors import ConfigError
 _KEYED: tuple[tuple[str, Kind | Literal["duration-text"], str, str], ...] = (
     ("advertise", "string", "advertise_addr", "Address that is told to the other members."),
     ("advertise-wan", "string", "advertise_addr_wan", "Address that is told to members of other datacenters."),
-    ("allow-write-http-from", "strings", "http_config.allow_write_http_from",
-     "Network (CIDR) that may use the writing HTTP endpoints. May be given several times."),
+    (
+        "allow-write-http-from",
+        "strings",
+        "http_config.allow_write_http_from",
+        "Network (CIDR) that may use the writing HTTP endpoints. May be given several times.",
+    ),
     ("alt-domain", "string", "alt_domain", "Second domain of the DNS interface."),
     ("auto-reload-config", "bool", "auto_reload_config", "Reload when configuration or certificates have changed."),
     ("bind", "string", "bind_addr", "Address to listen on for the cluster."),
@@ -63,8 +67,12 @@ _KEYED: tuple[tuple[str, Kind | Literal["duration-text"], str, str], ...] = (
     ("raft-protocol", "int", "raft_protocol", "Raft protocol version."),
     ("read-replica", "bool", "read_replica", "Consul Enterprise; no effect."),
     ("recursor", "strings", "recursors", "DNS server for other domains. May be given several times."),
-    ("register-containers", "string", "register_containers",
-     "Register the services of this host's Docker containers: their published or internal ports."),
+    (
+        "register-containers",
+        "string",
+        "register_containers",
+        "Register the services of this host's Docker containers: their published or internal ports.",
+    ),
     ("rejoin", "bool", "rejoin_after_leave", "Rejoin the cluster even after a leave."),
     ("search-network", "bool", "search_network", "Look for known servers by name and on the local network too."),
     ("retry-interval", "duration-text", "retry_interval", "Time between attempts of -retry-join."),
@@ -86,18 +94,27 @@ _KEYED: tuple[tuple[str, Kind | Literal["duration-text"], str, str], ...] = (
     ("ui", "bool", "ui_config.enabled", "Serve the web UI."),
     ("ui-content-path", "string", "ui_config.content_path", "Path of the web UI."),
     ("ui-dir", "string", "ui_config.dir", "Folder of a web UI."),
-)  # fmt: skip
+)
 
 GONE = (
-    "atlas", "atlas-token", "atlas-endpoint", "retry-join-ec2-tag-key", "retry-join-ec2-tag-value",
-    "retry-join-ec2-region", "retry-join-gce-project-name", "retry-join-gce-zone-pattern", "retry-join-gce-tag-value",
+    "atlas",
+    "atlas-token",
+    "atlas-endpoint",
+    "retry-join-ec2-tag-key",
+    "retry-join-ec2-tag-value",
+    "retry-join-ec2-region",
+    "retry-join-gce-project-name",
+    "retry-join-gce-zone-pattern",
+    "retry-join-gce-tag-value",
     "retry-join-gce-credentials-file",
-)  # fmt: skip
+)
 """Flags of 0.5 - 0.7 that take a value; accepted with a warning, without effect. `-atlas-join` takes none."""
 
 FLAGS = (
-    *(Flag(name, "string" if kind == "duration-text" else kind, text, colon_pairs=True)
-      for name, kind, _, text in _KEYED),
+    *(
+        Flag(name, "string" if kind == "duration-text" else kind, text, colon_pairs=True)
+        for name, kind, _, text in _KEYED
+    ),
     Flag("config-dir", "strings", "Folder of configuration files. May be given several times.", store="paths"),
     Flag("config-file", "strings", "Configuration file. May be given several times.", store="paths"),
     Flag("config-format", "string", "Format of all files: hcl or json. Unset, by their names."),
@@ -105,8 +122,12 @@ FLAGS = (
     Flag("hcl", "strings", "Fragment of configuration. May be given several times."),
     Flag("init", "bool", "At the first start, found a cluster with TLS, ACLs and gossip encryption."),
     Flag("init-file", "string", "With -init: the init.secret of `cluster prepare`, whose join tokens then work."),
-    Flag("join-token", "string", "At the first start, enroll with this token of `cluster token`, through -retry-join. "
-         "Also from PYCONSUL_JOIN_TOKEN."),
+    Flag(
+        "join-token",
+        "string",
+        "At the first start, enroll with this token of `cluster token`, through -retry-join. "
+        "Also from PYCONSUL_JOIN_TOKEN.",
+    ),
     Flag("join-token-file", "string", "File that holds the join token. Also from PYCONSUL_JOIN_TOKEN_FILE."),
     Flag("restore", "string", "With -init: begin with this backup, as the new first server of its cluster."),
     Flag("backup-key-file", "string", "The backup.key that opens the backup of -restore."),
@@ -114,7 +135,7 @@ FLAGS = (
     Flag("dc", "string", "", hidden=True, store="datacenter"),
     Flag("atlas-join", "bool", "", hidden=True),
     *(Flag(name, "string", "", hidden=True) for name in GONE),
-)  # fmt: skip
+)
 
 _WITHOUT_EFFECT = ("read_replica", "primary_gateways", "segment")
 

@@ -19,8 +19,13 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
     if context.wants_json():
         context.say_json(config)
         return 0
-    for key in ("CleanupDeadServers", "LastContactThreshold", "MaxTrailingLogs", "MinQuorum",
-                "ServerStabilizationTime"):  # fmt: skip
+    for key in (
+        "CleanupDeadServers",
+        "LastContactThreshold",
+        "MaxTrailingLogs",
+        "MinQuorum",
+        "ServerStabilizationTime",
+    ):
         value = config.get(key, 0)
         context.say(f"{key} = {str(value).lower() if isinstance(value, bool) else value}")
     context.say(f'RedundancyZoneTag = "{config.get("RedundancyZoneTag", "")}"')
@@ -40,15 +45,21 @@ def _duration(text: str) -> str:
 SETTINGS: dict[str, tuple[str, Callable[[str], Any], str]] = {
     "cleanup-dead-servers": ("CleanupDeadServers", parse_bool, "Remove dead servers when a new one joins."),
     "disable-upgrade-migration": ("DisableUpgradeMigration", parse_bool, "Consul Enterprise."),
-    "last-contact-threshold": ("LastContactThreshold", _duration,
-                               "How long a healthy server may be without contact to the leader."),
+    "last-contact-threshold": (
+        "LastContactThreshold",
+        _duration,
+        "How long a healthy server may be without contact to the leader.",
+    ),
     "max-trailing-logs": ("MaxTrailingLogs", parse_uint, "How many entries a healthy server may be behind."),
     "min-quorum": ("MinQuorum", parse_uint, "Servers that are never removed below."),
     "redundancy-zone-tag": ("RedundancyZoneTag", str, "Consul Enterprise."),
-    "server-stabilization-time": ("ServerStabilizationTime", _duration,
-                                  "How long a new server must be healthy before it votes."),
+    "server-stabilization-time": (
+        "ServerStabilizationTime",
+        _duration,
+        "How long a new server must be healthy before it votes.",
+    ),
     "upgrade-version-tag": ("UpgradeVersionTag", str, "Consul Enterprise."),
-}  # fmt: skip
+}
 """Flag -> (key, how its text is read, help). The kinds are Go's, so that a bad value is refused with its words."""
 
 
@@ -107,10 +118,17 @@ def _pretty(state: Mapping[str, Any]) -> str:
 
 
 SERVER_ROWS = (
-    ("Name", "Name"), ("Address", "Address"), ("Version", "Version"), ("Status", "Status"), ("Node Type", "NodeType"),
-    ("Node Status", "NodeStatus"), ("Healthy", "Healthy"), ("Last Contact", "LastContact"), ("Last Term", "LastTerm"),
+    ("Name", "Name"),
+    ("Address", "Address"),
+    ("Version", "Version"),
+    ("Status", "Status"),
+    ("Node Type", "NodeType"),
+    ("Node Status", "NodeStatus"),
+    ("Healthy", "Healthy"),
+    ("Last Contact", "LastContact"),
+    ("Last Term", "LastTerm"),
     ("Last Index", "LastIndex"),
-)  # fmt: skip
+)
 
 
 def _word(value: object) -> object:

@@ -23,9 +23,24 @@ KINDS = tuple(
 )
 """The kinds that users write, those of Consul 1.10 first."""
 LISTS = {
-    "additionalheaders", "cidrblocks", "destinations", "hashpolicies", "header", "hosts", "listeners", "onlypassing",
-    "overrides", "paths", "permissions", "queryparam", "routes", "services", "sources", "splits", "targets",
-}  # fmt: skip
+    "additionalheaders",
+    "cidrblocks",
+    "destinations",
+    "hashpolicies",
+    "header",
+    "hosts",
+    "listeners",
+    "onlypassing",
+    "overrides",
+    "paths",
+    "permissions",
+    "queryparam",
+    "routes",
+    "services",
+    "sources",
+    "splits",
+    "targets",
+}
 """Keys (without underscores) whose HCL blocks stay lists; other lists of one block are single objects."""
 ENTRY_BYTES_MAX = 16 * 1024 * 1024
 

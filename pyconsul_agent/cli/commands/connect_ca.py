@@ -69,10 +69,13 @@ SET_CONFIG = Command(
     run_set,
     (
         Flag("config-file", "string", "JSON file with Provider and Config."),
-        Flag("force-without-cross-signing", "bool", "Rotate without a signature of the old root. Connections can "
-             "fail until all services have the new one."),
+        Flag(
+            "force-without-cross-signing",
+            "bool",
+            "Rotate without a signature of the old root. Connections can fail until all services have the new one.",
+        ),
         Flag("private-key-file", "string", "PEM file whose content is sent as PrivateKey."),
         Flag("root-cert-file", "string", "PEM file whose content is sent as RootCert."),
     ),
     shared_flags=(CONNECTION, SERVERS),
-)  # fmt: skip
+)

@@ -150,11 +150,19 @@ ENVOY = Command(
         Flag("bootstrap", "bool", "Print Envoy's bootstrap configuration, token included, and do not run it."),
         Flag("envoy-binary", "string", "Envoy's executable. Unset, envoy in PATH."),
         Flag("envoy-version", "string", "Written to the node's metadata.", default="1.20.2"),
-        Flag("admin-bind", "string", "Address of Envoy's admin interface. Each Envoy on a host needs its own.",
-             default="localhost:19000"),
+        Flag(
+            "admin-bind",
+            "string",
+            "Address of Envoy's admin interface. Each Envoy on a host needs its own.",
+            default="localhost:19000",
+        ),
         Flag("admin-access-log-path", "string", "Access log of the admin interface.", default="/dev/null"),
-        Flag("grpc-addr", "string", "The agent's gRPC address: host:port, with https:// for TLS, or unix:// and a "
-             "path. Also from CONSUL_GRPC_ADDR. Unset, the agent is asked."),
+        Flag(
+            "grpc-addr",
+            "string",
+            "The agent's gRPC address: host:port, with https:// for TLS, or unix:// and a "
+            "path. Also from CONSUL_GRPC_ADDR. Unset, the agent is asked.",
+        ),
         Flag("grpc-ca-file", "string", "Replaces -ca-file for gRPC. Also from CONSUL_GRPC_CACERT."),
         Flag("grpc-ca-path", "string", "Replaces -ca-path for gRPC. Also from CONSUL_GRPC_CAPATH."),
         Flag("no-central-config", "bool", "Ignore the envoy_* keys of the proxy's config."),
@@ -170,15 +178,25 @@ ENVOY = Command(
         Flag("gateway", "string", "Run a gateway: api, ingress, mesh or terminating."),
         Flag("register", "bool", "Register the gateway at the agent first."),
         Flag("service", "string", "Name of the gateway. Unset, its kind, such as mesh-gateway."),
-        Flag("address", "string", "The gateway's address, as host:port or a template; the port is 8443 if left out. "
-             "An ingress gateway answers /ready there. A sidecar makes no use of it."),
+        Flag(
+            "address",
+            "string",
+            "The gateway's address, as host:port or a template; the port is 8443 if left out. "
+            "An ingress gateway answers /ready there. A sidecar makes no use of it.",
+        ),
         Flag("wan-address", "string", "The gateway's address for other datacenters and for cluster peers."),
         Flag("bind-address", "strings", "name=ip:port, where the gateway listens instead. May be repeated."),
-        Flag("deregister-after-critical", "string", "How long the gateway's check may fail before it is deregistered.",
-             default="6h"),
+        Flag(
+            "deregister-after-critical",
+            "string",
+            "How long the gateway's check may fail before it is deregistered.",
+            default="6h",
+        ),
         Flag("node-name", "string", "", hidden=True),
-        *(Flag(name, "bool", "", hidden=True)
-          for name in ("mesh-gateway", "expose-servers", "ignore-envoy-compatibility", "enable-config-gen-logging")),
+        *(
+            Flag(name, "bool", "", hidden=True)
+            for name in ("mesh-gateway", "expose-servers", "ignore-envoy-compatibility", "enable-config-gen-logging")
+        ),
     ),
     shared_flags=(CONNECTION, NAMESPACE),
-)  # fmt: skip
+)

@@ -98,12 +98,20 @@ PROXY = Command(
     "    $ consul connect proxy -service db -listen :8443 -service-addr :5432",
     run,
     (
-        Flag("sidecar-for", "string", "ID of the local service whose one registered proxy this is. Also from "
-             "CONNECT_SIDECAR_FOR."),
+        Flag(
+            "sidecar-for",
+            "string",
+            "ID of the local service whose one registered proxy this is. Also from CONNECT_SIDECAR_FOR.",
+        ),
         Flag("proxy-id", "string", "ID under which this proxy is registered. Also from CONNECT_PROXY_ID."),
         Flag("service", "string", "Name of the service to act as, for a proxy that is configured by flags."),
-        Flag("upstream", "strings", "name:port or name:host:port at which to offer a service; name.query for a "
-             "prepared query. May be repeated.", shown="value"),
+        Flag(
+            "upstream",
+            "strings",
+            "name:port or name:host:port at which to offer a service; name.query for a "
+            "prepared query. May be repeated.",
+            shown="value",
+        ),
         Flag("listen", "string", "host:port of the public listener. Needs -service-addr."),
         Flag("service-addr", "string", "host:port of the application behind the public listener."),
         Flag("register", "bool", "Register the public listener as <service>-proxy while the proxy runs."),
@@ -113,4 +121,4 @@ PROXY = Command(
         Flag("pprof-addr", "string", "Accepted without effect: it serves Go's profiler."),
     ),
     shared_flags=(CONNECTION, SERVERS),
-)  # fmt: skip
+)

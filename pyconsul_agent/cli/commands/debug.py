@@ -110,9 +110,12 @@ class _Capture:
         output = f"{self._folder}.tar.gz" if archive else str(self._folder)
         context.say("==> Starting debugger and capturing static information...")
         for name, value in (
-            ("Agent Version", self._version), ("Interval", format_duration(self._interval)),
-            ("Duration", format_duration(self._duration)), ("Output", output), ("Capture", ", ".join(self._targets)),
-        ):  # fmt: skip
+            ("Agent Version", self._version),
+            ("Interval", format_duration(self._interval)),
+            ("Duration", format_duration(self._duration)),
+            ("Output", output),
+            ("Capture", ", ".join(self._targets)),
+        ):
             context.say(f"    {name:>14}: '{value}'")
         context.out.flush()
         self._static()
@@ -121,10 +124,16 @@ class _Capture:
         except _Stopped:
             self._warn("Error encountered during collection: stopping collection due to shutdown signal")
         self._over.set()
-        self._write("index.json", {
-            "Version": INDEX_VERSION, "AgentVersion": self._version, "Interval": format_duration(self._interval),
-            "Duration": format_duration(self._duration + GRACE_NS), "Targets": self._targets,
-        })  # fmt: skip
+        self._write(
+            "index.json",
+            {
+                "Version": INDEX_VERSION,
+                "AgentVersion": self._version,
+                "Interval": format_duration(self._interval),
+                "Duration": format_duration(self._duration + GRACE_NS),
+                "Targets": self._targets,
+            },
+        )
         if archive:
             try:
                 self._pack(Path(output))
@@ -170,8 +179,11 @@ class _Capture:
 
     def _interval_of(self, length_s: float, moving: Sequence[str]) -> None:
         folder = str(int(time.time()))
-        takes: dict[str, Callable[[str, float], None]] = {"metrics": self._metrics, "logs": self._logs,
-                                                           "pprof": self._profiles}  # fmt: skip
+        takes: dict[str, Callable[[str, float], None]] = {
+            "metrics": self._metrics,
+            "logs": self._logs,
+            "pprof": self._profiles,
+        }
         threads = [threading.Thread(target=takes[name], args=(folder, length_s), daemon=True) for name in moving]
         for thread in threads:
             thread.start()

@@ -178,8 +178,13 @@ def _is_run_by_user(program: Sequence[str]) -> bool:
     try:
         done = subprocess.run(  # noqa: S603 - this program
             [*program, "version"],
-            user=account.pw_uid, group=account.pw_gid, extra_groups=[], env={}, cwd="/", capture_output=True,
-        )  # fmt: skip
+            user=account.pw_uid,
+            group=account.pw_gid,
+            extra_groups=[],
+            env={},
+            cwd="/",
+            capture_output=True,
+        )
     except (PermissionError, FileNotFoundError):
         return False
     return done.returncode == 0

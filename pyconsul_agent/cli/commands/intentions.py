@@ -258,13 +258,18 @@ CREATE = Command(
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 DELETE = Command(
-    "consul intention delete [options] SRC DST", "Deletes the intention from SRC to DST, or that with the given ID.",
-    run_delete, shared_flags=(CONNECTION, SERVERS, NAMESPACE),
-)  # fmt: skip
+    "consul intention delete [options] SRC DST",
+    "Deletes the intention from SRC to DST, or that with the given ID.",
+    run_delete,
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
+)
 GET = Command(
-    "consul intention get [options] SRC DST", "Shows the intention from SRC to DST, or that with the given ID.",
-    run_get, (FORMAT,), shared_flags=(CONNECTION, SERVERS, NAMESPACE),
-)  # fmt: skip
+    "consul intention get [options] SRC DST",
+    "Shows the intention from SRC to DST, or that with the given ID.",
+    run_get,
+    (FORMAT,),
+    shared_flags=(CONNECTION, SERVERS, NAMESPACE),
+)
 LIST = Command(
     "consul intention list",
     "Shows every intention.",

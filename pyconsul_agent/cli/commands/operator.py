@@ -60,9 +60,12 @@ TRANSFER_LEADER = Command(
     shared_flags=(CONNECTION, SERVERS),
 )
 LIST_PEERS = Command(
-    "consul operator raft list-peers [options]", "Shows the servers of raft's configuration.", run_list_peers,
-    (FORMAT,), shared_flags=(CONNECTION, SERVERS),
-)  # fmt: skip
+    "consul operator raft list-peers [options]",
+    "Shows the servers of raft's configuration.",
+    run_list_peers,
+    (FORMAT,),
+    shared_flags=(CONNECTION, SERVERS),
+)
 REMOVE_PEER = Command(
     "consul operator raft remove-peer [options]",
     "Removes a server that is gone for good from raft's configuration.",

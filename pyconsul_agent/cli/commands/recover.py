@@ -48,8 +48,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     _show(context, survivors, best, compared_all=not others)
     if wrong := _objection(survivors, best, others):
         return context.complain(wrong)
-    lost = [f"{address} ({name})" for name, address in best.voters.items()
-            if name not in others and all(name != one.node_id for one in survivors)]  # fmt: skip
+    lost = [
+        f"{address} ({name})"
+        for name, address in best.voters.items()
+        if name not in others and all(name != one.node_id for one in survivors)
+    ]
     context.say(f"\nGiven up: {', '.join(lost) or 'nobody'}. What only they held is lost; they must never start again")
     context.say("with their old data. Start the servers that are left after this, in any order. None leads before all")
     context.say("of them run; then the one with the most data does. To go on without one, run this again without it.")

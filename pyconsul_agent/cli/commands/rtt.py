@@ -65,13 +65,15 @@ def _in_wan(api: API, names: Sequence[str]) -> list[Found]:
     areas: list[dict[str, Found]] = []
     for name in names:
         node, _, datacenter = name.partition(".")
-        areas.append({
-            entry["AreaID"]: row["Coord"]
-            for entry in maps
-            if entry["Datacenter"] == datacenter
-            for row in entry["Coordinates"] or []
-            if row["Node"].partition(".")[0].lower() == node.lower()
-        })  # fmt: skip
+        areas.append(
+            {
+                entry["AreaID"]: row["Coord"]
+                for entry in maps
+                if entry["Datacenter"] == datacenter
+                for row in entry["Coordinates"] or []
+                if row["Node"].partition(".")[0].lower() == node.lower()
+            }
+        )
     shared = sorted(set(areas[0]) & set(areas[1]))
     return [each[shared[0]] for each in areas] if shared else [None, None]
 

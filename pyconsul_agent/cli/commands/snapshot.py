@@ -39,9 +39,12 @@ from pyconsul_agent.wire.snapshot_records import Census, Count, census, document
 NAME_PARTS = ("version", "dc", "node", "status")
 SHARED_KEY_NAME = "consul-ca.key"
 CA_KEY_FILE = Flag(
-    "ca-key-file", "string", f"File with the key that encrypts Connect's CA in archives; saving creates it if it is "
-    f"missing. Default: {SHARED_KEY_NAME} beside the archive.", shown="path",
-)  # fmt: skip
+    "ca-key-file",
+    "string",
+    f"File with the key that encrypts Connect's CA in archives; saving creates it if it is "
+    f"missing. Default: {SHARED_KEY_NAME} beside the archive.",
+    shown="path",
+)
 CA_IN_CLEAR = Flag("ca-in-clear", "bool", "Leave the private key of Connect's CA unencrypted, as Consul does.")
 CA_FLAGS_CONFLICT = "-ca-in-clear cannot be used with -ca-key-file"
 

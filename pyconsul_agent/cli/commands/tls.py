@@ -76,10 +76,16 @@ def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
     context.say(f"==> Using {ca_name} and {ca_key_name}")
     try:
         pem, key_pem = sign(
-            kind, ca, ca_key,
-            days=context.number("days"), datacenter=context.text("dc"), domain=domain, node=context.text("node"),
-            dns=context.several("additional-dnsname"), addresses=context.several("additional-ipaddress"),
-        )  # fmt: skip
+            kind,
+            ca,
+            ca_key,
+            days=context.number("days"),
+            datacenter=context.text("dc"),
+            domain=domain,
+            node=context.text("node"),
+            dns=context.several("additional-dnsname"),
+            addresses=context.several("additional-ipaddress"),
+        )
     except (Refused, ValueError) as error:
         return context.complain(str(error))
     save_new(context, certificate, pem, 0o644)
@@ -110,15 +116,18 @@ CA_CREATE = Command(
     "Makes an authority for agents' certificates: two files in the present folder.",
     run_ca_create,
     (
-        Flag("additional-name-constraint", "strings", "Further domain that the authority may sign for; needs "
-             "-name-constraint. May be given several times."),
+        Flag(
+            "additional-name-constraint",
+            "strings",
+            "Further domain that the authority may sign for; needs -name-constraint. May be given several times.",
+        ),
         Flag("cluster-id", "string", "Id of the cluster, put into the certificate."),
         Flag("common-name", "string", "Common name; unset, a name with the serial number."),
         Flag("days", "int", "How long it is valid.", 1825),
         Flag("domain", "string", "Domain of the cluster.", "consul"),
         Flag("name-constraint", "bool", "The authority may sign only for the domain, localhost and further ones."),
     ),
-)  # fmt: skip
+)
 CERT_CREATE = Command(
     "consul tls cert create [options]",
     "Makes a certificate for an agent or the command line: two files in the present folder.",

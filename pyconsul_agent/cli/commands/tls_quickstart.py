@@ -187,4 +187,4 @@ QUICKSTART = Command(
         Flag("out", "string", "Folder to make.", "consul-tls"),
         Flag("renew", "bool", "Make new certificates of the authority that is there, with the same names and places."),
     ),
-)  # fmt: skip
+)

@@ -123,9 +123,7 @@ def _handle(context: Context, words: Sequence[str], news: News) -> str:
     arguments = children.arguments_of(words, shell=context.on("shell"), environ=context.environ)
     surroundings = environment(context.environ, news.index)
     try:
-        process = children.start(
-            arguments, surroundings, stdin=subprocess.PIPE, out=context.out, err=context.err
-        )  # fmt: skip
+        process = children.start(arguments, surroundings, stdin=subprocess.PIPE, out=context.out, err=context.err)
     except OSError as error:
         return f"Error starting handler: {children.could_not_start(arguments[0], error)}"
     children.forward(process)

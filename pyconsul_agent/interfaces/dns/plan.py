@@ -112,9 +112,20 @@ class QueryLookup(BaseRecord):
 
 
 Plan = (
-    Refuse | Recurse | Reverse | Apex | Unsupported | Absent | Literal | NodeLookup | ServiceLookup | QueryLookup
-    | VirtualLookup | PeerLookup | Branch
-)  # fmt: skip
+    Refuse
+    | Recurse
+    | Reverse
+    | Apex
+    | Unsupported
+    | Absent
+    | Literal
+    | NodeLookup
+    | ServiceLookup
+    | QueryLookup
+    | VirtualLookup
+    | PeerLookup
+    | Branch
+)
 
 _ABSENT = Absent()
 

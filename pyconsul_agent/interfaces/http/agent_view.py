@@ -101,9 +101,12 @@ def _upstream_json(upstream: Upstream) -> Ordered:
     if upstream.centrally_configured:
         gateway = {"mesh_gateway": upstream.mesh_gateway} if upstream.mesh_gateway.mode else {}
         upstream = replace(
-            upstream, destination_type="", destination_namespace="default", centrally_configured=False,
+            upstream,
+            destination_type="",
+            destination_namespace="default",
+            centrally_configured=False,
             config={**(upstream.config or {}), **gateway} or None,
-        )  # fmt: skip
+        )
     shown = gojson.render(upstream)
     return Ordered(
         (key, value) for key, value in shown.items() if value or key not in ("Datacenter", "DestinationType")

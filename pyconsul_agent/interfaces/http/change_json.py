@@ -38,9 +38,13 @@ def _text(key: bytes) -> str:
 def change_json(change: Change, style: Style) -> Ordered:
     """Return the JSON form of one change."""
     shown = Ordered(
-        Index=change.index, Time=_time(change.time_ns), Kind=change.kind, Op="delete" if change.deleted else "set",
-        Action="delete" if change.deleted else change.action, Actor=change.actor or UNKNOWN,
-    )  # fmt: skip
+        Index=change.index,
+        Time=_time(change.time_ns),
+        Kind=change.kind,
+        Op="delete" if change.deleted else "set",
+        Action="delete" if change.deleted else change.action,
+        Actor=change.actor or UNKNOWN,
+    )
     if change.kind == "kv":
         _add_key(shown, change, style.values)
     elif change.kind == "config":
@@ -100,6 +104,10 @@ def plan_json(reply: RollbackReply, values: bool) -> Ordered:
             if values:
                 shown["Value"] = step.value or b""
     return Ordered(
-        Index=reply.index, Done=reply.done, Reason=reply.refusal, Steps=steps,
-        Locked=[*map(_text, reply.locked or ())], Missing=[*map(_text, reply.missing or ())],
-    )  # fmt: skip
+        Index=reply.index,
+        Done=reply.done,
+        Reason=reply.refusal,
+        Steps=steps,
+        Locked=[*map(_text, reply.locked or ())],
+        Missing=[*map(_text, reply.missing or ())],
+    )

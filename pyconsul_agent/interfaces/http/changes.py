@@ -106,9 +106,13 @@ class Changes(ServerHandlers):
         if "cas" in query and not planned_at:
             raise bad_request("cas is the Index of a dry run")
         asked = RollbackRequest(
-            prefix=_raw(query.get("prefix")), index=_number(query.get("index"), "index"), history=query.get("history"),
-            dry_run=_is_on(request, "dry-run"), planned_at=planned_at, **self._write_fields(request),
-        )  # fmt: skip
+            prefix=_raw(query.get("prefix")),
+            index=_number(query.get("index"), "index"),
+            history=query.get("history"),
+            dry_run=_is_on(request, "dry-run"),
+            planned_at=planned_at,
+            **self._write_fields(request),
+        )
         try:
             reply = await self._caller.call(HISTORY_ROLLBACK, asked)
         except UnknownMethod:
@@ -217,11 +221,20 @@ class Changes(ServerHandlers):
         if "before" in query and (streams or not before):
             raise bad_request("before is an index above 0, and a stream has none")
         return ChangesRequest(
-            follows=follows, after=after, kinds=kinds or None,
-            key=key, prefix=prefix, service=query.get("service"), node=query.get("node"),
-            limit=limit_of(request, LIMIT_MAX), newest=_is_on(request, "newest"), values=_is_on(request, "values"),
-            before=before, **_narrowing(request, kinds), **fields,
-        )  # fmt: skip
+            follows=follows,
+            after=after,
+            kinds=kinds or None,
+            key=key,
+            prefix=prefix,
+            service=query.get("service"),
+            node=query.get("node"),
+            limit=limit_of(request, LIMIT_MAX),
+            newest=_is_on(request, "newest"),
+            values=_is_on(request, "values"),
+            before=before,
+            **_narrowing(request, kinds),
+            **fields,
+        )
 
     async def _call(self, asked: ChangesRequest) -> IndexedChanges:
         """Read changes from a server. Raises ConsulError.

@@ -140,9 +140,12 @@ class KV:
 
     async def _page(self, request: Request, asked: KeyPageRequest) -> Response:
         asked = replace(
-            asked, names_only="keys" in request.query, seperator=_separator(request), limit=limit_of(request, PAGE_MAX),
+            asked,
+            names_only="keys" in request.query,
+            seperator=_separator(request),
+            limit=limit_of(request, PAGE_MAX),
             after=request.query.get("after").encode("utf-8", "surrogateescape"),
-        )  # fmt: skip
+        )
         reply = await read_page(self._caller, asked)
         headers, pretty = meta_headers(reply), self._defaults.pretty
         if reply.entries:

@@ -42,8 +42,14 @@ class Profiles:
             return self._timed(request.query.get("seconds"), SECONDS_DEFAULT, self._measured)
         if name == "trace":
             return self._timed(request.query.get("seconds"), TRACE_SECONDS_DEFAULT, _delays)
-        plain = {"": lambda: INDEX, "cmdline": _cmdline, "goroutine": _tasks, "heap": _heap, "allocs": _heap,
-                 "threadcreate": _threads}  # fmt: skip
+        plain = {
+            "": lambda: INDEX,
+            "cmdline": _cmdline,
+            "goroutine": _tasks,
+            "heap": _heap,
+            "allocs": _heap,
+            "threadcreate": _threads,
+        }
         make = plain.get(name)
         if make is None:
             return text_response(NOT_HERE, status=404)

@@ -228,12 +228,19 @@ _input = rule(
     "",
     choice(
         sequence(
-            _space, literal("("), _space, _or, _space, literal(")"), _space, _end,
+            _space,
+            literal("("),
+            _space,
+            _or,
+            _space,
+            literal(")"),
+            _space,
+            _end,
             build=lambda _1, _2, _3, inner, *_rest: inner,
         ),
         sequence(_space, _or, _space, _end, build=lambda _1, inner, _2, _3: inner),
     ),
-)  # fmt: skip
+)
 
 
 def parse(text: str) -> Expression:

@@ -184,10 +184,13 @@ class Renewal:
                 request = replace(identity_store.request(), wait_ms=int(wait_s * 1000))
                 try:
                     reply = await self._exchange.ask(
-                        host, port, request,
+                        host,
+                        port,
+                        request,
                         authorities=[certificates.fingerprint_of(each) for each in trust.authorities],
-                        wrong_clock=wrong_clock, accepts=partial(accepts_server, trust),
-                    )  # fmt: skip
+                        wrong_clock=wrong_clock,
+                        accepts=partial(accepts_server, trust),
+                    )
                 except ConsulError as error:
                     failed(error)
                     continue

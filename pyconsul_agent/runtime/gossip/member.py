@@ -93,10 +93,15 @@ class LanMember:
         self._lan = lan
         self.reports = lan.reports
         options = SearchOptions(
-            own_id=config.node_id, datacenter=config.datacenter, address=(config.advertise, config.lan_port),
-            is_server=self.is_server, data_dir=config.data_dir, joins=config.joins, on_network=config.search_network,
+            own_id=config.node_id,
+            datacenter=config.datacenter,
+            address=(config.advertise, config.lan_port),
+            is_server=self.is_server,
+            data_dir=config.data_dir,
+            joins=config.joins,
+            on_network=config.search_network,
             rejoin_after_leave=config.lan_serf.rejoin_after_leave,
-        )  # fmt: skip
+        )
         self._search = ServerSearch(lan, env, log.named("search"), options, is_settled)
 
     @property

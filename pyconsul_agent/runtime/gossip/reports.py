@@ -90,9 +90,15 @@ class Reports:
         """
         self._own_expires = self._clock.monotonic() + valid_s
         own = Report(
-            sender=self._name, is_answer=True, leads=leads, acls=acls, faults=tuple(faults),
-            wall_ns=self._clock.wall_ns(), certificate_ends=certificate_ends, has_probes=True,
-        )  # fmt: skip
+            sender=self._name,
+            is_answer=True,
+            leads=leads,
+            acls=acls,
+            faults=tuple(faults),
+            wall_ns=self._clock.wall_ns(),
+            certificate_ends=certificate_ends,
+            has_probes=True,
+        )
         while own.faults and len(msgpack.encode(own)) >= REPORT_BYTES_MAX:
             own = replace(own, faults=own.faults[:-1], omitted=own.omitted + 1)
         self._own = own

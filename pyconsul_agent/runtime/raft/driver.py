@@ -183,10 +183,19 @@ class RaftNode(RaftStatus):
 
     def _make_snapshotter(self) -> Snapshotter:
         return Snapshotter(
-            self._raft, self._disk, self._machine, self._applier, self, self._all_stored,
-            clock=self._clock, blocking=self._blocking, rng=self._random, log=self._log, policy=self._policy,
+            self._raft,
+            self._disk,
+            self._machine,
+            self._applier,
+            self,
+            self._all_stored,
+            clock=self._clock,
+            blocking=self._blocking,
+            rng=self._random,
+            log=self._log,
+            policy=self._policy,
             meter=self._meter,
-        )  # fmt: skip
+        )
 
     async def _essential(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """The edge of a task without which raft cannot go on.

@@ -118,9 +118,13 @@ class Acceptor:
                     writer.write(UNRECOGNIZED_NAME)
                     return None
                 return await secure(
-                    (reader, writer), context, server_side=True, received=first + hello,
-                    reader=DirectReader(limit=STREAM_BUFFER_BYTES), kind=PortProtocol,
-                )  # fmt: skip
+                    (reader, writer),
+                    context,
+                    server_side=True,
+                    received=first + hello,
+                    reader=DirectReader(limit=STREAM_BUFFER_BYTES),
+                    kind=PortProtocol,
+                )
         except TimeoutError:
             self._refused("failed to read byte", peer=peer, error="no complete TLS handshake in time")
             writer.transport.abort()

@@ -226,9 +226,14 @@ class _Connection:
         """Begin a call. Raises GRPCError."""
         http = self.http
         headers = [
-            (":method", "POST"), (":scheme", "http"), (":path", path), (":authority", authority),
-            ("content-type", "application/grpc"), ("user-agent", "grpc-python-consul"), ("te", "trailers"),
-        ]  # fmt: skip
+            (":method", "POST"),
+            (":scheme", "http"),
+            (":path", path),
+            (":authority", authority),
+            ("content-type", "application/grpc"),
+            ("user-agent", "grpc-python-consul"),
+            ("te", "trailers"),
+        ]
         if not self.usable:
             raise GRPCError(Status.UNAVAILABLE, "the server has closed the connection")
         try:

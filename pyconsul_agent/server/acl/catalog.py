@@ -40,8 +40,9 @@ def judge_registration(
         judge_service(store, authorizer, request.node, service)
     for check in ((request.check,) if request.check else ()) + (request.checks or ()):
         if check.node != request.node:
-            raise RPCError(f"Node '{check.node}' for check '{check.check_id}' doesn't match register request node "
-                           f"'{request.node}'")  # fmt: skip
+            raise RPCError(
+                f"Node '{check.node}' for check '{check.check_id}' doesn't match register request node '{request.node}'"
+            )
         judge_check(store, authorizer, check, service, reworded=reworded)
     return request if _writes_node(store, authorizer, request.node) else replace(request, skip_node_update=True)
 

@@ -47,11 +47,17 @@ def enabled(core: Core, remote: Remote, web: HTTPClient, settings: ACLSettings) 
     tokens = _resolver(core, remote, settings, place, log)
 
     duties = ACLDuties(
-        store, raft, log,
-        is_primary=config.is_primary, initial_management=settings.initial_management, presented=config.presented,
-        uuid=env.uuid, wall_ns=env.clock.wall_ns, servers=lambda: core.directory.lan_servers,
+        store,
+        raft,
+        log,
+        is_primary=config.is_primary,
+        initial_management=settings.initial_management,
+        presented=config.presented,
+        uuid=env.uuid,
+        wall_ns=env.clock.wall_ns,
+        servers=lambda: core.directory.lan_servers,
         agreed_ns=AgreedTime(env.clock, lambda: server_clocks(core.lan), log).now_ns,
-    )  # fmt: skip
+    )
 
     refused = Refusals(log, core.meters.refused, env.clock)
     guard = Guard(
@@ -67,10 +73,15 @@ def enabled(core: Core, remote: Remote, web: HTTPClient, settings: ACLSettings) 
     replication = None
     if not config.is_primary:
         replication = ACLReplication(
-            store, raft, remote, log,
-            primary=primary, with_tokens=settings.token_replication,
-            secret=lambda: core.tokens.replication, wall_ns=env.clock.wall_ns,
-        )  # fmt: skip
+            store,
+            raft,
+            remote,
+            log,
+            primary=primary,
+            with_tokens=settings.token_replication,
+            secret=lambda: core.tokens.replication,
+            wall_ns=env.clock.wall_ns,
+        )
     validators = Validators(web, env.clock)
 
     def families(blocking: Blocking) -> Sequence[Family]:
@@ -114,14 +125,27 @@ def _resolver(core: Core, remote: Remote, settings: ACLSettings, place: Place, l
     elsewhere = None
     if not config.is_primary:
         source = TokenSource(
-            remote, settings, authorizers, clock,
-            datacenter=config.datacenter, asks=place.primary, copies=StoredLinks(store),
-        )  # fmt: skip
+            remote,
+            settings,
+            authorizers,
+            clock,
+            datacenter=config.datacenter,
+            asks=place.primary,
+            copies=StoredLinks(store),
+        )
         cached = RemoteTokens(source.look_up, settings, authorizers, clock, log, opens_with_servers=False)
         elsewhere = Primary(cached, source)
     return ServerTokens(
-        store, core.tokens, authorizers, log,
-        datacenter=config.datacenter, node_name=config.node_name, wall_ns=clock.wall_ns,
-        patience_s=config.hold_timeout_s, elsewhere=elsewhere, has_tokens=place.has_tokens,
-        leader_has_acls_off=leader_has_acls_off, names_bootstrap=config.presented.names_missing_bootstrap,
-    )  # fmt: skip
+        store,
+        core.tokens,
+        authorizers,
+        log,
+        datacenter=config.datacenter,
+        node_name=config.node_name,
+        wall_ns=clock.wall_ns,
+        patience_s=config.hold_timeout_s,
+        elsewhere=elsewhere,
+        has_tokens=place.has_tokens,
+        leader_has_acls_off=leader_has_acls_off,
+        names_bootstrap=config.presented.names_missing_bootstrap,
+    )

@@ -209,8 +209,10 @@ class Authority:
             intermediate = pair.certificate
         key = CAConsulProviderState(
             id=provider.settings.provider_id(is_primary=self._primary is None),
-            private_key=pair.private_key, root_cert=root.root_cert, intermediate_cert=intermediate,
-        )  # fmt: skip
+            private_key=pair.private_key,
+            root_cert=root.root_cert,
+            intermediate_cert=intermediate,
+        )
         retired = [self._retired(each) for each in known if each.id != root.id]
         await self._tables.exchange(index, (*retired, signing_with(root, intermediate)), config, key)
         if old is not None:

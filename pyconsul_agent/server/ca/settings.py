@@ -24,20 +24,43 @@ YEAR = Duration(8760 * HOUR)
 KEY_BITS = {"ec": (256, 224, 384, 521), "rsa": (2048, 4096)}
 """The first is the default."""
 STORED_NAMES = (
-    "LeafCertTTL", "IntermediateCertTTL", "RootCertTTL", "RotationPeriod", "PrivateKeyType", "PrivateKeyBits",
-    "PrivateKey", "RootCert", "CSRMaxPerSecond", "CSRMaxConcurrent", "Address", "Token", "Namespace", "RootPKIPath",
-    "IntermediatePKIPath", "CAFile", "CAPath", "CertFile", "KeyFile", "TLSServerName", "TLSSkipVerify",
+    "LeafCertTTL",
+    "IntermediateCertTTL",
+    "RootCertTTL",
+    "RotationPeriod",
+    "PrivateKeyType",
+    "PrivateKeyBits",
+    "PrivateKey",
+    "RootCert",
+    "CSRMaxPerSecond",
+    "CSRMaxConcurrent",
+    "Address",
+    "Token",
+    "Namespace",
+    "RootPKIPath",
+    "IntermediatePKIPath",
+    "CAFile",
+    "CAPath",
+    "CertFile",
+    "KeyFile",
+    "TLSServerName",
+    "TLSSkipVerify",
     "AuthMethod",
-)  # fmt: skip
+)
 NO_ADDRESS = "must provide the Address of Vault, or VAULT_ADDR, with http:// or https://"
 DEFAULT_CONFIG: Mapping[str, Any] = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h"}
 LATER_DEFAULTS: Mapping[str, Any] = {"RootCertTTL": "87600h"}
 FROM_FILES = {"privatekeyfile": "PrivateKey", "rootcertfile": "RootCert"}
 """Keys of `connect.ca_config` that name a file, and where its content is stored."""
 VAULT_VARIABLES = {
-    "address": "VAULT_ADDR", "namespace": "VAULT_NAMESPACE", "ca_file": "VAULT_CACERT", "ca_path": "VAULT_CAPATH",
-    "cert_file": "VAULT_CLIENT_CERT", "key_file": "VAULT_CLIENT_KEY", "tls_server_name": "VAULT_TLS_SERVER_NAME",
-}  # fmt: skip
+    "address": "VAULT_ADDR",
+    "namespace": "VAULT_NAMESPACE",
+    "ca_file": "VAULT_CACERT",
+    "ca_path": "VAULT_CAPATH",
+    "cert_file": "VAULT_CLIENT_CERT",
+    "key_file": "VAULT_CLIENT_KEY",
+    "tls_server_name": "VAULT_TLS_SERVER_NAME",
+}
 """Those of Vault's own client. Not VAULT_TOKEN: the API chooses the address that it would be sent to."""
 
 

@@ -142,9 +142,14 @@ class VaultProvider:
         await self._api.write(tune, absent=(FORBIDDEN,), max_lease_ttl=_ttl(self.settings.intermediate_ttl))
         await self._api.write(
             f"{self._intermediate}/roles/{ROLE}",
-            allow_any_name=True, enforce_hostnames=False, allowed_uri_sans="spiffe://*", key_type="any", no_store=True,
-            use_csr_common_name=False, use_csr_sans=False,
-        )  # fmt: skip
+            allow_any_name=True,
+            enforce_hostnames=False,
+            allowed_uri_sans="spiffe://*",
+            key_type="any",
+            no_store=True,
+            use_csr_common_name=False,
+            use_csr_sans=False,
+        )
         self._has_role = True
 
     def _names(self, trust_domain: str, *, is_root: bool) -> dict[str, object]:

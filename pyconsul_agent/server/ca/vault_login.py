@@ -21,9 +21,16 @@ FILE_PARAMETERS = {
 }
 """By type: parameters that name a file, and the field of the login that its content fills."""
 REQUIRED = {
-    "approle": ("role_id",), "jwt": ("role", "jwt"), "kubernetes": ("role",), "cert": (), "github": ("token",),
-    "ldap": ("username",), "okta": ("username",), "radius": ("username",), "userpass": ("username",),
-}  # fmt: skip
+    "approle": ("role_id",),
+    "jwt": ("role", "jwt"),
+    "kubernetes": ("role",),
+    "cert": (),
+    "github": ("token",),
+    "ldap": ("username",),
+    "okta": ("username",),
+    "radius": ("username",),
+    "userpass": ("username",),
+}
 """The supported types, with the fields that must be given, directly or by a file."""
 LOCKING = ("approle", "ldap", "userpass")
 """By default Vault locks a user of these after five failed logins, and forgets failures after 15 minutes."""

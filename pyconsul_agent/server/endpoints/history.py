@@ -198,11 +198,17 @@ class History:
         history = journal.terms.history_at(journal.head) if index <= journal.head else request.history
         return self._blocking.finish(
             IndexedChanges(
-                index=index, changes=tuple(page.changes), more=more, rest=page.rest,
-                since_index=journal.complete_after, since_time=instant(journal.complete_since_ns),
-                history=history, unattributed=page.selection.unattributed, knows_actors=True,
+                index=index,
+                changes=tuple(page.changes),
+                more=more,
+                rest=page.rest,
+                since_index=journal.complete_after,
+                since_time=instant(journal.complete_since_ns),
+                history=history,
+                unattributed=page.selection.unattributed,
+                knows_actors=True,
             )
-        )  # fmt: skip
+        )
 
     def _gone(self, journal: Journal, reason: str) -> IndexedChanges:
         if not self._settled():

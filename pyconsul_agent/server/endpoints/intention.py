@@ -298,8 +298,9 @@ def _checked(row: Intention) -> Intention:
     """An intention of the old API with its type filled in. Raises RPCError with all that is wrong."""
     problems = []
     for side, namespace, name in (
-        ("Source", row.source_ns, row.source_name), ("Destination", row.destination_ns, row.destination_name)
-    ):  # fmt: skip
+        ("Source", row.source_ns, row.source_name),
+        ("Destination", row.destination_ns, row.destination_name),
+    ):
         if namespace not in ("", NAMESPACE):
             problems.append(f"{side}NS: Namespaces is a Consul Enterprise feature")
         if not name:

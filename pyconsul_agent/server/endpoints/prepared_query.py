@@ -335,8 +335,10 @@ class PreparedQueries(StoreFamily):
             except RPCError as error:
                 self._log.warn(
                     "Failed querying for service in datacenter",
-                    service=found.service.service, datacenter=datacenter, error=str(error),
-                )  # fmt: skip
+                    service=found.service.service,
+                    datacenter=datacenter,
+                    error=str(error),
+                )
                 is_incomplete = True
                 continue
             if reply.nodes:

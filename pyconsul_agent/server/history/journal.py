@@ -111,10 +111,17 @@ class Journal:
     """
 
     def __init__(
-        self, config: HistoryConfig, folder: Folder, store: Store, log: Log,
-        *, applied: Callable[[], int], met_at: Callable[[], int | None], wall_ns: Callable[[], int],
+        self,
+        config: HistoryConfig,
+        folder: Folder,
+        store: Store,
+        log: Log,
+        *,
+        applied: Callable[[], int],
+        met_at: Callable[[], int | None],
+        wall_ns: Callable[[], int],
         agreed: AgreedTime | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.values = KeptValues(config.kv_prefixes)
         self.setting: setting.Setting | None = None
         """The cluster's setting of kept prefixes, as last seen. It survives the restore of a state that has none."""

@@ -60,9 +60,15 @@ class JournalLifecycle:
             if self._path:
                 folder = Folder(env.files, self._path, env.blocking.worker("journal"))
             self.journal = Journal(
-                config.history, folder, machine.store, log,
-                applied=lambda: raft.applied_index, met_at=self._met_at, wall_ns=env.clock.wall_ns, agreed=agreed,
-            )  # fmt: skip
+                config.history,
+                folder,
+                machine.store,
+                log,
+                applied=lambda: raft.applied_index,
+                met_at=self._met_at,
+                wall_ns=env.clock.wall_ns,
+                agreed=agreed,
+            )
             machine.observe(self.journal)
 
     @property

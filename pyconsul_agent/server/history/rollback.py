@@ -40,9 +40,11 @@ class Plan:
             self.last_index = change.index
             if change.key not in self._first:
                 self._first[change.key] = Change(
-                    is_new=change.is_new, previous_index=change.previous_index, previous_flags=change.previous_flags,
+                    is_new=change.is_new,
+                    previous_index=change.previous_index,
+                    previous_flags=change.previous_flags,
                     previous_value=change.previous_value,
-                )  # fmt: skip
+                )
                 self._bytes += len(change.key) + len(change.previous_value or b"")
         if len(self._first) > KEYS_MAX:
             self.refusal = TOO_MANY
@@ -91,9 +93,12 @@ class Plan:
             else:
                 missing.append(key)
         reply = RollbackReply(
-            index=index, steps=tuple(steps), locked=tuple(locked), missing=tuple(missing),
+            index=index,
+            steps=tuple(steps),
+            locked=tuple(locked),
+            missing=tuple(missing),
             refusal=NOT_KEPT if missing else "",
-        )  # fmt: skip
+        )
         return reply, tuple(ops)
 
 

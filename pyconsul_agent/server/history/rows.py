@@ -182,9 +182,15 @@ class Commit:
         self._catalog_row(form, now, action, status, previous, output, changed)
 
     def _catalog_row(
-        self, form: int, names: tuple[str, ...], action: str,
-        status: str = "", previous: str = "", output: str = "", changed: bytes = b"",
-    ) -> None:  # fmt: skip
+        self,
+        form: int,
+        names: tuple[str, ...],
+        action: str,
+        status: str = "",
+        previous: str = "",
+        output: str = "",
+        changed: bytes = b"",
+    ) -> None:
         node, service_id, service_name, _ = names
         services: tuple[str, ...] = ()
         if form == CHECK and not service_id:

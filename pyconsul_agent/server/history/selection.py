@@ -62,9 +62,20 @@ class Selection:
     """
 
     __slots__ = (
-        "_actor", "_kept", "_key_level", "_keys", "_name", "_node", "_request", "_rights", "_service", "_wanted",
-        "forms", "oldest_ns", "unattributed",
-    )  # fmt: skip
+        "_actor",
+        "_kept",
+        "_key_level",
+        "_keys",
+        "_name",
+        "_node",
+        "_request",
+        "_rights",
+        "_service",
+        "_wanted",
+        "forms",
+        "oldest_ns",
+        "unattributed",
+    )
 
     def __init__(
         self, request: ChangesRequest, rights: Authorizer, kept: KeptValues, oldest_ns: int, *, lists: bool

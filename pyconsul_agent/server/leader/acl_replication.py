@@ -65,32 +65,47 @@ class Kind(Record, kw_only=True):
 
 
 POLICIES = Kind(
-    name="policies", key="id", rows="policies", status="replicated_index",
-    listing=methods.POLICY_LIST, list_more={}, batch=methods.POLICY_BATCH_READ, asked="policy_ids",
+    name="policies",
+    key="id",
+    rows="policies",
+    status="replicated_index",
+    listing=methods.POLICY_LIST,
+    list_more={},
+    batch=methods.POLICY_BATCH_READ,
+    asked="policy_ids",
     here=lambda store: store.tables.acl_policies.scan(),
     set=lambda rows: (CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=tuple(rows))),
     delete=lambda ids: (CommandType.ACL_POLICY_DELETE, ACLPolicyBatchDeleteRequest(policy_ids=tuple(ids))),
-)  # fmt: skip
+)
 ROLES = Kind(
-    name="roles", key="id", rows="roles", status="replicated_role_index",
-    listing=methods.ROLE_LIST, list_more={}, batch=methods.ROLE_BATCH_READ, asked="role_ids",
+    name="roles",
+    key="id",
+    rows="roles",
+    status="replicated_role_index",
+    listing=methods.ROLE_LIST,
+    list_more={},
+    batch=methods.ROLE_BATCH_READ,
+    asked="role_ids",
     here=lambda store: store.tables.acl_roles.scan(),
-    set=lambda rows: (
-        CommandType.ACL_ROLE_SET, ACLRoleBatchSetRequest(roles=tuple(rows), allow_missing_links=True)
-    ),
+    set=lambda rows: (CommandType.ACL_ROLE_SET, ACLRoleBatchSetRequest(roles=tuple(rows), allow_missing_links=True)),
     delete=lambda ids: (CommandType.ACL_ROLE_DELETE, ACLRoleBatchDeleteRequest(role_ids=tuple(ids))),
-)  # fmt: skip
+)
 TOKENS = Kind(
-    name="tokens", key="accessor_id", rows="tokens", status="replicated_token_index",
-    listing=methods.TOKEN_LIST, list_more={"include_global": True},
-    batch=methods.TOKEN_BATCH_READ, asked="accessor_ids",
+    name="tokens",
+    key="accessor_id",
+    rows="tokens",
+    status="replicated_token_index",
+    listing=methods.TOKEN_LIST,
+    list_more={"include_global": True},
+    batch=methods.TOKEN_BATCH_READ,
+    asked="accessor_ids",
     here=lambda store: [row for row in store.tables.acl_tokens.scan() if not row.local],
     set=lambda rows: (
         CommandType.ACL_TOKEN_SET,
         ACLTokenBatchSetRequest(tokens=tuple(rows), allow_missing_links=True, from_replication=True),
     ),
     delete=lambda ids: (CommandType.ACL_TOKEN_DELETE, ACLTokenBatchDeleteRequest(token_ids=tuple(ids))),
-)  # fmt: skip
+)
 
 
 class ACLReplication:

@@ -77,14 +77,21 @@ def make_leader_loop(
     now, meter, connect = core.env.clock.monotonic, core.meters.duties, methods.connect
     servers = partial(core.datacenters.servers_in, config.datacenter)
     migration = IntentionMigration(
-        store, raft, log,
-        connect_enabled=connect.is_on, is_primary=config.is_primary,
+        store,
+        raft,
+        log,
+        connect_enabled=connect.is_on,
+        is_primary=config.is_primary,
         servers=servers,
-    )  # fmt: skip
+    )
     features = Features(
-        store, raft, config, log,
-        servers=lambda: core.datacenters.servers_in(config.datacenter), configuration=lambda: raft.configuration()[0],
-    )  # fmt: skip
+        store,
+        raft,
+        config,
+        log,
+        servers=lambda: core.datacenters.servers_in(config.datacenter),
+        configuration=lambda: raft.configuration()[0],
+    )
     reaper = KeyReaper(store, raft, now)
 
     async def follow_transparent_mode() -> None:
@@ -100,8 +107,16 @@ def make_leader_loop(
     loop = LeaderLoop(
         raft,
         Reconciler(
-            lambda: store, raft, raft, autopilot, log,
-            datacenter=config.datacenter, own_name=config.node_name, members=core.lan.members, now=now, measure=meter,
+            lambda: store,
+            raft,
+            raft,
+            autopilot,
+            log,
+            datacenter=config.datacenter,
+            own_name=config.node_name,
+            members=core.lan.members,
+            now=now,
+            measure=meter,
             is_refused=enrolling.refuses if enrolling else lambda member: False,
             keeps_voters=enrolling is not None,
         ),
@@ -136,7 +151,7 @@ def make_leader_loop(
         ),
         after_reconciling=(*methods.federation.duties(), ("intentions", migration.run), ("features", features.run)),
         measure=meter,
-    )  # fmt: skip
+    )
     return loop
 
 
@@ -218,6 +233,10 @@ class InitialWrites:
         config = self._config
         if config.is_primary:
             await establish_entries(
-                self._store, self._proposer, self._log, config.bootstrap_entries,
-                datacenter=config.datacenter, connect_enabled=self._connect_enabled(),
-            )  # fmt: skip
+                self._store,
+                self._proposer,
+                self._log,
+                config.bootstrap_entries,
+                datacenter=config.datacenter,
+                connect_enabled=self._connect_enabled(),
+            )

@@ -83,9 +83,11 @@ def check_sessions(history: History, truth: AppliedLog, *, ttl_s: float) -> None
         renewals = [
             each.begin
             for each in history.operations
-            if each.session == identity and each.f in ("session", "renew") and each.outcome == "ok"
+            if each.session == identity
+            and each.f in ("session", "renew")
+            and each.outcome == "ok"
             and each.end <= applied.at
-        ]  # fmt: skip
+        ]
         if renewals and applied.at < max(renewals) + ttl_s - TTL_SLACK_S:
             raise Violation(
                 f"P10 session ended early: {identity} at {applied.at:.3f}, index {index}, {max(renewals):.3f}"

@@ -329,9 +329,15 @@ def _bytes(value: Any, path: str) -> bytes:
 
 
 ZEROS: Mapping[Any, Any] = {
-    str: "", int: 0, float: 0.0, Float32: Float32(0.0), bool: False, Duration: Duration(0), GoTime: GoTime(),
+    str: "",
+    int: 0,
+    float: 0.0,
+    Float32: Float32(0.0),
+    bool: False,
+    Duration: Duration(0),
+    GoTime: GoTime(),
     bytes: b"",
-}  # fmt: skip
+}
 
 _WEAK = _Rules(
     fields=_go_fields,

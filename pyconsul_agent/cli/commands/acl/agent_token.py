@@ -46,5 +46,6 @@ SET = command(
     "acl set-agent-token [options] TYPE TOKEN",
     "Gives one agent a token for its own use. It outlasts a restart only with acl.enable_token_persistence. TOKEN is "
     f"a secret, @FILE, or - for standard input. TYPE is one of: {', '.join(TYPES)}.",
-    _set, shared_flags=(CONNECTION, SERVERS),
-)  # fmt: skip
+    _set,
+    shared_flags=(CONNECTION, SERVERS),
+)

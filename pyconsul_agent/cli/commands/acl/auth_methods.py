@@ -128,8 +128,11 @@ _CONTENT = (
 CREATE = command(
     "acl auth-method create -name NAME -type TYPE [options]",
     "Creates an auth method: it verifies the credentials of a login. Binding rules say what a login gets.",
-    _create, *OUTPUT, *_CONTENT, Flag("type", "string", "jwt or kubernetes."),
-)  # fmt: skip
+    _create,
+    *OUTPUT,
+    *_CONTENT,
+    Flag("type", "string", "jwt or kubernetes."),
+)
 READ = command("acl auth-method read -name NAME [options]", "Shows an auth method.", _read, *OUTPUT, _NAME)
 LIST = command("acl auth-method list [options]", "Lists all auth methods.", _list, *OUTPUT)
 UPDATE = command(

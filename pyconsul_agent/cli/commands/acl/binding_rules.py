@@ -103,14 +103,22 @@ _CONTENT = (
     Flag("selector", "string", "Filter expression on the fields of the credential. Unset, every login matches."),
 )
 CREATE = command(
-    "acl binding-rule create [options]", "Creates a binding rule: what the matching logins of an auth method get.",
-    _create, *OUTPUT, _METHOD, *_CONTENT,
-)  # fmt: skip
+    "acl binding-rule create [options]",
+    "Creates a binding rule: what the matching logins of an auth method get.",
+    _create,
+    *OUTPUT,
+    _METHOD,
+    *_CONTENT,
+)
 READ = command("acl binding-rule read -id ID [options]", "Shows a binding rule.", _read, *OUTPUT, _ID)
 LIST = command("acl binding-rule list [options]", "Lists binding rules: all, or of -method.", _list, *OUTPUT, _METHOD)
 UPDATE = command(
     "acl binding-rule update -id ID [options]",
     "Changes a binding rule. Always give -bind-type: as in Consul, the type becomes service without it.",
-    _update, *OUTPUT, _ID, *_CONTENT, NO_MERGE,
-)  # fmt: skip
+    _update,
+    *OUTPUT,
+    _ID,
+    *_CONTENT,
+    NO_MERGE,
+)
 DELETE = command("acl binding-rule delete -id ID [options]", "Deletes a binding rule.", _delete, _ID)

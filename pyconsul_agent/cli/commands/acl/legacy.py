@@ -51,6 +51,8 @@ TRANSLATE = command(
     "acl translate-rules [options] TRANSLATE",
     "Prints legacy rules in the syntax of policies. TRANSLATE is the text, @FILE, or - for standard input; with one "
     "of the flags below it names a legacy token.",
-    _translate, TOKEN_SECRET, Flag("token-accessor", "bool", "The legacy token is named by its AccessorID."),
+    _translate,
+    TOKEN_SECRET,
+    Flag("token-accessor", "bool", "The legacy token is named by its AccessorID."),
     shared_flags=(CONNECTION, SERVERS),
-)  # fmt: skip
+)

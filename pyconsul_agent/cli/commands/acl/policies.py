@@ -106,13 +106,24 @@ _CONTENT = (
     Flag("valid-datacenter", "strings", "Datacenter in which it holds; unset, all. May be given several times."),
 )
 CREATE = command(
-    "acl policy create -name NAME [options]", "Creates a policy.", _create, *OUTPUT, _NAME, *_CONTENT, TOKEN_SECRET,
+    "acl policy create -name NAME [options]",
+    "Creates a policy.",
+    _create,
+    *OUTPUT,
+    _NAME,
+    *_CONTENT,
+    TOKEN_SECRET,
     Flag("from-token", "string", "Take the rules of this legacy token: its AccessorID, @FILE, or -."),
-)  # fmt: skip
+)
 READ = command("acl policy read [options]", "Shows the policy of -id or -name.", _read, *OUTPUT, *_WHICH)
 LIST = command("acl policy list [options]", "Lists all policies.", _list, *OUTPUT)
 UPDATE = command(
-    "acl policy update [options]", "Changes the policy of -id or -name. With both, it is renamed.",
-    _update, *OUTPUT, *_WHICH, *_CONTENT, NO_MERGE,
-)  # fmt: skip
+    "acl policy update [options]",
+    "Changes the policy of -id or -name. With both, it is renamed.",
+    _update,
+    *OUTPUT,
+    *_WHICH,
+    *_CONTENT,
+    NO_MERGE,
+)
 DELETE = command("acl policy delete [options] -id POLICY", "Deletes the policy of -id or -name.", _delete, *_WHICH)

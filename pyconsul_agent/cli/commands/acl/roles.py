@@ -90,13 +90,26 @@ def _delete(context: Context, arguments: Sequence[str]) -> None:
 _NAME = Flag("name", "string", "Name of the role.")
 _WHICH = (ROLE.id_flag(), _NAME)
 CREATE = command(
-    "acl role create -name NAME [options]", "Creates a role: policies and identities that tokens share.",
-    _create, *OUTPUT, _NAME, DESCRIPTION, *grants.FLAGS, *grants.TEMPLATE_FLAGS,
-)  # fmt: skip
+    "acl role create -name NAME [options]",
+    "Creates a role: policies and identities that tokens share.",
+    _create,
+    *OUTPUT,
+    _NAME,
+    DESCRIPTION,
+    *grants.FLAGS,
+    *grants.TEMPLATE_FLAGS,
+)
 READ = command("acl role read [options]", "Shows the role of -id or -name.", _read, *OUTPUT, *_WHICH)
 LIST = command("acl role list [options]", "Lists all roles.", _list, *OUTPUT)
 UPDATE = command(
-    "acl role update [options]", "Changes the role of -id. Policies and identities are added to those that it has.",
-    _update, *OUTPUT, *_WHICH, DESCRIPTION, *grants.FLAGS, *grants.TEMPLATE_UPDATE_FLAGS, NO_MERGE,
-)  # fmt: skip
+    "acl role update [options]",
+    "Changes the role of -id. Policies and identities are added to those that it has.",
+    _update,
+    *OUTPUT,
+    *_WHICH,
+    DESCRIPTION,
+    *grants.FLAGS,
+    *grants.TEMPLATE_UPDATE_FLAGS,
+    NO_MERGE,
+)
 DELETE = command("acl role delete [options] -id ROLE", "Deletes the role of -id or -name.", _delete, *_WHICH)

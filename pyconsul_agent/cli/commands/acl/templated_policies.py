@@ -52,10 +52,19 @@ def _preview(context: Context, arguments: Sequence[str]) -> None:
 _NAME = Flag("name", "string", "Name of the templated policy, such as builtin/service.")
 LIST = command("acl templated-policy list [options]", "Lists the templated policies.", _list, FORMAT)
 READ = command(
-    "acl templated-policy read -name NAME [options]", "Shows a templated policy and its variables.",
-    _read, FORMAT, _NAME, Flag("meta", "bool", "Also show the schema and the template."),
-)  # fmt: skip
+    "acl templated-policy read -name NAME [options]",
+    "Shows a templated policy and its variables.",
+    _read,
+    FORMAT,
+    _NAME,
+    Flag("meta", "bool", "Also show the schema and the template."),
+)
 PREVIEW = command(
-    "acl templated-policy preview [options]", "Shows the rules that a templated policy gives with these variables.",
-    _preview, FORMAT, _NAME, grants.VAR, Flag("file", "string", "File with one templated policy, in HCL or JSON."),
-)  # fmt: skip
+    "acl templated-policy preview [options]",
+    "Shows the rules that a templated policy gives with these variables.",
+    _preview,
+    FORMAT,
+    _NAME,
+    grants.VAR,
+    Flag("file", "string", "File with one templated policy, in HCL or JSON."),
+)

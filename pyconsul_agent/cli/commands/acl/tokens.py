@@ -172,33 +172,48 @@ BOOTSTRAP = command(
     "acl bootstrap [options] [FILE]",
     "Creates the first token, which may do everything. This works once. FILE, or - for standard input, holds a UUID "
     "that becomes its secret; without one the servers choose.",
-    _bootstrap, FORMAT, shared_flags=(CONNECTION, SERVERS),
-)  # fmt: skip
+    _bootstrap,
+    FORMAT,
+    shared_flags=(CONNECTION, SERVERS),
+)
 CREATE = command(
     "acl token create [options]",
     "Creates a token. Its SecretID goes with requests; its AccessorID names it in commands and logs.",
-    _create, *OUTPUT, DESCRIPTION, *_GRANTS, *grants.TEMPLATE_FLAGS,
+    _create,
+    *OUTPUT,
+    DESCRIPTION,
+    *_GRANTS,
+    *grants.TEMPLATE_FLAGS,
     Flag("accessor", "string", "AccessorID, a UUID. Unset, the servers choose."),
     Flag("secret", "string", "SecretID, a UUID. Unset, the servers choose."),
     Flag("expires-ttl", "duration", "How long it is valid. Unset, for ever."),
     Flag("local", "bool", "Valid in this datacenter only."),
-)  # fmt: skip
+)
 READ = command(
-    "acl token read [options] -id TOKENID", "Shows a token.", _read, *OUTPUT, *_ID,
+    "acl token read [options] -id TOKENID",
+    "Shows a token.",
+    _read,
+    *OUTPUT,
+    *_ID,
     Flag("self", "bool", "Show the token that this command is called with. Needs no permission."),
     Flag("expanded", "bool", "Also show its roles, the rules of all its policies, and the server's default policy."),
-)  # fmt: skip
+)
 LIST = command("acl token list [options]", "Lists all tokens.", _list, *OUTPUT)
 UPDATE = command(
     "acl token update [options]",
     "Changes a token. With -id its policies, roles and identities are replaced by those given, even by none, unless "
     "a -merge flag keeps them. With -accessor-id, an -append flag or an agent that presents a later version, the lists "
     "that are not named stay.",
-    _update, *OUTPUT, *_ID, DESCRIPTION, *_GRANTS, *grants.TEMPLATE_UPDATE_FLAGS,
+    _update,
+    *OUTPUT,
+    *_ID,
+    DESCRIPTION,
+    *_GRANTS,
+    *grants.TEMPLATE_UPDATE_FLAGS,
     *(Flag(f"append-{flag.name}", "strings", f"As -{flag.name}, in addition to what it has.") for flag in _GRANTS),
     *(Flag(flag, "bool", f"Keep its {' '.join(flag.split('-')[1:])}.") for flag in MERGE_FLAGS.values()),
     Flag("upgrade-legacy", "bool", "Remove the rules of a legacy token; give it policies in their place."),
-)  # fmt: skip
+)
 CLONE = command(
     "acl token clone [options]", "Creates a token with the rights of another.", _clone, FORMAT, *_ID, DESCRIPTION
 )

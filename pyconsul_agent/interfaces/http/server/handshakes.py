@@ -14,10 +14,7 @@ from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.env.tls_stream import UNRECOGNIZED_NAME, NotTLS, TLSLayer
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
-PLAIN_HTTP = (
-    b"HTTP/1.0 400 Bad Request\r\n\r\n"
-    b"Client sent an HTTP request to an HTTPS server.\n"
-)  # fmt: skip
+PLAIN_HTTP = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"
 HANDSHAKES_MAX = 4096
 """The limit on concurrent handshakes across all clients."""
 

@@ -223,5 +223,10 @@ def _json(row: DirEntry) -> bytes:
     if row.session:
         value += b',"Session":%b' % gojson.encode(row.session)
     return b'[{"LockIndex":%d,"Key":"%b","Flags":%d,"Value":%b,"CreateIndex":%d,"ModifyIndex":%d}]' % (
-        row.lock_index, row.key, row.flags, value, row.create_index, row.modify_index,
-    )  # fmt: skip
+        row.lock_index,
+        row.key,
+        row.flags,
+        value,
+        row.create_index,
+        row.modify_index,
+    )

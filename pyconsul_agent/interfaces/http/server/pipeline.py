@@ -51,10 +51,26 @@ READING = frozenset({"GET", "HEAD", "OPTIONS"})
 """Methods that `allow_write_http_from` does not restrict."""
 
 
-CACHED_PARAMETERS = frozenset({
-    "filter", "keys", "leader", "merge-central-config", "near", "node-meta", "passing", "pretty", "raw", "recurse",
-    "separator", "seperator", "stale", "tag", "token", "wait",
-})  # fmt: skip
+CACHED_PARAMETERS = frozenset(
+    {
+        "filter",
+        "keys",
+        "leader",
+        "merge-central-config",
+        "near",
+        "node-meta",
+        "passing",
+        "pretty",
+        "raw",
+        "recurse",
+        "separator",
+        "seperator",
+        "stale",
+        "tag",
+        "token",
+        "wait",
+    }
+)
 """Parameters with which a response still depends only on the request, the caller's rights and the state."""
 AGENT_CACHE_PARAMETERS = CACHED_PARAMETERS | {"cached"}
 DATACENTER_PARAMETERS = frozenset({"dc", "datacenter"})
