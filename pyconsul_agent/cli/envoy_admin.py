@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import http.client
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from pyconsul_agent.cli.failures import Failure
@@ -18,6 +19,10 @@ RESPONSE_BYTES_MAX = 256 * 1024 * 1024
 PORT_MAX = 65535
 TRANSPARENT_LISTENER = "outbound_listener"
 NOT_UPSTREAMS = ("public_listener", "inbound_listener", TRANSPARENT_LISTENER)
+GATEWAY_STATISTICS = ("ingress_upstream_", "mesh_gateway_")
+"""The beginnings of `stat_prefix` in a gateway's listener that serves several services."""
+SERVICE_CLUSTER = r"(?:.*~)?(.+?)\.default\.(?:[^.]+\.)+?(?:internal|external)\..+"
+"""The name of a service's cluster. The group is the service, after its subset if it has one."""
 
 
 @dataclass(frozen=True)
@@ -87,24 +92,42 @@ class EnvoyConfig:
         self.clusters = _by_name(clusters, "cluster")
 
     def upstream_ids(self) -> list[str]:
-        """Return the IDs of the explicit upstreams."""
-        outbound = (each for each in self.listeners if each.get("traffic_direction") != "INBOUND")
-        return sorted({_identifier(each) for each in outbound}.difference(NOT_UPSTREAMS))
+        """Return the IDs of the explicit upstreams, or the services that a gateway leads to."""
+        found: set[str] = set()
+        for listener in self.listeners:
+            if _is_of_gateway(listener):
+                found.update(_service_of(cluster) for path in self._paths([listener]) for cluster in path.clusters)
+            elif listener.get("traffic_direction") != "INBOUND":
+                found.add(_identifier(listener))
+        return sorted(found.difference(NOT_UPSTREAMS, [""]))
 
     def paths_of(self, identifier: str) -> list[Path]:
         """Return the paths of the listeners with this ID."""
-        listeners = [each for each in self.listeners if _identifier(each) == identifier]
-        chains = [chain for each in listeners for chain in each.get("filter_chains", ())]
-        return [self._path(chain) for chain in chains if chain.get("filters")]
+        return self._paths([each for each in self.listeners if _identifier(each) == identifier])
+
+    def gateway_paths(self, service: str) -> list[Path]:
+        """Return the paths of a gateway that lead to a service, each with only the clusters of that service."""
+        found = []
+        for path in self._paths([each for each in self.listeners if _is_of_gateway(each)]):
+            clusters = [each for each in path.clusters if f".{_service_of(each)}".endswith(f".{service}")]
+            if clusters:
+                found.append(replace(path, clusters=clusters))
+        return found
 
     def transparent_paths(self) -> list[Path]:
         """Return the paths that a transparent proxy chooses by the dialed address."""
         return [path for path in self.paths_of(TRANSPARENT_LISTENER) if path.addresses]
 
+    def _paths(self, listeners: Sequence[Json]) -> list[Path]:
+        return [self._path(chain) for each in listeners for chain in _forwarding_chains(each)]
+
     def _path(self, chain: Json) -> Path:
         ranges = chain.get("filter_chain_match", {}).get("prefix_ranges", ())
         addresses = [each["address_prefix"] for each in ranges]
         config = chain["filters"][-1].get("typed_config", {})
+        if config.get("cluster", "").startswith("*."):  # a mesh gateway selects the cluster by the server name
+            suffix = config["cluster"].removeprefix("*")
+            return Path([name for name in self.clusters if name.endswith(suffix) and "~" not in name], is_http=False)
         if "rds" not in config and "route_config" not in config:
             return Path(list(_clusters(config)), is_http=False, addresses=addresses)
         name = config.get("rds", {}).get("route_config_name", "")
@@ -118,6 +141,26 @@ class EnvoyConfig:
 
 def _by_name(rows: Sequence[Json], key: str) -> dict[str, Json]:
     return {row[key].get("name", ""): row[key] for row in rows if key in row}
+
+
+def _forwarding_chains(listener: Json) -> list[Json]:
+    return [chain for chain in listener.get("filter_chains", ()) if chain.get("filters")]
+
+
+def _is_of_gateway(listener: Json) -> bool:
+    """Return whether a gateway shares this listener among services, so that it is not named after one."""
+    for chain in _forwarding_chains(listener):
+        if chain["filters"][-1].get("typed_config", {}).get("stat_prefix", "").startswith(GATEWAY_STATISTICS):
+            return True
+        if "server_names" in chain.get("filter_chain_match", {}) and _identifier(listener) not in NOT_UPSTREAMS:
+            return True
+    return False
+
+
+def _service_of(cluster: str) -> str:
+    """Return the service of a cluster, or nothing if it stands for something else, such as another datacenter."""
+    match = re.fullmatch(SERVICE_CLUSTER, cluster)
+    return match[1] if match else ""
 
 
 def _identifier(listener: Json) -> str:

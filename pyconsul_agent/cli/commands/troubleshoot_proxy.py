@@ -13,7 +13,7 @@ from pyconsul_agent.cli.tables import columnize
 
 DEFAULT_ADMIN = "localhost:19000"
 ERROR_CHARACTERS_MAX = 400
-STATS = "/stats?format=json&filter=update_rejected|upstream_cx_connect_fail|control_plane.connected_state"
+STATS = "/stats?format=json&filter=update_rejected|cds.update_success|upstream_cx_connect_fail|connected_state"
 ASK_AGENT = "Run `troubleshoot` on this machine: the agent reports what it cannot serve, and what Envoy rejects now"
 FAILED_FLAGS = ("failed_outlier_check", "failed_active_health_check")
 
@@ -51,11 +51,14 @@ def statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
     def total(ending: str) -> int:
         return sum(each.get("value", 0) for each in stats.get("stats", ()) if each.get("name", "").endswith(ending))
 
-    if total("control_plane.connected_state"):
-        yield Result("Envoy is connected to its agent")
-    else:
+    if not total("control_plane.connected_state"):
         action = "Check that the agent is running, and look for `xDS stream refused` in its log"
         yield Result("Envoy is not connected to its agent, so it gets no updates", action)
+    elif total("cluster_manager.cds.update_success") or total("cluster_manager.cds.update_rejected"):
+        yield Result("Envoy is connected to its agent")
+    else:
+        action = "Check that -grpc-addr names the agent where the proxy is registered, and run `troubleshoot` there"
+        yield Result("Envoy is connected to an agent, but has received no configuration", action)
     rejected = total("update_rejected")
     action = f"This counts since Envoy started. {ASK_AGENT}" if rejected else ""
     yield Result(f"Envoy has {rejected} rejected configurations", action)
@@ -69,7 +72,10 @@ def upstream(name: str, paths: Sequence[Path], config: EnvoyConfig, statuses: Js
     """Check the listener, routes, clusters and endpoints of an upstream. `statuses` is the response of `/clusters`."""
     of_upstream = f'for upstream "{name}"'
     if not paths:
-        action = "`troubleshoot upstreams` lists the upstreams. A transparent proxy has those that intentions allow"
+        action = (
+            "`troubleshoot upstreams` lists the upstreams. A transparent proxy has those that intentions allow. "
+            "For an API gateway, read the `Status` of the route"
+        )
         yield Result(f"No listener {of_upstream}", action)
         return
     results = [Result(f"Listener {of_upstream} found")]
@@ -134,7 +140,7 @@ def run_proxy(context: Context, arguments: Sequence[str]) -> int:
     as_json, admin = context.wants_json(), _admin(context)
     config = EnvoyConfig(admin.get("/config_dump"))
     if identifier:
-        paths = config.paths_of(identifier)
+        paths = config.paths_of(identifier) + config.gateway_paths(identifier)
     else:
         paths = [path for path in config.transparent_paths() if address in path.addresses]
     results = [
@@ -198,7 +204,7 @@ PROXY = Command(
     (
         ADMIN,
         FORMAT,
-        Flag("upstream-envoy-id", "string", "ID of an explicit upstream. Also from UPSTREAM_ENVOY_ID."),
+        Flag("upstream-envoy-id", "string", "ID of an upstream or a gateway's service. Also from UPSTREAM_ENVOY_ID."),
         Flag("upstream-ip", "string", "Address that is dialed through a transparent proxy. Also from UPSTREAM_IP."),
     ),
     shared_flags=(CONNECTION, SERVERS),

@@ -111,3 +111,57 @@ def test_a_wrong_endpoint_is_named():
         (consul(CLOSED, "troubleshoot", "upstreams", "-envoy-admin-endpoint=19000"), "is not host:port"),
     ):
         assert (code, out) == (1, "") and words in err
+
+
+def gateway_with(listeners, clusters, routes=()):
+    sections = [
+        {"dynamic_active_clusters": [{"cluster": {"name": each}} for each in clusters]},
+        {"dynamic_listeners": listeners},
+        {"dynamic_route_configs": [{"route_config": {"name": "80", "virtual_hosts": [{"routes": routes}]}}]},
+    ]
+    statuses = [status(each, eds_health_status="UNHEALTHY" if "sick" in each else "HEALTHY") for each in clusters]
+    return {**ADMIN, "/config_dump": {"configs": sections}, "/clusters": {"cluster_statuses": statuses}}
+
+
+def by_server_name(name, **config):
+    return {"filter_chain_match": {"server_names": [name]}, "filters": [{"typed_config": config}]}
+
+
+SHOP, SICK = "v1.shop.default.dc1.internal.x.consul", "sick.default.dc1.internal.x.consul"
+GATEWAYS = {
+    "api": gateway_with(
+        [listener("http", chain(rds={"route_config_name": "80"}, stat_prefix="ingress_upstream_80"))],
+        [SHOP, SICK],
+        [{"route": {"cluster": SHOP}}, {"route": {"cluster": SICK}}, {"direct_response": {"status": 503}}],
+    ),
+    "mesh": gateway_with(
+        [listener("lan", by_server_name("*.dc1.internal.x.consul", cluster="*.dc1.internal.x.consul"), direction="")],
+        [SHOP, SICK, "dc2.internal.x.consul"],
+    ),
+    "terminating": gateway_with(
+        [listener("default", *(by_server_name(each, cluster=each) for each in (SHOP, SICK)), {}, direction="INBOUND")],
+        [SHOP, SICK],
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", GATEWAYS)
+def test_the_upstreams_of_a_gateway_are_its_services(kind):
+    def checked(name):
+        return troubleshoot("proxy", f"-upstream-envoy-id={name}", responses=GATEWAYS[kind])[1]
+
+    listed = json.loads(troubleshoot("upstreams", "-format=json", responses=GATEWAYS[kind])[1])
+    assert listed["Upstreams"] == ["sick", "v1.shop"]
+    assert "Upstream resources are valid" in checked("shop")
+    assert "Upstream resources are valid" in checked("v1.shop")
+    assert "No healthy endpoints" in checked("sick")
+    assert "No listener" in checked("hop")
+
+
+@pytest.mark.parametrize(("updates", "words"), [(0, "has received no configuration"), (1, "✓ Envoy is connected")])
+def test_a_connection_counts_only_once_the_agent_has_sent_something(updates, words):
+    stats = [
+        {"name": "control_plane.connected_state", "value": 1},
+        {"name": "cluster_manager.cds.update_success", "value": updates},
+    ]
+    assert words in troubleshoot("proxy", "-upstream-ip=240.0.0.1", responses={**ADMIN, "/stats": {"stats": stats}})[1]
