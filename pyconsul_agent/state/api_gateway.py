@@ -6,7 +6,7 @@ reaches the same state from any starting point, and then writes nothing. Types, 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.errors import RPCError
@@ -24,11 +24,13 @@ from pyconsul_agent.structs.config_api_gateway import (
     Condition,
     ControlledEntry,
     HTTPRouteConfigEntry,
+    HTTPRouteRule,
     ResourceReference,
     Route,
     Status,
 )
 from pyconsul_agent.structs.config_kinds import API_GATEWAY, BOUND_API_GATEWAY, HTTP_ROUTE, TCP_ROUTE, ConfigEntry
+from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.wire.envoy_routes import route_problems
 from pyconsul_agent.wire.go.gotypes import quote
@@ -36,6 +38,10 @@ from pyconsul_agent.wire.go.gotypes import quote
 SET_STATUS, UPSERT, DELETE = "upsert-with-status-cas", "upsert-cas", "delete-cas"
 ROUTES_PER_SLICE = 32
 WHOLE_ENTRY = ResourceReference()
+
+Chains = dict[str, CompiledDiscoveryChain]
+RuleProblems = Callable[[HTTPRouteRule, Chains], list[str]]
+"""Returns why a gateway cannot join a rule with the routers of its services."""
 
 
 class Write(Record):
@@ -45,7 +51,7 @@ class Write(Record):
     entry: ConfigEntry
 
 
-def pending_writes(tables: Tables, now: GoTime) -> Steps[list[Write]]:
+def pending_writes(tables: Tables, now: GoTime, rule_problems: RuleProblems) -> Steps[list[Write]]:
     """Return the writes that bring statuses and bindings up to date, in the order in which to apply them.
 
     A gateway's status comes first, because Consul's agents must see a conflict before they see its second route.
@@ -56,10 +62,12 @@ def pending_writes(tables: Tables, now: GoTime) -> Steps[list[Write]]:
     routes: list[Route] = [*_entries(tables, HTTP_ROUTE), *_entries(tables, TCP_ROUTE)]
     routes.sort(key=lambda route: route.create_index)  # of two equal matches, the older route's wins
 
-    protocols: dict[str, str] = {}
+    chains: Chains = {}
     acceptances = []
     for count, route in enumerate(routes, 1):
-        acceptance = _acceptance(route, tables, protocols)
+        acceptance = _acceptance(route, tables, chains)
+        if acceptance.status == "True" and isinstance(route, HTTPRouteConfigEntry):
+            acceptance = _with_closed_rules(acceptance, route, chains, rule_problems)
         acceptances.append(acceptance)
         for parent in route.parents or ():
             if parent.name in gateways:
@@ -100,31 +108,49 @@ def is_newly_refused(route: Route, tables: Tables) -> bool:
     return stored and _acceptance(route, tables, {}).status != "True"
 
 
-def _acceptance(route: Route, tables: Tables, protocols: dict[str, str]) -> Condition:
-    """Return whether a route is valid, whatever its gateways are. `protocols` caches those of the services."""
+def _acceptance(route: Route, tables: Tables, chains: Chains) -> Condition:
+    """Return whether a route is valid, whatever its gateways are. `chains` caches those of the services."""
     names = [service.name for service in services_of(route)]
     if not names:
         message = "route must target at least one upstream service"
         return _condition("Accepted", False, "NoUpstreamServicesTargeted", message)
-    if problem := next(_route_problems(route, names, tables, protocols), None):
+    if problem := next(_route_problems(route, names, tables, chains), None):
         return _condition("Accepted", False, "InvalidDiscoveryChain", problem)
     return _condition("Accepted", True, "Accepted", "route is valid")
 
 
-def _route_problems(route: Route, names: Sequence[str], tables: Tables, protocols: dict[str, str]) -> Iterator[str]:
+def _with_closed_rules(
+    acceptance: Condition, route: HTTPRouteConfigEntry, chains: Chains, rule_problems: RuleProblems
+) -> Condition:
+    """Name the rules that respond with 503. The route stays accepted, because its other rules are served.
+
+    Refusing it would also pass the requests of such a rule to another route with a shorter prefix.
+    """
+    closed = [
+        f"Rule[{place}] responds with 503: {problem}"
+        for place, rule in enumerate(route.rules or ())
+        if rule.filters.url_rewrite or any(each.filters.url_rewrite for each in rule.services or ())
+        for problem in rule_problems(rule, chains)
+    ]
+    if not closed:
+        return acceptance
+    return replace(acceptance, message=f"{acceptance.message}, but {'; '.join(closed)}")
+
+
+def _route_problems(route: Route, names: Sequence[str], tables: Tables, chains: Chains) -> Iterator[str]:
     """compat: every service counts. In Consul the last one decides."""
     if isinstance(route, HTTPRouteConfigEntry):
         yield from route_problems(route)
     for name in names:
-        if name not in protocols:
+        if name not in chains:
             asked = Evaluation(name, config_entry.TRIAL_DATACENTER, config_entry.TRIAL_TRUST_DOMAIN)
             try:
-                protocols[name] = compile_chain(asked, config_entry.chain_entries(tables, name)[0]).protocol
+                chains[name] = compile_chain(asked, config_entry.chain_entries(tables, name)[0])
             except RPCError as error:
                 yield str(error)
                 continue
-        if protocols[name] != route.PROTOCOL:
-            detail = f"service {quote(name)} has protocol {quote(protocols[name])}"
+        if chains[name].protocol != route.PROTOCOL:
+            detail = f"service {quote(name)} has protocol {quote(chains[name].protocol)}"
             yield f"route protocol does not match targeted service protocol: {detail}"
 
 

@@ -79,6 +79,14 @@ def virtual_hosts(
     return hosts
 
 
+def rule_problems(rule: HTTPRouteRule, chains: Chains) -> list[str]:
+    """Return the reasons why a gateway responds with 503 to requests for these services, instead of routing them."""
+    problems: list[str] = []
+    for match in rule.matches or (ANY_REQUEST,):
+        _rows(rule, match, chains, problems.append)
+    return list(dict.fromkeys(problems))
+
+
 def _rows(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, report: Report) -> list[Document]:
     """Build the routes for one match. Every request that matches is handled by them, even if only with a 503."""
     condition = _match(match)

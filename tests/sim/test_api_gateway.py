@@ -77,6 +77,25 @@ def test_a_status_names_each_missing_part_until_it_is_there():
     simulate(scenario)
 
 
+def test_a_status_names_a_rule_whose_rewrite_the_router_cannot_follow():
+    def router(regex):
+        routes = [{"Match": {"HTTP": {"PathRegex": regex}}, "Destination": {"Service": "admin"}}]
+        return {"Kind": "service-router", "Name": "web", "Routes": routes}
+
+    async def scenario(site):
+        api = await site.server(**ON)
+        rules = to("web", prefix="/plain/"), to("web", prefix="/shop/", Filters={"URLRewrite": {"Path": "/v2/"}})
+        await write(api, HTTP_EVERYWHERE, gateway(listener("a", 80)), http_route("r", *rules), router(".*/admin"))
+        assert await reasons(api, "http-route/r") == SERVED
+        text = await messages(api, "http-route/r")
+        assert "but Rule[1] responds with 503: service web: its router's PathRegex .*/admin cannot follow" in text
+        assert "Rule[0]" not in text
+        await write(api, router("/v2/.*/admin"))
+        assert "503" not in await messages(api, "http-route/r")
+
+    simulate(scenario)
+
+
 def test_a_route_binds_only_to_listeners_of_its_protocol_and_host():
     async def scenario(site):
         api = await site.server(**ON)

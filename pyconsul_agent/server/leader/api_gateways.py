@@ -15,6 +15,7 @@ from pyconsul_agent.structs.base import instant
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_kinds import kind_of
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
+from pyconsul_agent.xds.api_routes import rule_problems
 
 BATCH_MAX = 64
 
@@ -30,7 +31,7 @@ async def reconcile_gateways(store: Store, proposer: Proposer, clock: Clock, dat
         request = ConfigEntryRequest(op=write.op, datacenter=datacenter, entry=write.entry)
         await propose(proposer, CommandType.CONFIG_ENTRY, request)
 
-    writes = await paced(pending_writes(store.tables, instant(clock.wall_ns())))
+    writes = await paced(pending_writes(store.tables, instant(clock.wall_ns()), rule_problems))
     for _, group in groupby(writes, key=lambda write: kind_of(write.entry)):
         of_kind = list(group)
         for start in range(0, len(of_kind), BATCH_MAX):
