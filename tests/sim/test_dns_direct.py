@@ -228,7 +228,7 @@ def test_the_streams_of_a_burst_stay_open_for_a_moment_only():
         node = site.place("client before leader")
         await ask(node, question("n1.node.consul."))
         await asyncio.gather(*(ask(node, question(f"x{number}.node.consul.")) for number in range(100)))
-        sessions = node.agent.delegate.reads._pool._sessions.values()
+        sessions = node.agent.delegate._pool._sessions.values()
         assert max(len(session._idle) for session in sessions) == 100
         await asyncio.sleep(2 * BURST_S + 0.1)  # a call that is under way at the end of the first span begins a second
         assert max(len(session._idle) for session in sessions) == 32
