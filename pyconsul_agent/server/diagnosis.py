@@ -112,22 +112,23 @@ def _refusal(refusal: Refusal) -> str:
     if refusal.term > refusal.asked_in_term:
         return f"refused: it is in term {refusal.term}, we asked in term {refusal.asked_in_term}"
     return (
-        f"refused in term {refusal.term}: it hears a leader, has voted for another, does not know us as a voter, "
-        "or its log is longer"
+        f"refused in term {refusal.term}: it already has a leader, has voted for another server, does not know this "
+        "server as a voter, or its log is longer"
     )
 
 
 def _reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Sequence[DiagnosedServer]) -> str:
     if facts.is_stray:
-        return "this server has the log of another cluster than the one that it has joined"
+        return "this server's Raft log belongs to another cluster than the one it joined"
     if facts.has_lost_log:
         return "this server has set a damaged log aside, and waits for the other servers to elect a leader"
     if not (facts.configuration.servers or ()):
         return _not_bootstrapped(facts)
     if facts.recovering and (awaited := _awaited_survivors(facts, rows)):
         return (
-            f"the recovery waits for every survivor, since each may hold writes that the others lack; missing are "
-            f"{_list(map(_absence, awaited))}. Start them, or stop the others and run `operator recover` without them"
+            "the recovery is waiting for every surviving server, because each may hold writes that the others lack; "
+            f"missing are {_list(map(_absence, awaited))}. Start them, or stop the others and run `operator recover` "
+            "without them"
         )
     names = {row.id: row.name or row.address for row in rows}
     if not any(server.id == facts.own_id for server in voters):
@@ -144,7 +145,7 @@ def _reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Sequence[Dia
     refusing = [row for row in rows if (row.voter or facts.recovering) and row.vote]
     if refusing:
         return f"votes refused: {_list(f'{row.name or row.address} ({row.vote})' for row in refusing)}"
-    return "a quorum of voters can be reached: an election is due"
+    return "a quorum of voters can be reached: an election should start soon"
 
 
 def _awaited_survivors(facts: DiagnosisInputs, rows: Sequence[DiagnosedServer]) -> list[DiagnosedServer]:
@@ -155,12 +156,12 @@ def _awaited_survivors(facts: DiagnosisInputs, rows: Sequence[DiagnosedServer]) 
 def _not_bootstrapped(facts: DiagnosisInputs) -> str:
     if not facts.expect:
         return (
-            "this server has no raft configuration: it was started without -bootstrap and -bootstrap-expect, or others "
-            "have a cluster already, and no leader has added it yet"
+            "this server has no raft configuration: it was started without -bootstrap and -bootstrap-expect, or the "
+            "other servers already have a cluster, and no leader has added it yet"
         )
     strangers = [info.name for info in facts.known.values() if info.expect not in (0, facts.expect)]
     if strangers:
-        return f"-bootstrap-expect is {facts.expect} here, but another number on {_list(sorted(strangers))}"
+        return f"-bootstrap-expect is {facts.expect} here, but has a different value on {_list(sorted(strangers))}"
     alone = [info.name for info in facts.known.values() if info.bootstrap]
     if alone:
         return f"-bootstrap-expect waits, but {_list(sorted(alone))} runs in bootstrap mode"

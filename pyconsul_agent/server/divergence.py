@@ -15,7 +15,7 @@ from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD, n
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, later_header_field
 from pyconsul_agent.version import STORED, Presented, of_release
 
-REMEDY = "Save and restore a snapshot while a pyconsul server leads"
+REMEDY = "Save and restore a snapshot while a pyconsul server is the leader"
 """A snapshot of Consul's keeps a node's two spellings, which the two kinds of server then load differently."""
 
 
@@ -95,25 +95,25 @@ class DivergenceWatch:
 def _splits(store: Store) -> Iterator[str]:
     """Where a fault of Consul's servers has parted them from ours, or will."""
     for what, index in store.splits.items():
-        yield f"servers of Consul differ since index {index}: {what}. {REMEDY}"
+        yield f"the Consul servers have diverged since index {index}: {what}. {REMEDY}"
     for check in store.tables.checks.rows.values():
         row = store.tables.services.get(service_key(check.node, check.service_id)) if check.service_id else None
         if row and (check.service_name, check.service_tags or ()) != (row.service.service, row.service.tags or ()):
             yield (
-                f"check {check.check_id} of node {check.node} has the former name or tags of its instance, "
-                "which a server of Consul changes when it loads a snapshot: register the check again"
+                f"check {check.check_id} of node {check.node} has the former name or tags of its instance, which a "
+                "Consul server changes when it loads a snapshot: register the check again"
             )
             break
     if node := next((node for node in store.tables.nodes.rows.values() if node.locality is not None), None):
         yield (
-            f"node {node.node} has a Locality, which a server of Consul leaves out of its snapshots and so loses "
-            "when it loads one: save snapshots at a pyconsul server"
+            f"node {node.node} has a Locality, which a Consul server omits from its snapshots and therefore loses "
+            "when it loads one: save snapshots on a pyconsul server"
         )
     if enabled_at(store.tables, GATEWAY_VIRTUAL_IPS):
         for link in store.tables.gateway_services.lookup("service", WILDCARD.encode()):
             if link.gateway_kind == TERMINATING_GATEWAY:
                 yield (
-                    f"gateway {link.gateway.name} has a wildcard: what that covers at a server of Consul depends on "
-                    "the order of writes, and so may its virtual IPs"
+                    f"gateway {link.gateway.name} has a wildcard: "
+                    "on a Consul server, what it covers depends on the order of writes, and so may its virtual IPs"
                 )
                 break

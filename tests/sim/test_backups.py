@@ -67,7 +67,7 @@ def test_a_failing_disk_is_named_and_costs_no_backup_and_no_room_of_raft():
 
         disk.fail("write", errno.EIO, prefix=FOLDER, count=1000)
         await asyncio.sleep(45)
-        assert "seconds old, and saving one fails" in (await findings(site, node))["backup-failing"]
+        assert "seconds old, and backups are failing" in (await findings(site, node))["backup-failing"]
         disk.clear_faults()
         disk.free_bytes = RESERVE_BYTES_MAX
         await asyncio.sleep(65)

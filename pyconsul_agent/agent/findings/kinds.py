@@ -28,11 +28,12 @@ class Kind(Record):
 
 
 _NEW_CERTIFICATE = Kind("Give the agent a new certificate and reload it.")
-_NEW_CA = Kind("Make a new CA, give every agent its file and a certificate of it, and reload them.")
+_NEW_CA = Kind("Create a new CA, give every agent the CA file and a certificate signed by it, and reload the agents.")
 _ROTATE = Kind("Rotate the CA with `connect ca set-config`, or repair the provider that renews its intermediate.")
 _NEW_CREDENTIALS = Kind(
-    "Give its holder new files from `cluster credentials -renew`, or run `cluster retire` for it.",
-    public="Files of `cluster credentials` have ended, or will soon; `cluster credentials -list` names them.",
+    "Issue new credentials with `cluster credentials -renew`, or retire their holder with `cluster retire`.",
+    public="Credentials issued by `cluster credentials` have expired or will expire soon. "
+    "Run `cluster credentials -list` to see which.",
 )
 _CHECK_CLOCK = Kind("Correct the machine's clock, or wait until the certificate is valid.")
 _REJOIN = Kind(
@@ -57,7 +58,7 @@ KINDS: Mapping[str, Kind] = {
     "takeover-contested": Kind(
         "Both clusters accept writes. To keep the restored one, stop the earlier servers, run `cluster takeover`, and "
         "start them one at a time.",
-        public="The cluster from before the restore is running too; `troubleshoot` on the restored server says where.",
+        public="The cluster from before the restore is running too; `troubleshoot` on the restored server shows where.",
     ),
     "takeover-unconfirmed": Kind(
         "If the earlier servers are lost, run `cluster takeover` on the restored server. If they may be running, stop "
@@ -68,29 +69,38 @@ KINDS: Mapping[str, Kind] = {
     "certificate-expired": _NEW_CERTIFICATE,
     "certificate-not-yet-valid": _CHECK_CLOCK,
     "certificate-unfit": _NEW_CERTIFICATE,
-    "certificate-refused": Kind("Give both agents valid certificates of a CA that both trust, and reload them."),
+    "certificate-refused": Kind("Give both agents valid certificates from a CA that both trust, and reload them."),
     "gossip-key-wrong": Kind("Give that agent the cluster's `encrypt` key, remove its serf/*.keyring, and restart it."),
-    "name-taken": Kind("Give one of the two another name with -node."),
+    "name-taken": Kind("Rename one of the two nodes with -node."),
     "join-failed": Kind("Check the join address, the datacenter, and that port 8301 is open for TCP and UDP."),
     "stray-server": _REJOIN,
     "foreign-log": _REJOIN,
     "several-leaders": Kind(
-        "Stop the server that began a cluster of its own (-bootstrap, bootstrap_expect = 1), and compare the others' "
-        "data with your last snapshot. Start it again without that setting and with an empty data directory.",
+        "Stop the server that bootstrapped a cluster of its own (-bootstrap, bootstrap_expect = 1), and compare the "
+        "others' data with your last snapshot. Start it again without that setting and with an empty data directory.",
         HANDOVER_S,
     ),
-    "server-as-client": Kind("Set `server = true` and restart it. If it is to stay a client, remove that folder."),
-    "packet-loss": Kind("Check the network and the load of both machines; the one that most agents name is at fault."),
+    "server-as-client": Kind(
+        "Set `server = true` and restart it. If it should remain a client, remove that directory."
+    ),
+    "packet-loss": Kind(
+        "Check the network and the load on both machines. The machine that most agents report is the likely cause."
+    ),
     "server-silent": Kind("Start that server, or read its log and check that ports 8300 and 8301 are open."),
     "server-missing": Kind(
-        "Read that server's log and start it, or replace it; `force-leave -prune` forgets one that is gone for good."
+        "Read that server's log and start it, or replace it. "
+        "If it is permanently gone, remove it with `force-leave -prune`."
     ),
-    "link-broken": Kind("Open port 8300 between these machines in both directions, and check their TLS.", HOLD_S),
+    "link-broken": Kind(
+        "Open port 8300 between these machines in both directions, and check their TLS settings.", HOLD_S
+    ),
     "server-lagging": Kind("Check that server's disk, load and network.", HOLD_S),
-    "servers-unreachable": Kind("Check that port 8300 of the servers is open, and that all agents agree on TLS."),
+    "servers-unreachable": Kind(
+        "Check that port 8300 of the servers is open, and that all agents have matching TLS settings."
+    ),
     "no-leader": Kind(
-        "If other agents know a leader, repair this one's connection to it. Otherwise bring a majority of the servers "
-        "back; the recipe for a lost quorum is for servers that are gone for good."
+        "If other agents have a leader, fix this agent's connection to it. Otherwise, bring a majority of the "
+        "servers back. Use quorum recovery only if the servers are permanently lost."
     ),
     "commits-stalled": Kind("Check the servers' disks and the network between them. Stop a server whose disk hangs."),
     "commits-slow": Kind("Check the disks and the load of the servers, and the network between them."),
@@ -98,11 +108,13 @@ KINDS: Mapping[str, Kind] = {
     "token-missing": Kind("Create a token with the node's identity, and set it with `acl set-agent-token agent`."),
     "token-unknown": Kind("Create a new token, and set it with `acl set-agent-token` or in the configuration."),
     "token-too-weak": Kind("Give acl.tokens.agent write access to the node, as its node identity does."),
-    "acl-mismatch": Kind("Give all servers the same acl.enabled and acl.default_policy, and restart those changed."),
+    "acl-mismatch": Kind(
+        "Give all servers the same acl.enabled and acl.default_policy, and restart the servers that you changed."
+    ),
     "registration-refused": Kind(
         "Give its token write access to the node or service, or correct the definition.",
         HOLD_S,
-        "The servers refuse a registration of this agent; `troubleshoot` on its machine names it.",
+        "The servers rejected a registration from this agent. Run `troubleshoot` on its machine for details.",
     ),
     "connect-ca-missing": Kind("Read the leader's log, and repair the CA's provider.", HOLD_S),
     "connect-ca-expired": _ROTATE,
@@ -124,39 +136,45 @@ KINDS: Mapping[str, Kind] = {
         public="It could not restart with its current configuration files. `troubleshoot` on its machine says why.",
     ),
     "journal-unwritable": Kind("Free space on that disk, and check the permissions of raft/history."),
-    "backup-failing": Kind("Free space on that disk, check the folder's permissions, or set backup.path to another."),
-    "backup-overdue": Kind("Repair that server's connection to a leader: it saves no state that may be stale."),
-    "backup-copy-failing": Kind("Check backup.s3, the credentials and the store. Local backups continue meanwhile."),
+    "backup-failing": Kind(
+        "Free space on that disk, check the directory's permissions, or set backup.path to another directory."
+    ),
+    "backup-overdue": Kind("Fix that server's connection to the leader. It does not back up state that may be stale."),
+    "backup-copy-failing": Kind("Check backup.s3, the credentials and the store. Local backups are not affected."),
     "log-set-aside": Kind("Check that disk and the kernel's log. When the server has caught up, delete the directory."),
     "notifications-failing": Kind(
-        "Check the receiver and its URL, then run `notify test`. The messages wait, and are sent when it works.", HOLD_S
+        "Check the receiver and its URL, then run `notify test`. Messages are queued and will be sent once it works.",
+        HOLD_S,
     ),
     "peering-failing": Kind(
-        "Check that the dialer reaches the other cluster's servers. See `peering list` at both.", HOLD_S
+        "Check that the dialing cluster can reach the other cluster's servers. Run `peering list` in both clusters.",
+        HOLD_S,
     ),
     "peering-terminated": Kind("Remove it with `peering delete`. To peer again, generate a new token."),
     "peering-port-closed": Kind("Free that port, or set ports.grpc_tls to another one on every server.", HOLD_S),
-    "peer-unknown": Kind("Compare the name with `peering list`. Correct or remove it, or make that peering.", HOLD_S),
-    "data-set-aside": Kind("Take what you need from it, as the manual's page on restoring says, and delete it."),
+    "peer-unknown": Kind("Compare the name with `peering list`. Correct or remove it, or create that peering.", HOLD_S),
+    "data-set-aside": Kind(
+        "Recover any data that you need from it (see the manual's page on restoring), then delete it."
+    ),
     "client-not-returned": Kind(
-        "Start it, or read its log. If the earlier servers are lost, run `cluster takeover`. If the client is gone for "
-        "good, run `cluster retire` for it.",
+        "Start it, or read its log. If the earlier servers are lost, run `cluster takeover`. "
+        "If the client is permanently gone, run `cluster retire` for it.",
         public="Clients have not returned since a restore or recovery; `troubleshoot` on that server names them.",
     ),
     "trial": Kind("When you have checked the data, stop this agent and delete its data directory."),
-    "no-failure-tolerance": Kind("Restart no server until three or more are healthy voters.", HOLD_S),
+    "no-failure-tolerance": Kind("Do not restart any server until at least three voters are healthy.", HOLD_S),
     "divergence": Kind(
         'See "Mixed servers" in the manual\'s page "Differences from Consul".',
-        public="The servers hold different states, or may come to; `troubleshoot` on the reporting server says why.",
+        public="The servers' data has diverged or may diverge. Run `troubleshoot` on the reporting server for details.",
     ),
     "check-unattended": Kind(
         'Enable `external_checks` on an agent and mark the node with "external-node": "true", or remove the check.',
         HOLD_S,
-        "Nobody runs some external checks; `troubleshoot` on a server names their nodes.",
+        "No agent runs some of the external checks. Run `troubleshoot` on a server to see their nodes.",
     ),
     "proxy-not-served": Kind(
-        "Check Envoy's token and version, and that Connect's CA signs. The agent's log has the details. "
-        "A running Envoy keeps its last configuration, including its intentions.",
+        "Check Envoy's token and version, and that the Connect CA can sign certificates. "
+        "The agent's log has the details. A running Envoy keeps its last configuration, including its intentions.",
         public="A proxy gets no configuration; `troubleshoot` on that machine names it and says why.",
     ),
     "proxy-config-rejected": Kind(
@@ -177,29 +195,31 @@ KINDS: Mapping[str, Kind] = {
     "credentials-expiring": _NEW_CREDENTIALS,
     "agent-failed": Kind("Start that agent, or remove it with `force-leave`."),
     "agent-silent": Kind("Run `troubleshoot` on that machine, and check that port 8301 is open for UDP."),
-    "agent-unobserved": Kind("Read that agent's log, or upgrade it to this release."),
-    "nodes-hidden": Kind("Ask with a token that has node:read on all nodes."),
-    "not-observed": Kind("Ask again in some seconds; if it stays, read the agent's log."),
+    "agent-unobserved": Kind("Check that agent's log directly, or upgrade it to this release."),
+    "nodes-hidden": Kind("Use a token that has node:read on all nodes."),
+    "not-observed": Kind("Try again in a few seconds. If the finding persists, read the agent's log."),
 }
 
 OTHER = Kind("Run `troubleshoot` on that machine.")
 """Of a kind that only a later release knows."""
 
 _RENEWS = (
-    "An enrolled agent renews its certificate by itself: check its clock, that it reaches a server's port 8300, and "
-    "its log. A certificate file of its configuration needs a new one and a reload."
+    "An enrolled agent renews its certificate automatically. Check its clock, its connection to port 8300 of the "
+    "servers, and its log. If the certificate comes from a file in its configuration, replace the file and "
+    "reload the agent."
 )
-_OR_REMOVE = "If it is gone for good, run `cluster retire` for it."
+_OR_REMOVE = "If it is permanently gone, run `cluster retire` for it."
 ENROLLED_ACTIONS: Mapping[str, str] = {
     "certificate-expired": _RENEWS,
     "certificate-expiring": _RENEWS,
     "certificate-refused": _RENEWS,
     "gossip-key-wrong": (
-        "An enrolled agent fetches the key by itself once it reaches a server's port 8300. Stop one that was removed, "
-        "enroll a new one with a join token, and give a Consul agent new files from `cluster credentials -renew`. If "
-        "this server was reinstalled with -init, stop it instead, and enroll it in the existing cluster."
+        "An enrolled agent fetches the key automatically once it reaches a server's port 8300. If the agent was "
+        "removed, stop it. If it is new, enroll it with a join token. Give a Consul agent new files from `cluster "
+        "credentials -renew`. If this server was reinstalled with -init, stop it instead, and enroll it in the "
+        "existing cluster."
     ),
-    "server-silent": f"{KINDS['server-silent'].action} {_OR_REMOVE} One that has lost its disk must enroll again.",
+    "server-silent": f"{KINDS['server-silent'].action} {_OR_REMOVE} A server that has lost its disk must enroll again.",
     "server-missing": f"Read that server's log and start it. {_OR_REMOVE}",
     "agent-failed": f"Start that agent. {_OR_REMOVE}",
 }

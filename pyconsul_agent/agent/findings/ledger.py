@@ -60,7 +60,9 @@ class FindingTracker:
         shown = tuple(each for each in self.findings if each.node in ("", seen.node) or may_read(each.node))
         if len(shown) == len(self.findings) and all(may_read(peer.name) for peer in seen.peers):
             return shown
-        return *shown, _finding(Fault("nodes-hidden", UNKNOWN, "", "The token may not read every node."), seen)
+        return *shown, _finding(
+            Fault("nodes-hidden", UNKNOWN, "", "The token does not have permission to read all nodes."), seen
+        )
 
 
 def _key(fault: Fault) -> Key:

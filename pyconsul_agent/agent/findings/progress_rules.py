@@ -43,13 +43,23 @@ def logs(seen: Observations) -> Iterator[Fault]:
     """
     foreign = seen.server.foreign_servers
     if seen.server.is_stray:
-        summary = "It has the log of another cluster than the one that it has joined, and serves no requests."
+        summary = "Its Raft log belongs to another cluster than the one it joined, so it serves no requests."
         yield Fault("stray-server", CRITICAL, seen.node, summary)
     elif foreign and seen.leaderless:
-        yield Fault("foreign-log", CRITICAL, seen.node, f"Its log is from another cluster than that of {foreign[0]}.")
+        yield Fault(
+            "foreign-log",
+            CRITICAL,
+            seen.node,
+            f"Its Raft log belongs to another cluster, not to the cluster of {foreign[0]}.",
+        )
     else:
         for name in foreign:
-            yield Fault("foreign-log", CRITICAL, name, f"Its log is from another cluster than that of {seen.node}.")
+            yield Fault(
+                "foreign-log",
+                CRITICAL,
+                name,
+                f"Its Raft log belongs to another cluster, not to the cluster of {seen.node}.",
+            )
     for directory in seen.damaged_logs:
         summary = f"Its Raft log was damaged, and was moved to {directory}."
         yield Fault("log-set-aside", WARNING, seen.node, summary, directory)
@@ -106,7 +116,7 @@ def applications(seen: Observations) -> Iterator[Fault]:
         summary = f"It could not restart with its current configuration files ({seen.config_error})."
         yield Fault("config-invalid", WARNING, seen.node, summary)
     if seen.renewal_error:
-        summary = f"No server renews its certificate and keys ({seen.renewal_error})."
+        summary = f"It cannot get its certificate and keys renewed by any server ({seen.renewal_error})."
         yield Fault("renewal-failing", WARNING, seen.node, summary)
 
 
@@ -118,4 +128,4 @@ def proxies(seen: Observations) -> Iterator[Fault]:
             summary = form.format(proxy=each.proxy, evidence=each.evidence)
             yield Fault(kind, WARNING, seen.node, summary, f"{each.proxy}: {each.evidence}")
         if (more := len(faults) - PROXY_FAULTS_MAX) > 0:
-            yield Fault(kind, WARNING, seen.node, f"There are {more} more of this kind; the agent's log has them.")
+            yield Fault(kind, WARNING, seen.node, f"There are {more} more findings of this kind. See the agent's log.")

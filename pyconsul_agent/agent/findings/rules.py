@@ -29,7 +29,7 @@ KEY_ERRORS = (NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED)
 ACL_WORDS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by default"}
 SECOND_CLUSTER = (
     "If this server lost its disk and was started with -init again, it has founded a second cluster. "
-    "Then erase its data, and replace it with a join token of the real cluster."
+    "In that case, erase its data and enroll it with a join token from the original cluster."
 )
 UNKNOWN_CA = "certificate signed by unknown authority"
 TLS_ERRORS = ("x509: ", "tls: ")
@@ -69,7 +69,9 @@ def _calls(seen: Observations) -> Iterator[Fault]:
             return
     if seen.call_errors and not (seen.is_server and seen.leaderless):
         server, error = next(iter(seen.call_errors.items()))
-        yield Fault("servers-unreachable", CRITICAL, seen.node, f"Its calls to servers fail ({server}: {error}).")
+        yield Fault(
+            "servers-unreachable", CRITICAL, seen.node, f"Its RPC calls to the servers are failing ({server}: {error})."
+        )
 
 
 def _key_error(seen: Observations) -> str:
@@ -80,12 +82,19 @@ def _gossip(seen: Observations) -> Iterator[Fault]:
     if seen.name_taken_by:
         yield Fault("name-taken", CRITICAL, seen.node, f"The node at {seen.name_taken_by} has the same name.")
     if reason := _key_error(seen):
-        yield Fault("gossip-key-wrong", CRITICAL, seen.node, f"It lacks the gossip key of those it joins ({reason}).")
+        yield Fault(
+            "gossip-key-wrong",
+            CRITICAL,
+            seen.node,
+            f"Its gossip key does not match that of the agents it is trying to join ({reason}).",
+        )
     elif seen.join_error:
         first = seen.join_error.strip().split("\n\t* ")[:2][-1]
-        yield Fault("join-failed", CRITICAL if seen.leaderless else WARNING, seen.node, f"It cannot join ({first}).")
+        yield Fault(
+            "join-failed", CRITICAL if seen.leaderless else WARNING, seen.node, f"It cannot join the cluster ({first})."
+        )
     for host, reason in seen.wrong_keys.items():
-        summary = f"An agent at {host} tries to reach {seen.node} with another gossip key ({reason})."
+        summary = f"An agent at {host} is trying to reach {seen.node} with a different gossip key ({reason})."
         if seen.is_enrolled and seen.is_server and not seen.peers:
             summary += f" {SECOND_CLUSTER}"
         yield Fault("gossip-key-wrong", WARNING, "", summary, host)
@@ -95,8 +104,8 @@ def _leader(seen: Observations) -> Iterator[Fault]:
     is_alone = not any(peer.status is MemberStatus.ALIVE for peer in seen.peers)
     if seen.is_enrolled and is_alone and UNKNOWN_CA in seen.leaderless:
         summary = (
-            "The servers that it calls have another CA, so they may well have a leader. "
-            "If this lasts, check whether its data directory is from another cluster."
+            "The servers that it contacts use a different CA, so it cannot determine whether they have a leader. "
+            "If this persists, check whether its data directory is from another cluster."
         )
         yield Fault("certificate-refused", CRITICAL, seen.node, summary, "peers")
     if seen.leaderless and not _key_error(seen):  # behind a wrong key the cluster may be well
@@ -109,10 +118,13 @@ def _other_leader(seen: Observations) -> Iterator[Fault]:
         if not (seen.is_server and peer.report and peer.report.leads):
             continue
         if seen.server.leads:
-            summary = f"It leads, and so does {peer.name}: the servers form separate clusters with different data."
+            summary = (
+                f"Both this server and {peer.name} are leaders: "
+                "the servers have formed separate clusters with different data."
+            )
             yield Fault("several-leaders", CRITICAL, seen.node, summary, peer.name)
         elif peer.report.acls and peer.report.acls != seen.acls:
-            summary = f"Its ACLs {ACL_WORDS[seen.acls]}, and those of the leader {peer.name} do not."
+            summary = f"Its ACLs {ACL_WORDS[seen.acls]}, which differs from the leader, {peer.name}."
             yield Fault("acl-mismatch", WARNING, seen.node, summary, peer.name)
 
 
@@ -120,13 +132,13 @@ def _servers(seen: Observations) -> Iterator[Fault]:
     judged = seen.server.judged
     if seen.server.leads and not judged:
         yield Fault(
-            "not-observed", UNKNOWN, seen.node, "It leads, but has not checked the servers recently.", "servers"
+            "not-observed", UNKNOWN, seen.node, "It is the leader, but has not checked the servers recently.", "servers"
         )
     for server in judged:
         if server.silence:
             yield Fault("server-silent", CRITICAL, server.name, f"It does not answer the leader ({server.silence}).")
         elif server.lag:
-            yield Fault("server-lagging", WARNING, server.name, f"It does not keep up with the cluster: {server.lag}.")
+            yield Fault("server-lagging", WARNING, server.name, f"It is lagging behind the cluster: {server.lag}.")
 
 
 def _tolerance(seen: Observations) -> Iterator[Fault]:
@@ -136,12 +148,17 @@ def _tolerance(seen: Observations) -> Iterator[Fault]:
     voters = [each for each in server.judged if each.is_voter]
     healthy, quorum = sum(not (each.silence or each.lag) for each in voters), len(voters) // 2 + 1
     if server.commit_stalled_s:
-        yield Fault("no-failure-tolerance", WARNING, "", "No server can be spared: writes are already stalled.")
+        yield Fault(
+            "no-failure-tolerance",
+            WARNING,
+            "",
+            "The cluster cannot tolerate a server failure: writes are already stalled.",
+        )
     elif healthy <= quorum:
-        summary = f"The next server that fails stops the cluster: healthy voters {healthy}, needed {quorum}."
+        summary = f"One more server failure will stop the cluster: healthy voters {healthy}, needed {quorum}."
         yield Fault("no-failure-tolerance", WARNING, "", summary)
     elif server.failure_tolerance == 0:
-        summary = "The next server that fails can stop the cluster: not all voters can connect to each other."
+        summary = "One more server failure could stop the cluster: not all voters can connect to each other."
         yield Fault("no-failure-tolerance", WARNING, "", summary)
 
 
@@ -173,12 +190,20 @@ def _missing_servers(seen: Observations) -> Iterator[Fault]:
 
 def _tokens(seen: Observations) -> Iterator[Fault]:
     if seen.node_denied and seen.lacks_agent_token:
-        yield Fault("token-missing", CRITICAL, seen.node, "It has no acl.tokens.agent, and may not register its node.")
+        yield Fault(
+            "token-missing",
+            CRITICAL,
+            seen.node,
+            "It has no acl.tokens.agent, so it is not permitted to register its node.",
+        )
     elif seen.coordinate_denied and not seen.node_denied:
-        summary = "Its token may no longer write its node, so the next change of the node or its checks is refused."
+        summary = (
+            "Its token no longer has write access to its node, so the next update of the node or its checks will "
+            "be rejected."
+        )
         yield Fault("token-too-weak", WARNING, seen.node, summary)
     for key in seen.unknown_tokens:
-        yield Fault("token-unknown", CRITICAL, seen.node, f"The servers do not know its {key}.", key)
+        yield Fault("token-unknown", CRITICAL, seen.node, f"The servers do not recognize its {key}.", key)
 
 
 def _registrations(seen: Observations) -> Iterator[Fault]:
@@ -193,7 +218,7 @@ def _registrations(seen: Observations) -> Iterator[Fault]:
         yield Fault("registration-refused", CRITICAL, seen.node, summary, what)
     if not seen.has_synced and not seen.leaderless and not seen.call_errors:
         yield Fault(
-            "not-observed", UNKNOWN, seen.node, "It has not compared its services with the catalog yet.", "sync"
+            "not-observed", UNKNOWN, seen.node, "It has not synchronized its services with the catalog yet.", "sync"
         )
 
 
@@ -204,10 +229,10 @@ def _storage(seen: Observations) -> Iterator[Fault]:
             summary = f"The disk of its data directory has {free // MIB} of {total // MIB} MiB free."
             yield Fault("disk-space", CRITICAL if free < DISK_CRITICAL_BYTES else WARNING, seen.node, summary)
     if seen.unused_raft:
-        summary = f"It runs as a client, but has been a server: it has the folder {seen.unused_raft}."
+        summary = f"It is running as a client, but used to be a server: it has the directory {seen.unused_raft}."
         yield Fault("server-as-client", WARNING, seen.node, summary)
     if seen.server.journal_fails:
-        summary = "Its journal cannot be written, so a restart loses the newest history."
+        summary = "Its journal cannot be written, so a restart would lose the newest history."
         yield Fault("journal-unwritable", WARNING, seen.node, summary)
 
 
@@ -215,14 +240,16 @@ def _backups(seen: Observations) -> Iterator[Fault]:
     age_s, failure = seen.backups.age_s, seen.backups.failure
     newest = "It has no verified backup" if age_s is None else f"Its newest verified backup is {_span(age_s)} old"
     if failure:
-        yield Fault("backup-failing", WARNING, seen.node, f"{newest}, and saving one fails ({failure}).")
+        yield Fault("backup-failing", WARNING, seen.node, f"{newest}, and backups are failing ({failure}).")
     elif seen.backups.is_overdue:
         yield Fault("backup-overdue", WARNING, seen.node, f"{newest}.")
     if seen.backups.copy_problem:
         summary = f"It cannot update its backups in S3 ({seen.backups.copy_problem})."
         yield Fault("backup-copy-failing", WARNING, seen.node, summary)
     if seen.is_trial:
-        yield Fault("trial", WARNING, seen.node, "This is a trial of a restore. It contacts and admits no machine.")
+        yield Fault(
+            "trial", WARNING, seen.node, "This is a trial restore. It does not contact or admit any other machine."
+        )
     for folder in seen.set_aside[:LISTED_MAX]:
         summary = f"Its data from before the restore is in {folder}, and may hold writes that the backup lacked."
         yield Fault("data-set-aside", WARNING, seen.node, summary, folder)
@@ -237,7 +264,10 @@ def _takeover(seen: Observations) -> Iterator[Fault]:
         summary = f"It does not join the restored server at {status.waits_for}, since its own servers may be running."
         yield Fault("takeover-unconfirmed", CRITICAL, seen.node, summary)
     elif status.is_unconfirmed:
-        summary = "It was restored or recovered, and takes over no machine while the earlier servers may be running."
+        summary = (
+            "It was restored or recovered, and will not take over any machine while the previous servers may "
+            "still be running."
+        )
         yield Fault("takeover-unconfirmed", WARNING, seen.node, summary)
     for name in status.absent_clients[:LISTED_MAX]:
         summary = "It is enrolled, but has not joined the cluster since the restore or recovery."
@@ -248,9 +278,11 @@ def _state(seen: Observations) -> Iterator[Fault]:
     if seen.server.lacks_connect_ca:
         yield Fault("connect-ca-missing", CRITICAL, "", "Connect is enabled, but its CA has no root.")
     for line in seen.server.divergence[:LISTED_MAX]:
-        yield Fault("divergence", WARNING, "", f"The servers differ, or may come to: {line}.", line)
+        yield Fault("divergence", WARNING, "", f"The servers' data has diverged or may diverge: {line}.", line)
     for node, why in list(seen.server.unattended.items())[:LISTED_MAX]:
-        yield Fault("check-unattended", WARNING, node, f"Nobody runs its checks, so their status means nothing: {why}.")
+        yield Fault(
+            "check-unattended", WARNING, node, f"No agent runs its checks, so their status is unreliable: {why}."
+        )
 
 
 def _unseen(seen: Observations) -> Iterator[Fault]:
@@ -307,24 +339,24 @@ def _unconfirmed_commits(seen: Observations) -> Iterator[Fault]:
 
 def _of_peer(peer: Peer, observer: str) -> Iterator[Fault]:
     if peer.status is MemberStatus.FAILED and peer.is_server:
-        yield Fault("server-silent", CRITICAL, peer.name, f"Gossip at {observer} holds it for failed.")
+        yield Fault("server-silent", CRITICAL, peer.name, f"{observer} reports this node as failed (gossip).")
     elif peer.status is MemberStatus.FAILED:
-        yield Fault("agent-failed", UNKNOWN, peer.name, f"Gossip at {observer} holds it for failed.")
+        yield Fault("agent-failed", UNKNOWN, peer.name, f"{observer} reports this node as failed (gossip).")
     elif peer.status is not MemberStatus.ALIVE:
         return
     elif not peer.can_report:
-        summary = "It is Consul or an earlier release, which tells no findings."
+        summary = "This node runs Consul or an older pyconsul, so its health cannot be checked."
         yield Fault("agent-unobserved", UNKNOWN, peer.name, summary)
     elif peer.report is None:
-        yield Fault("agent-silent", UNKNOWN, peer.name, f"It does not tell {observer} its findings.")
+        yield Fault("agent-silent", UNKNOWN, peer.name, f"It is not reporting its findings to {observer}.")
     elif peer.report.omitted:
-        summary = f"It has {peer.report.omitted} more findings, which `troubleshoot` on its machine shows."
+        summary = f"It has {peer.report.omitted} more findings. Run `troubleshoot` on its machine to see them."
         yield Fault("not-observed", UNKNOWN, peer.name, summary, "omitted")
     if peer.is_server and not peer.has_probes:
         summary = "It runs an older pyconsul, so its commits, disk writes and links to other servers are not checked."
         yield Fault("agent-unobserved", UNKNOWN, peer.name, summary)
     if peer.lapses >= LAPSES_WARNED:
-        summary = f"Its answers to {observer} have stopped and come back {peer.lapses} times lately."
+        summary = f"Its responses to {observer} have been interrupted {peer.lapses} times recently."
         yield Fault("packet-loss", WARNING, peer.name, summary)
 
 

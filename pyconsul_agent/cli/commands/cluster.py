@@ -33,21 +33,21 @@ SLOW_S = 15.0
 UNKNOWN_TOKEN = "ACL not found"  # noqa: S105  (an error message)
 REMOVAL_REPEATS_MAX = 6
 ADMIN_POLLS_MAX = 40
-OLDER_RELEASE = "this agent or a server runs release 0.3.0, which cannot do this: upgrade it"
+OLDER_RELEASE = "this agent or a server runs release 0.3.0, which does not support this command: upgrade it"
 START_S_MAX = 15.0
 REFUSED_POLLS_MAX = 16
 LATER_ROUTES = ("removal-plan", "retirement")
 STAGES = {
     "shut": "Shutting the machine out",
-    "spread": "Handing out the new secrets",
+    "spread": "Distributing the new secrets",
     "switch": "Switching to the new secrets",
     "drop": "Dropping the old secrets",
 }
 DATA_DIR = Flag(
     "data-dir",
     "string",
-    f"A server's data directory: its {ADMIN_FILE} is used. Without this flag and without a token, "
-    f"{', '.join(DEFAULT_FOLDERS)} are tried for an agent on loopback.",
+    f"A server's data directory, whose {ADMIN_FILE} is used. If neither this flag nor a token is given and the agent "
+    f"is on loopback, the command tries {', '.join(DEFAULT_FOLDERS)}.",
     shown="path",
 )
 
@@ -74,9 +74,9 @@ def ask(context: Context, method: str, name: str, body: Mapping[str, object] | N
     elif answer.status == 404:
         cause = "this agent is not enrolled: its cluster was not founded with `agent -init`"
     elif NO_LEADER in cause:
-        cause += "; `troubleshoot` says why. Repeat this when there is one"
+        cause += "; run `troubleshoot` to see why, and try again when there is a leader"
     elif LEADERSHIP_LOST in cause:
-        cause += "; the change may still take effect. Repeat this to be sure"
+        cause += "; the change may still take effect. Run the command again to be sure"
     raise APIError(cause, answer.status)
 
 
@@ -100,7 +100,7 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
     at_most(arguments, 0)
     making = context.given.keys() & {"ephemeral", "retire-after", "server", "ttl", "uses"}
     if bool(making) + context.on("list") + ("revoke" in context.given) > 1:
-        raise Failure("-list, -revoke and the flags of a new token exclude each other")
+        raise Failure("-list, -revoke and the flags for creating a token are mutually exclusive")
     as_json = wants_json_list(context)
     with failing("Error", APIError):
         if as_json:
@@ -180,7 +180,7 @@ def _id_of(text: str) -> str:
     try:
         return digest_of(parse_join_token(text).secret)[:ID_CHARACTERS]
     except DecodeError as error:
-        raise Failure(f"-revoke takes an ID of -list or a join token; as a token, {error.reason}") from None
+        raise Failure(f"-revoke takes an ID from -list or a join token; as a token, {error.reason}") from None
 
 
 def utc(unix_seconds: int) -> str:
@@ -197,8 +197,8 @@ def span(duration_s: int) -> str:
 def state_of_files(holder: Mapping[str, Any]) -> str:
     """What an operator must know of a holder of credentials."""
     if holder["Current"]:
-        return f"its files are good until {utc(holder['Ends'])}"
-    return "its files have ended, it is cut off until it gets new ones from `cluster credentials -renew`"
+        return f"its credentials are valid until {utc(holder['Ends'])}"
+    return "its credentials have expired; it cannot connect until you renew them with `cluster credentials -renew`"
 
 
 def _table(tokens: Sequence[Mapping[str, Any]]) -> str:
@@ -215,7 +215,7 @@ def _table(tokens: Sequence[Mapping[str, Any]]) -> str:
 def run_remove(context: Context, arguments: Sequence[str]) -> int:
     """Remove a machine, and follow the rotation that this begins."""
     if len(arguments) != 1:
-        return context.misused("The name of one node is needed")
+        return context.misused("Specify exactly one node name")
     with failing("Error", APIError):
         if context.on("dry-run"):
             context.say(_removal_plan(context, arguments[0]))
@@ -225,7 +225,9 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
             return context.complain("Nothing was removed.")
         begun = _begin_removal(context, arguments[0])
     if exposed := begun["ExposedTokens"]:
-        context.say("A server knows every token. Replace these, then run `cluster rotate` for ca and gossip:")
+        context.say(
+            "A server has access to every token. Replace these tokens, then run `cluster rotate` for ca and gossip:"
+        )
         context.say("\n".join(f"  {accessor}  {description}" for accessor, description in exposed.items()))
     if peerings := ", ".join(begun.get("ExposedPeerings") or ()):
         context.say(f"It knew the secrets of these peerings. Generate and establish a new token for each: {peerings}")
@@ -235,12 +237,12 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
         _follow(context, begun)
     except TokenReplaced:
         context.say(
-            f"The removal has replaced the token that this command used: take the new {ADMIN_FILE} from a server."
+            f"The removal has replaced the token that this command used: copy the new {ADMIN_FILE} from a server."
         )
         context.say("The servers finish the rotation within a minute.")
     context.say(f"Removed {arguments[0]}")
     if begun.get("ReplacesBackupKey"):
-        context.say("It knew the backups' key, which is replaced: copy backup.key again, since new backups need it")
+        context.say("It had the backup key, which is now replaced: copy backup.key again, because new backups need it")
     elif begun.get("KnewBackupKey"):
         context.say("Your copy of backup.key stays valid. If the server was stolen, run `cluster rotate backup`")
     return 0
@@ -261,7 +263,7 @@ def _removal_plan(context: Context, name: str) -> str:
     if revoked := plan["RevokedTokens"]:
         effects.append(f"revoke these join tokens: {', '.join(revoked)}")
     if ended := plan["EndedCredentials"]:
-        effects.append(f"invalidate the files of `cluster credentials` for: {', '.join(ended)}")
+        effects.append(f"invalidate the credentials issued by `cluster credentials` for: {', '.join(ended)}")
     lines = [f"Removing {plan['Name']} ({plan['Role']}) will:", *(f"  - {each}" for each in effects)]
     lines.append(f"If it is gone and was not stolen, `cluster retire {plan['Name']}` frees its name without all this.")
     return "\n".join(lines)
@@ -326,15 +328,18 @@ def run_rotate_admin(context: Context, arguments: Sequence[str]) -> int:
 def _follow(context: Context, progress: Any) -> None:
     """Show each stage and the machines that reach it, until there is none. Raises Failure."""
     if ended := [each["Name"] for each in progress["Machines"] if each.get("Ends") and not each["Current"]]:
-        context.say(f"These follow no rotation, and need new files from `cluster credentials`: {', '.join(ended)}")
+        context.say(
+            "These holders are not updated by a rotation, and need new files from `cluster credentials`: "
+            f"{', '.join(ended)}"
+        )
     try:
         while progress["Stage"]:
             progress = _follow_stage(context, progress)
     except KeyboardInterrupt:
-        context.complain("Interrupted. The servers go on by themselves.")
+        context.complain("Interrupted. The servers continue in the background.")
         raise
     for each in progress["Machines"]:
-        state = "up" if each["Alive"] else "away, it catches up when it returns"
+        state = "up" if each["Alive"] else "offline, will catch up when it returns"
         context.say(f"{each['Name']}: {state_of_files(each) if each.get('Ends') else state}")
 
 
@@ -369,21 +374,21 @@ def _next_progress(context: Context, generation: int) -> Any:
             cause = str(error)
             refusals += error.status == 403 and UNKNOWN_TOKEN in cause
             if refusals > REFUSED_POLLS_MAX:
-                raise TokenReplaced(f"The servers go on, but their progress cannot be read: {cause}") from None
+                raise TokenReplaced(f"The servers continue, but their progress cannot be read: {cause}") from None
             continue
         if progress["Generation"] >= generation:
             return progress
-        cause = "they tell of an earlier state"
-    raise Failure(f"The servers go on, but their progress cannot be read: {cause}")
+        cause = "they report an outdated state"
+    raise Failure(f"The servers continue, but their progress cannot be read: {cause}")
 
 
-_GOES_ON = "The servers go on if this command is interrupted; repeated meanwhile, it shows their progress again."
+_GOES_ON = "It is safe to interrupt this command: the servers continue. Run it again to see their progress."
 REMOVE = Command(
     "consul cluster remove [options] NODE",
-    "Removes a stolen machine: invalidates its certificate and tokens, revokes the join token that it came with, and "
-    f"replaces the gossip key. For a server it also replaces the CA, {ADMIN_FILE} and the agents' tokens, and revokes "
-    "all join tokens. For a machine that is just gone, use `cluster retire`. On a terminal it asks for confirmation. "
-    + _GOES_ON,
+    "Removes a stolen machine: invalidates its certificate and tokens, revokes the join token that it enrolled with, "
+    f"and replaces the gossip key. For a server it also replaces the CA, {ADMIN_FILE} and the agents' tokens, and "
+    "revokes all join tokens. For a machine that is just gone, use `cluster retire`. "
+    "On a terminal it asks for confirmation. " + _GOES_ON,
     run_remove,
     (
         DATA_DIR,
@@ -416,18 +421,22 @@ ROTATE_GOSSIP = Command(
 )
 TOKEN = Command(
     "consul cluster token [options]",
-    "Prints a new join token, for `agent -join-token`, alone on standard output.",
+    "Creates a join token for `agent -join-token`, and prints only the token on standard output.",
     run_token,
     (
         DATA_DIR,
-        Flag("ephemeral", "bool", "Make a token for images and autoscaling, whose clients are retired automatically."),
+        Flag(
+            "ephemeral",
+            "bool",
+            "Create a token for machine images and autoscaling. Clients that use it are retired automatically.",
+        ),
         FORMAT,
         Flag("list", "bool", "List the join tokens that have not expired."),
         Flag("retire-after", "duration", "With -ephemeral: how long a machine may be gone before it is retired.", "1h"),
-        Flag("revoke", "string", "Revoke a join token, given by its ID or whole.", shown="id"),
-        Flag("server", "bool", "Make a token for servers, not for clients."),
-        Flag("ttl", "duration", "How long machines can enroll with it.", "24h"),
-        Flag("uses", "uint", "How many machines can enroll with it; 0 is any number."),
+        Flag("revoke", "string", "Revoke a join token, specified by its ID or by the full token.", shown="id"),
+        Flag("server", "bool", "Create a token for servers instead of clients."),
+        Flag("ttl", "duration", "How long the token is valid for enrolling machines.", "24h"),
+        Flag("uses", "uint", "Maximum number of machines that can enroll with the token. 0 means unlimited."),
     ),
     shared_flags=(CONNECTION,),
 )

@@ -21,9 +21,9 @@ def run_rotate_backup(context: Context, arguments: Sequence[str]) -> int:
     at_most(arguments, 0)
     path = context.text("out")
     if not path:
-        return context.misused("-out with the name of a new file is needed")
+        return context.misused("-out is required: specify a new file")
     if os.path.lexists(path):
-        raise Failure(f"{path} exists already: name a new file, and give the old one with -backup-key-file")
+        raise Failure(f"{path} already exists: specify a new file, and pass the old one with -backup-key-file")
     with opening("Error reading -backup-key-file: "), failing("Error reading -backup-key-file", DecodeError):
         given = read_backup_keys(context)
     with failing("Error", APIError):
@@ -39,7 +39,7 @@ def run_rotate_backup(context: Context, arguments: Sequence[str]) -> int:
             f"Error: {error}. The servers may already use the key in {path}: "
             f"repeat the command with -backup-key-file {path} and another -out"
         ) from None
-    context.say(f"Wrote {path}. The servers do not have this key, and new backups open only with it")
+    context.say(f"Wrote {path}. The servers do not have this key, and new backups cannot be opened without it")
     if current["PublicKey"] not in (backup.public_key_of(key).hex() for key in keys):
         context.say("Keep the previous key file too: earlier backups need it")
     return 0
@@ -47,8 +47,8 @@ def run_rotate_backup(context: Context, arguments: Sequence[str]) -> int:
 
 ROTATE_BACKUP = Command(
     "consul cluster rotate backup [options]",
-    "Replaces the key of the backups. The new private key is written only to the file of -out, together with the "
-    "earlier keys that the servers or -backup-key-file have. The servers receive only the public key.",
+    "Replaces the backup key. The new private key is written only to the -out file, together with the earlier keys "
+    "that the servers or -backup-key-file have. The servers receive only the public key.",
     run_rotate_backup,
     (BACKUP_KEY_FILE, DATA_DIR, Flag("out", "string", "The new key file. It must not exist.", shown="path")),
     shared_flags=(CONNECTION,),

@@ -32,7 +32,7 @@ def run_credentials(context: Context, arguments: Sequence[str]) -> int:
         _list_holders(context, as_json=as_json)
         return 0
     if len(arguments) != 1 or not context.text("out"):
-        return context.misused("One name and -out are needed")
+        return context.misused("Specify exactly one name and -out")
     name, role, folder = arguments[0], HTTPS if context.on("https") else CONSUL, Path(context.text("out")).absolute()
     ttl_s = int(seconds(parse_duration(context.text("ttl"))))
     wanted = {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": _request(context, folder)}
@@ -50,8 +50,10 @@ def run_credentials(context: Context, arguments: Sequence[str]) -> int:
         cut = "`cluster rotate ca` and the removal of a server"
     for file, text in files.items():
         save_new(context, str(folder / file), text.encode(), 0o600)
-    context.say(f"{use}\nThe files end at {utc(issued['Ends'])}, and earlier with {cut}.")
-    context.say(f"They do not renew themselves: repeat this command with -renew. `cluster remove {name}` ends them.")
+    context.say(f"{use}\nThe credentials expire at {utc(issued['Ends'])}, or earlier after {cut}.")
+    context.say(
+        f"They are not renewed automatically: run this command again with -renew. `cluster remove {name}` revokes them."
+    )
     return 0
 
 
@@ -80,7 +82,9 @@ def _request(context: Context, folder: Path) -> str:
         pem = issuing.key_pem(key).encode()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if any(each != own or each.read_bytes() != pem for each in folder.iterdir()):
-            raise Failure(f"{folder} is not empty, and nothing is overwritten: give -out a new directory")
+            raise Failure(
+                f"{folder} is not empty, and this command never overwrites files: pass a new directory to -out"
+            )
     if not own.exists():
         save_new(context, str(own), pem, 0o600)
     return issuing.signing_request(key, AUDIENCE + CREDENTIALS_AUDIENCE)
@@ -117,18 +121,29 @@ def _variables(issued: Mapping[str, Any], place: Path) -> str:
 
 CREDENTIALS = Command(
     "consul cluster credentials [options] NAME",
-    "Writes files for what cannot enroll: the CA, a certificate, its key, and for a Consul client agent named NAME a "
-    "configuration with the gossip key and its tokens. They follow no rotation.",
+    "Writes credentials for a program that cannot enroll: the CA, a certificate and its key. For a Consul client "
+    "agent named NAME, it also writes a configuration with the gossip key and the agent's tokens. "
+    "Rotations do not update these files.",
     run_credentials,
     (
         DATA_DIR,
         FORMAT,
-        Flag("https", "bool", "Make files for a remote user of HTTPS, without gossip key and tokens."),
-        Flag("installed", "string", "Directory in which their holder will find the files; unset, -out.", shown="path"),
-        Flag("list", "bool", "List the holders of credentials, and when their files end."),
+        Flag("https", "bool", "Create credentials for a remote HTTPS client, without the gossip key and tokens."),
+        Flag(
+            "installed",
+            "string",
+            "Directory where the files will be installed on the holder's machine. Default: the value of -out.",
+            shown="path",
+        ),
+        Flag("list", "bool", "List the holders of credentials, and when the credentials expire."),
         Flag("out", "string", "Directory for the files. It must be new or empty.", shown="path"),
-        Flag("renew", "string", f"Directory with the earlier files of NAME, whose {KEY} is kept.", shown="path"),
-        Flag("ttl", "duration", "How long the files last, at most until the CA is due for rotation.", "8760h"),
+        Flag("renew", "string", f"Directory with the previous credentials of NAME. Its {KEY} is reused.", shown="path"),
+        Flag(
+            "ttl",
+            "duration",
+            "How long the credentials are valid. They expire no later than the next scheduled CA rotation.",
+            "8760h",
+        ),
     ),
     shared_flags=(CONNECTION,),
     flags_follow=True,

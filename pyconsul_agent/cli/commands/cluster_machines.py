@@ -59,7 +59,7 @@ def _table(machines: Sequence[Mapping[str, Any]]) -> str:
 def run_retire(context: Context, arguments: Sequence[str]) -> int:
     """Retire each named machine. One that is refused does not keep the others from being retired."""
     if not arguments:
-        return context.misused("The name of at least one machine is needed")
+        return context.misused("Specify at least one machine name")
     code = 0
     for name in dict.fromkeys(arguments):
         try:

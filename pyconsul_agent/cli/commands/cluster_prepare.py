@@ -33,11 +33,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     datacenter, domain = context.text("datacenter").lower(), context.text("domain").strip(".")
     ttl_s, now = int(seconds(parse_duration(context.text("ttl")))), int(time.time())
     if not context.text("out"):
-        raise Failure("-out is missing: name the folder for the files")
+        raise Failure("-out is missing: specify the directory for the files")
     if not 0 < ttl_s <= JOIN_TOKEN_TTL_S_MAX:
         raise Failure("-ttl must be between 1s and 87600h")
     if not (DATACENTER.fullmatch(datacenter) and DOMAIN.fullmatch(domain)):
-        raise Failure("-datacenter takes letters, digits, - and _, and -domain also dots")
+        raise Failure("-datacenter may contain only letters, digits, - and _; -domain may also contain dots")
     folder = Path(context.text("out"))
     with opening("Error preparing the cluster: "):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -47,7 +47,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         prepared = _completed(folder, datacenter, domain)
     ends = utc(prepared.ends)
     if not is_new:
-        context.say(f"{folder} is prepared already. Its files {'expire' if now < prepared.ends else 'expired'} {ends}")
+        context.say(f"{folder} is already prepared. Its files {'expire' if now < prepared.ends else 'expired'} {ends}")
         return 0
     names = [f" -{flag} {value}" for flag, value in (("datacenter", datacenter), ("domain", domain))]
     more = "".join(each for each in names if each not in (" -datacenter dc1", " -domain consul"))
@@ -61,7 +61,7 @@ Prepared a cluster. Until {ends}, start each agent with -retry-join for every se
 
 def _completed(folder: Path, datacenter: str, domain: str) -> Prepared:
     """What the folder holds, once it has both tokens. Raises Failure, OSError."""
-    cure = "nothing is overwritten, so choose another folder"
+    cure = "this command never overwrites files, so choose another directory"
     if not (folder / SECRET_FILE).exists():
         raise Failure(f"{folder} has a token but no {SECRET_FILE}: {cure}")
     try:
@@ -89,13 +89,14 @@ def _create(path: Path, data: bytes) -> None:
 
 PREPARE = Command(
     "consul cluster prepare [options]",
-    f"Writes {SECRET_FILE} for `agent -init -init-file`, and {' and '.join(TOKEN_FILES)} for `agent -join-token-file`, "
-    "so that all machines of a new cluster can start at once. It needs no agent. Repeated, it overwrites nothing.",
+    f"Writes {SECRET_FILE} for `agent -init -init-file`, and {' and '.join(TOKEN_FILES)} for `agent "
+    "-join-token-file`, so that all machines of a new cluster can start at once. It needs no agent. "
+    "Running it again does not overwrite any file.",
     run,
     (
         Flag("datacenter", "string", "Datacenter of the cluster.", "dc1"),
         Flag("domain", "string", "Domain of the cluster.", "consul"),
-        Flag("out", "string", "Folder for the files; it is made if it is missing.", shown="path"),
-        Flag("ttl", "duration", "How long the files can found the cluster and enroll machines.", "24h"),
+        Flag("out", "string", "Directory for the files. It is created if it does not exist.", shown="path"),
+        Flag("ttl", "duration", "How long the files are valid for creating the cluster and enrolling machines.", "24h"),
     ),
 )

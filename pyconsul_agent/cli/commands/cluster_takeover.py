@@ -24,7 +24,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     at_most(arguments, 0)
     with failing("Error", APIError):
         ask(context, "POST", "takeover")
-        context.say("The earlier servers count as lost. Their machines now join this cluster.")
+        context.say("The previous servers are now considered lost. The surviving machines will join this cluster.")
         context.out.flush()
         time.sleep(SPREAD_S)
         progress = ask(context, "GET", "machines")

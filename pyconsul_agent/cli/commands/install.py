@@ -46,7 +46,11 @@ QUIET_S = 8.0
 """After so long the command says what it is waiting for."""
 OWN_FLAGS = (
     Flag("dry-run", "bool", "Print what would be done, and change nothing."),
-    Flag("remove", "bool", "Stop the agent and delete its unit. Data, configuration and their user stay."),
+    Flag(
+        "remove",
+        "bool",
+        "Stop the agent and delete its unit. The data, the configuration and the system user are kept.",
+    ),
     Flag("wait", "duration", "How long to wait for the agent and its cluster.", "2m"),
 )
 
@@ -54,14 +58,16 @@ OWN_FLAGS = (
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Install the service, or remove it."""
     if arguments:  # not repeated: a join token may be among them
-        raise Failure("Error: install takes only flags; a join token goes behind -join-token")
+        raise Failure("Error: install takes only flags; pass a join token with -join-token")
     given = {name: value for name, value in context.given.items() if name not in (each.name for each in OWN_FLAGS)}
     if context.on("remove") and given:
-        raise Failure("Error: -remove takes no flags of the agent: leave them out")
+        raise Failure("Error: -remove cannot be combined with agent flags")
     if not context.on("dry-run") and os.geteuid() != 0:
-        raise Failure("Error: install needs root: repeat it with sudo, or see what it would do with -dry-run")
+        raise Failure("Error: install needs root: run it again with sudo, or preview the changes with -dry-run")
     if not systemd.BOOTED.is_dir():
-        raise Failure("Error: systemd does not run this machine: let its init system start `pyconsul agent` instead")
+        raise Failure(
+            "Error: this machine does not use systemd: configure its init system to start `pyconsul agent` instead"
+        )
     earlier = systemd.installed_text()
     if context.on("remove"):
         return _remove(context, is_installed=bool(earlier))
@@ -76,12 +82,15 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     )
     if unit.docker_group:
         context.err.write(
-            f"For Docker's socket the agent gets the group {unit.docker_group}, which is as good as root\n"
+            f"To access the Docker socket, the agent joins the group {unit.docker_group}, which is equivalent to "
+            "root access\n"
         )
     if context.on("dry-run"):
-        context.say(f"Would make what is missing of the user {NAME}, {DATA} and {CONFIG}, and start this unit.")
+        context.say(f"Would create the user {NAME}, {DATA} and {CONFIG} if they are missing, and start this unit.")
         if options.enrolled:
-            context.say(f"The flags and secrets of the first start would be handed over in {HANDED}, and then deleted.")
+            context.say(
+                f"The flags and secrets for the first start would be passed in {HANDED}, which is then deleted."
+            )
         context.out.write(f"\n# {systemd.UNIT_FILE}\n{unit.text()}")
         return 0
     _make_account()
@@ -107,7 +116,9 @@ def _options(context: Context, given: Mapping[str, Value]) -> Options:
         raise Failure(f"Error: the service keeps its data in {DATA}: leave -data-dir out, and mount its disk there")
     is_offered = environ or given.keys() & {"join-token", "join-token-file"}
     if is_offered and is_enrolled and options.enrolled and not _needed_token(options):
-        context.err.write(f"The join token is not used: {DATA} is that of an enrolled {options.enrolled.role}\n")
+        context.err.write(
+            f"The join token is not used: {DATA} already belongs to an enrolled {options.enrolled.role}\n"
+        )
     return options
 
 
@@ -342,7 +353,7 @@ def _awaited(context: Context, options: Options, replaced: str | None) -> Outcom
             cause = systemd.last_complaint(invocation) or f"see `journalctl -u {NAME}`"
             raise Failure(f"Error: the agent is not ready after {context.text('wait')} (-wait): {cause}")
         if waited_s >= QUIET_S and not has_spoken:
-            cause = "`troubleshoot` still finds a fault" if outcome else systemd.last_complaint(invocation)
+            cause = "`troubleshoot` still reports a problem" if outcome else systemd.last_complaint(invocation)
             context.err.write(f"Waiting up to {context.text('wait')}: {cause or 'the agent is starting'}\n")
             has_spoken = True
         time.sleep(PAUSE_S)
@@ -377,10 +388,10 @@ def _remove(context: Context, *, is_installed: bool) -> int:
         context.say(f"Nothing to remove: there is no {systemd.UNIT_FILE}")
     elif context.on("dry-run"):
         kept = f"{DATA}, {CONFIG} and the user {NAME}"
-        context.say(f"Would stop the agent and delete {systemd.UNIT_FILE}. {kept} would stay.")
+        context.say(f"Would stop the agent and delete {systemd.UNIT_FILE}. {kept} would be kept.")
     else:
         _delete_unit()
-        context.say(f"Removed the service. {DATA}, {CONFIG} and the user {NAME} stay.")
+        context.say(f"Removed the service. {DATA}, {CONFIG} and the user {NAME} were kept.")
         if (DATA / IDENTITY_FILE).exists():
             context.say("The machine stays enrolled until `pyconsul cluster retire NODE` is run on another server.")
     return 0
@@ -388,9 +399,10 @@ def _remove(context: Context, *, is_installed: bool) -> int:
 
 INSTALL = Command(
     "consul install [options] [options of agent]",
-    "Makes the agent a service of systemd, starts it, and waits until `troubleshoot` is content. It takes the flags of "
-    f"`agent`, such as -init, or -retry-join with -join-token. The user is {NAME}, the data is in {DATA}, and "
-    f"{CONFIG} is read. Repeating it is safe; with other flags it restarts the agent. It needs root.",
+    "Installs the agent as a systemd service, starts it, and waits until `troubleshoot` reports no problems. It "
+    "accepts the flags of `agent`, such as -init, or -retry-join with -join-token. The service runs as the user "
+    f"{NAME}, stores its data in {DATA}, and reads its configuration from {CONFIG}. It is safe to run again; "
+    "if the flags changed, it restarts the agent. It needs root.",
     run,
     (*OWN_FLAGS, *(replace(flag, hidden=True) for flag in agent.FLAGS)),
 )

@@ -51,13 +51,13 @@ def report(context: Context, options: Options, outcome: Outcome, *, has_founded:
     """Say what has become of the service; the exit code. Raises Failure."""
     if outcome.is_broken or outcome.seen is None:
         tell(context, outcome)
-        return context.complain("The service is installed and keeps running, but `troubleshoot` is not content")
+        return context.complain("The service is installed and keeps running, but `troubleshoot` reports problems")
     if not has_founded:
         alive = sum(state == ALIVE for state in outcome.seen.members.values())
         role = "server" if options.server else "client"
         context.say(f"{options.node_name} is running as a {role} of {options.datacenter}, a cluster of {alive}.")
         if context.given.get("init"):
-            context.say("The cluster exists already. `sudo pyconsul cluster token` prints a token for another machine.")
+            context.say("The cluster already exists. `sudo pyconsul cluster token` prints a token for another machine.")
         return 0
     tokens = {role: _join_token(context, options, role) for role in ("server", "client")}
     context.say(
@@ -80,7 +80,9 @@ def _join_token(context: Context, options: Options, role: str) -> str:
         except APIError as error:
             cause = str(error)
         time.sleep(PAUSE_S)
-    raise Failure(f"Error: the service runs, but made no join token; try `pyconsul cluster token`: {cause}")
+    raise Failure(
+        f"Error: the service is running, but no join token could be created; try `pyconsul cluster token`: {cause}"
+    )
 
 
 def _join_flags(options: Options) -> Iterator[str]:

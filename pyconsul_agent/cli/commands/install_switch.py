@@ -31,7 +31,7 @@ def switch(context: Context, program: Sequence[str], environ: Mapping[str, str])
     """Make `program` the service's release, and return the exit code. Raises Failure and OSError."""
     earlier = systemd.installed_unit()
     if earlier is None:
-        raise Failure("Error: this machine has no service: `pyconsul install` makes one")
+        raise Failure("Error: this machine has no service: run `pyconsul install` to create one")
     options = _validated(context, earlier.flags)
     install.require_runnable(program)
     unit = dataclasses.replace(earlier, program=tuple(program), pinned_flags=())
@@ -59,11 +59,11 @@ def switch(context: Context, program: Sequence[str], environ: Mapping[str, str])
 
     context.say(f"Switched from {releases.version_of(earlier.program)} to {releases.version_of(program)}.")
     if outcome is None:
-        context.say(f"The service was not running: `systemctl start {systemd.NAME}` starts it.")
+        context.say(f"The service was not running. Start it with `systemctl start {systemd.NAME}`.")
         return 0
     code = report(context, options, outcome, has_founded=False)
     if code and not context.on("rollback"):
-        context.complain(f"To return to the earlier release: sudo {systemd.NAME} upgrade -rollback")
+        context.complain(f"To return to the previous release: sudo {systemd.NAME} upgrade -rollback")
     return code
 
 

@@ -23,7 +23,7 @@ PIECE_BYTES = 64 * 1024
 NAMES_SHOWN = 8
 OF_FLAGS = {"data_dir": "/opt/consul"}
 """Keys that an agent needs and often gets on its command line, which this check does not see."""
-UNKNOWN = "Not shown by a snapshot, so check these yourself:"
+UNKNOWN = "A snapshot does not show the following, so check them yourself:"
 STOPS = 2
 """The exit code when something would stop working; 1 means that the check could not be made."""
 
@@ -35,12 +35,12 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
     try:
         store = _read(context)
     except APIError as error:
-        return context.complain(f"Error fetching a snapshot (it takes a management token): {error}")
+        return context.complain(f"Error fetching a snapshot (this requires a management token): {error}")
     except (DecodeError, OSError) as error:
         return context.complain(f"Error reading snapshot: {error}")
     found, refusals, notes = unsupported_features(store), [], []
     if not paths:
-        notes.append("No configuration files were named, so none were checked.")
+        notes.append("No configuration files were specified, so none were checked.")
     else:
         try:
             options, notes = judged(context, paths, context.text("config-format"), **OF_FLAGS)
@@ -49,7 +49,9 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
             refusals.append(f"the agent would not start with this configuration: {error}")
     stops = [_line(what, names) for what, names in found.items()] + refusals
     if enabled_at(store.tables, VIRTUAL_IPS):
-        notes.append('The servers are later than Consul 1.10: set present_version = "1.16.4" (or "1.22" after 1.21).')
+        notes.append(
+            'The servers run a Consul version newer than 1.10: set present_version = "1.16.4" (or "1.22" after 1.21).'
+        )
     if context.wants_json():
         context.say_json({"WouldStop": stops, "Unknown": list(unknowns(store)), "Notes": notes})
         return STOPS if stops else 0
@@ -91,14 +93,14 @@ def _printable(line: str) -> str:
 
 CHECK = Command(
     "consul migrate check [options] [FILE_OR_DIRECTORY...]",
-    "Lists what would stop working if this agent replaced a cluster of Consul. It reads a snapshot, from the running "
-    "cluster or from a file, and the configuration files of one agent. Nothing is changed. The exit code is 0 if "
-    "nothing is found, 2 if something is, and 1 if the check fails.",
+    "Lists what would stop working if this agent replaced a Consul cluster. It reads a snapshot, from the running "
+    "cluster or from a file, and the configuration files of one agent. Nothing is changed. "
+    "The exit code is 0 if nothing is found, 2 if something is, and 1 if the check fails.",
     run_check,
     (
-        Flag("config-format", "string", "Format of all files: hcl or json. Unset, by their names."),
+        Flag("config-format", "string", "Format of all files: hcl or json. Default: detected from each file name."),
         FORMAT,
-        Flag("snapshot", "string", "Read this snapshot file instead of asking the cluster.", shown="path"),
+        Flag("snapshot", "string", "Read this snapshot file instead of fetching one from the cluster.", shown="path"),
     ),
     shared_flags=(CONNECTION, SERVERS),
 )

@@ -36,7 +36,7 @@ def as_owner_of(path: str) -> Iterator[None]:
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Show the survivors, ask, write. Exit code 0 when every one of them has its order."""
     if not arguments:
-        return context.complain("Missing DATA_DIR argument: the data directory of each server that is left")
+        return context.complain("Missing DATA_DIR argument: the data directory of each surviving server")
     env = context.make_env()
     assert isinstance(env, Env)
     others = context.pairs("peer")
@@ -53,9 +53,13 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         for name, address in best.voters.items()
         if name not in others and all(name != one.node_id for one in survivors)
     ]
-    context.say(f"\nGiven up: {', '.join(lost) or 'nobody'}. What only they held is lost; they must never start again")
-    context.say("with their old data. Start the servers that are left after this, in any order. None leads before all")
-    context.say("of them run; then the one with the most data does. To go on without one, run this again without it.")
+    context.say(
+        f"\nGiven up: {', '.join(lost) or 'nobody'}. Data that only they held is lost; they must never start again"
+    )
+    context.say(
+        "with their old data. Afterwards, start the surviving servers in any order. Once all of them are running,"
+    )
+    context.say("the one with the most data becomes the leader. To continue without one, run this again and omit it.")
     if not context.on("yes") and not _agreed(context):
         return context.complain("Nothing was changed")
     servers = {**{one.node_id: one.address for one in survivors}, **others}
@@ -106,12 +110,15 @@ def _objection(survivors: Sequence[Survivor], best: Survivor, others: Mapping[st
     """Return why this must not be done, or None if it may."""
     names = [one.node_id for one in survivors]
     if len(set(names)) < len(names):
-        return "Two of these directories have one node ID: one is a copy. Name the one that ran last"
+        return "Two of these directories have the same node ID, so one is a copy. Specify only the one that ran last"
     if strangers := [one.data_dir for one in survivors if not one.address]:
-        return f"Never a voter, or removed since: {', '.join(strangers)}. Leave it out; it can join as a new server"
+        return (
+            f"These servers were never voters, or have been removed: {', '.join(strangers)}. Omit them; "
+            "they can join as new servers"
+        )
     for name, address in others.items():
         if all(name not in one.voters for one in survivors):
-            return f"-peer {name} is no voter that these directories know. They know: {', '.join(best.voters)}"
+            return f"-peer {name} is not a voter according to these directories. Known voters: {', '.join(best.voters)}"
         if not _is_address(address):
             return f'-peer {name}: "{address}" is not of the form IP:port'
     present = {*names, *others} & best.voters.keys()
@@ -129,21 +136,22 @@ def _is_address(text: str) -> bool:
 
 
 def _agreed(context: Context) -> bool:
-    context.out.write('Type "yes" to go on: ')
+    context.out.write('Type "yes" to continue: ')
     context.out.flush()
     return context.stdin.readline().decode("utf-8", "replace").strip().lower() == "yes"
 
 
 RECOVER = Command(
     "consul operator recover [options] DATA_DIR...",
-    "Goes on with the servers that are left when a quorum is lost for good. Stop them all, name the data directory of "
-    "each, and look who has the most data. After a yes they form a cluster of their own once all of them run. For "
-    "those on other hosts give -peer, and run the same there.",
+    "Recovers the cluster from the surviving servers after quorum is permanently lost. Stop all of them and pass "
+    "each one's data directory. The command shows which has the most data and asks for confirmation. The servers "
+    "form a new cluster once all of them are running. For survivors on other hosts, use -peer and run the same "
+    "command there.",
     run,
     (
         Flag(
-            "peer", "pairs", "Another server that is left: its node ID, = and its IP:port. May be given several times."
+            "peer", "pairs", "A surviving server on another host, as NODE_ID=IP:port. Can be specified multiple times."
         ),
-        Flag("yes", "bool", "Do not ask."),
+        Flag("yes", "bool", "Do not ask for confirmation."),
     ),
 )

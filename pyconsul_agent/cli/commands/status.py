@@ -77,7 +77,7 @@ def _lines(shown: Row) -> Iterator[str]:
     if shown["Leader"]:
         yield f"Leader: {printable(shown['Leader'])}"
     else:
-        yield "This agent knows no leader, so the health may be outdated."
+        yield "This agent has no leader, so the health information may be outdated."
     if shown["CatalogError"]:
         yield f"The health of services is unknown: {printable(shown['CatalogError'])}"
     else:

@@ -49,8 +49,8 @@ ASK_ELSEWHERE = "Its applications are refused too. Run `troubleshoot` on another
 ID_CONFLICT = "has conflicting node ID"
 OTHER_PORTS = {"8300": "RPC", "8500": "HTTP", "8501": "HTTPS", "8600": "DNS"}
 ACL_ADVICE = (
-    "give a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
-    "on the agent's machine -data-dir needs none, and works without servers"
+    "use a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
+    "on the agent's machine, -data-dir needs no token and works without servers"
 )
 
 
@@ -101,12 +101,12 @@ def faults_of(seen: Seen) -> list[str]:
         return [f"its leader and the catalog could not be checked, because of a rate limit: {seen.rate_limited}"]
     # ACLs hide members without a word. Every agent knows itself, and a client that has a leader knows a server.
     if seen.has_acls and (seen.name not in seen.members or (seen.leader and not others and not seen.is_server)):
-        return ["the token does not show the members: it needs node:read on all nodes"]
+        return ["the token cannot list the members: it needs node:read on all nodes"]
     if not others and not (seen.is_server and seen.leader):
         faults += _alone(seen)
     if not seen.leader:
         faults += _twins(seen, is_alone=not others)
-        unknown = "the servers do not say why" if seen.is_server else "run this command on a server to see why"
+        unknown = "the servers report no reason" if seen.is_server else "run this command on a server to see why"
         if not any(each["Severity"] == CRITICAL and each["Node"] in ("", seen.name) for each in seen.findings or ()):
             faults.append(f"there is no leader: {ERROR_CLASS.sub('', seen.reason) or unknown}")
         return faults
@@ -117,14 +117,19 @@ def faults_of(seen: Seen) -> list[str]:
     if seen.is_refused:
         return [f"its leader is {seen.leader}, but the servers do not know the token: the catalog was not checked"]
     if not seen.catalog and not seen.has_acls and not seen.is_server:
-        return ["the catalog shows no node at all: do the servers have ACLs on? This agent has them off (acl.enabled)"]
+        return [
+            "the catalog shows no nodes: check whether ACLs are enabled on the servers. "
+            "They are disabled on this agent (acl.enabled)"
+        ]
     recorded = seen.catalog.get(seen.name)
     if recorded is None:
         faults.append(f"the catalog has no node {seen.name} yet")
     elif recorded and recorded != seen.node_id:
-        faults.append(f"another node is called {seen.name} (ID {recorded}): give one of them another name with -node")
+        faults.append(f"another node is called {seen.name} (ID {recorded}): rename one of them with -node")
     elif seen.health == "critical":
-        faults.append("the other members do not reach this one: is port 8301 open for UDP and TCP, both ways?")
+        faults.append(
+            "the other members cannot reach this agent: is port 8301 open for UDP and TCP, in both directions?"
+        )
     if missing := [name for name in others if name not in seen.catalog]:
         faults.append(f"the catalog does not have {', '.join(missing)} yet")
     if seen.is_follower and not others and len(seen.catalog) > 1:
@@ -135,12 +140,15 @@ def faults_of(seen: Seen) -> list[str]:
 def _alone(seen: Seen) -> list[str]:
     """Why it knows no other member."""
     if not seen.dialled:
-        return ["it knows no other member and was not told of any: start it with -retry-join=<address of a member>"]
-    faults = [f"it was told to join {address}: {wrong}" for address, wrong in seen.dialled.items() if wrong]
+        return ["it knows no other member and has no join address: start it with -retry-join=<address of a member>"]
+    faults = [f"it is configured to join {address}: {wrong}" for address, wrong in seen.dialled.items() if wrong]
     if len(faults) < len(seen.dialled):
         answering = ", ".join(address for address, wrong in seen.dialled.items() if not wrong)
-        why = _one_line(seen.join_error) or "is it the same gossip key and datacenter, and not this agent itself?"
-        faults.append(f"{answering} answers, but takes it for no member: {why}")
+        why = (
+            _one_line(seen.join_error)
+            or "check that it uses the same gossip key and datacenter, and that the address is not this agent's own"
+        )
+        faults.append(f"{answering} responds, but does not accept this agent as a member: {why}")
     faults += [
         f"{address} has the usual port of {use}: members join at 8301 (ports.serf_lan)"
         for address in seen.dialled
@@ -153,9 +161,9 @@ def _twins(seen: Seen, *, is_alone: bool) -> list[str]:
     """Another node with its name or ID keeps a server out of raft, while gossip shows it other members."""
     faults = []
     if seen.name_taken_by:
-        faults.append(f"the node at {seen.name_taken_by} is called {seen.name} too: give one another name with -node")
+        faults.append(f"the node at {seen.name_taken_by} is also named {seen.name}: rename one of them with -node")
     if not is_alone and ID_CONFLICT in seen.join_error:
-        faults.append(f"is a data directory a copy of another's? {_one_line(seen.join_error)}")
+        faults.append(f"was one data directory copied from another? {_one_line(seen.join_error)}")
     return faults
 
 
@@ -252,7 +260,7 @@ def dial_member(address: str, port: int) -> str:
     except socket.gaierror:
         return "no such host"
     except TimeoutError:
-        return f"no answer from port {given}: is the host up, and is a firewall between?"
+        return f"no answer from port {given}: is the host up, and is a firewall blocking the port?"
     except (OSError, ValueError) as error:
         return f"port {given}: {getattr(error, 'strerror', None) or error}".lower()
     return ""
@@ -307,7 +315,7 @@ def examine(apis: Iterable[API], dial: Callable[[str, int], str]) -> Outcome:
 def _findings_of(seen: Seen) -> Sequence[Mapping[str, str]]:
     if seen.findings is not None:
         return seen.findings
-    summary = "It tells no findings, so certificates, tokens, clocks and disks were not checked."
+    summary = "It does not report findings, so certificates, tokens, clocks and disks were not checked."
     unknown = _finding("agent-unobserved", UNKNOWN, seen.name, summary, "Read its log, or upgrade it to this release.")
     return [unknown, *(_finding("divergence", WARNING, "", line) for line in seen.divergence)]
 
@@ -367,7 +375,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if arguments:
         return context.complain("Too many arguments (expected 0)")
     if (form := context.text("format")) not in ("pretty", "json"):
-        return context.complain(f"Invalid format {form!r}: it is pretty or json")
+        return context.complain(f"Invalid format {form!r}: must be pretty or json")
     problems: list[str] = []
     outcome = _awaited(
         lambda: (
@@ -390,34 +398,35 @@ def _silent(error: APIError) -> str:
             "Find the program that holds the connections, or raise limits.http_max_conns_per_client"
         )
     if error.status:
-        return f"the agent refuses to tell about itself: {error}"
+        return f"the agent refused to report its status: {error}"
     if UNVERIFIED in str(error):
         return (
-            f"something answers, but its certificate is not accepted: {error}. "
+            f"a server responded, but its certificate is not accepted: {error}. "
             "Check the CA (-ca-file, CONSUL_CACERT) and the expected name (-tls-server-name)"
         )
     if any(ending in str(error) for ending in CONNECTION_ENDED):
         return (
-            f"something listens, but closes the connection: {error}. An agent does that when it has too many open "
-            "files, or too many HTTPS connections from this address. Read its log, or run `troubleshoot` on another "
-            "machine"
+            f"the port is open, but the server closed the connection: {error}. An agent does that when it has too "
+            "many open files, or too many HTTPS connections from this address. "
+            "Read its log, or run `troubleshoot` on another machine"
         )
     return (
-        f"no agent answers: {error}. Does it run, and does it listen there (client_addr, -http-addr)? "
-        "If it has stopped by itself, the line `fatal error` of its log says why"
+        f"no agent answers: {error}. Check that the agent is running and listening on that address (client_addr, "
+        "-http-addr). If it exited unexpectedly, look for `fatal error` in its log"
     )
 
 
 TROUBLESHOOT = Command(
     "consul troubleshoot [options]",
-    "Tells what is wrong with the agent and its cluster, where, since when and what to do, and each agent's release. "
-    "The exit code is 1 if something is broken; what will break or could not be observed is printed and leaves it 0. "
-    "It also asks the agent's DNS for the agent itself. Run it on the agent's host.",
+    "Reports problems with the agent and its cluster: where each one is, when it started, and how to fix it. Also "
+    "shows each agent's release, and looks up the agent in its own DNS. The exit code is 1 if something is broken. "
+    "Warnings and things that could not be checked are printed, but the exit code stays 0. "
+    "Run it on the agent's host.",
     run,
     (
         DATA_DIR,
         Flag("format", "string", "Output format: pretty or json.", "pretty"),
-        Flag("wait", "duration", "How long to wait until nothing is broken.", "0"),
+        Flag("wait", "duration", "How long to wait for all critical problems to clear.", "0"),
     ),
     shared_flags=(CONNECTION,),
 )

@@ -22,17 +22,17 @@ FOREIGN_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV")
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Upgrade this machine, or roll it back."""
     if os.geteuid() != 0:
-        raise Failure("Error: upgrade needs root: repeat it with sudo")
+        raise Failure("Error: upgrade needs root: run it again with sudo")
     with failing("Error", OSError):
         if context.text("switch-to"):  # the caller holds the lock
             return _switch(context, releases.program_of(Path(context.text("switch-to"))))
         if context.on("rollback"):
             if arguments or context.several("with"):
-                raise Failure("Error: -rollback takes no source and no -with")
+                raise Failure("Error: -rollback cannot be combined with a source or -with")
             with releases.locked():
                 return _roll_back(context)
         if len(arguments) != 1:
-            return context.misused("One source is needed, or -rollback")
+            return context.misused("Specify exactly one source, or -rollback")
         requirements = [_local(arguments[0]), *context.several("with")]
         with releases.locked():
             return _upgrade(context, requirements)
@@ -44,7 +44,7 @@ def _local(source: str) -> str:
     if os.path.exists(source):
         return os.path.abspath(source)
     if not os.path.exists(path):
-        raise Failure(f"Error: {path} does not exist: name a checkout, a wheel or a source archive")
+        raise Failure(f"Error: {path} does not exist: specify a checkout, a wheel or a source archive")
     return f"{os.path.abspath(path)}{bracket}{extras}"
 
 
@@ -80,8 +80,10 @@ def _activate(context: Context, release: Path, active: Path | None) -> int:
     if systemd.installed_unit() is None:
         releases.link_commands(release, active)
         if releases.linked() != release:
-            raise Failure(f"Error: {releases.COMMAND} belongs to another installation: remove that one, and repeat")
-        context.say(f"Installed {releases.version_of(program)}. `sudo pyconsul install` makes it a service.")
+            raise Failure(
+                f"Error: {releases.COMMAND} belongs to another installation: remove that installation and try again"
+            )
+        context.say(f"Installed {releases.version_of(program)}. Run `sudo pyconsul install` to set it up as a service.")
         return 0
     if not releases.has_upgrade_command(program, _environ(context)):
         return _switch(context, program)
@@ -110,15 +112,19 @@ def _switch(context: Context, program: Sequence[str]) -> int:
 
 UPGRADE = Command(
     "consul upgrade [options] SOURCE",
-    f"Installs a checkout, wheel or source archive below {releases.RELEASES}, and restarts the service of `install` "
-    "with it. The agent does not leave its cluster, and a server waits until the others have a quorum without it. "
-    "If the new release does not start, the earlier one is restored. It needs root.",
+    f"Installs a checkout, wheel or source archive under {releases.RELEASES}, and restarts the service created by "
+    "`install`. The agent does not leave its cluster, and a server waits until the others have a quorum without it. "
+    "If the new release does not start, the previous one is restored. It needs root.",
     run,
     (
-        Flag("force", "bool", "Switch a server even if the others have no quorum without it, or 0.3.0 is unsafe."),
-        Flag("rollback", "bool", "Return to the release before the last upgrade. It takes no SOURCE."),
+        Flag(
+            "force",
+            "bool",
+            "Upgrade a server even if the others would lose quorum, or if switching to 0.3.0 is unsafe.",
+        ),
+        Flag("rollback", "bool", "Return to the release from before the last upgrade. Cannot be combined with SOURCE."),
         Flag("wait", "duration", "How long to wait for the cluster, before the restart and again after it.", "2m"),
-        Flag("with", "strings", "Another package for pip to install. May be given several times."),
+        Flag("with", "strings", "An additional package for pip to install. Can be specified multiple times."),
         Flag("switch-to", "string", "", hidden=True),
     ),
     flags_follow=True,

@@ -107,7 +107,7 @@ def test_a_stalled_cluster_is_not_said_to_stop_at_the_next_failure():
 @pytest.mark.parametrize(("peers", "is_warned"), [((), True), ((heard("b"),), False)])
 def test_a_lone_enrolled_server_that_strangers_call_may_be_a_wiped_founder(peers, is_warned):
     ledger = judged(**leading(A), is_enrolled=True, peers=peers, wrong_keys={"10.0.0.2": NO_KEY_FITS})
-    assert ledger.findings[0].summary.endswith("a join token of the real cluster.") == is_warned
+    assert ledger.findings[0].summary.endswith("a join token from the original cluster.") == is_warned
 
 
 def test_a_finding_keeps_its_beginning_and_a_moment_of_lag_is_none():

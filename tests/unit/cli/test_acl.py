@@ -185,7 +185,7 @@ def test_troubleshoot_names_missing_rights_and_does_not_blame_the_cluster(agent)
     assert run("troubleshoot", blind) == (
         1,
         "",
-        "the token does not show the members: it needs node:read on all nodes\n",
+        "the token cannot list the members: it needs node:read on all nodes\n",
     )
     code, out, err = run("troubleshoot")
     assert (code, out.partition(",")[0]) == (0, "one is in a cluster of 1")

@@ -68,7 +68,7 @@ def test_a_new_token_waits_for_a_first_server_that_is_starting(run):
 def test_a_removal_that_replaces_the_commands_own_token_succeeds(run):
     refusals = [Reply(403, 0, b"ACL not found")] * (cluster.REFUSED_POLLS_MAX + 1)
     code, out, errors, _ = run("remove", ["-token=old", "b"], progress(2, "shut", "a"), *refusals)
-    assert (code, errors) == (0, "") and "take the new admin.token" in out and out.endswith("Removed b\n")
+    assert (code, errors) == (0, "") and "copy the new admin.token" in out and out.endswith("Removed b\n")
 
 
 def test_a_takeover_waits_for_the_clients_and_names_the_lost_servers(run, monkeypatch):
@@ -174,10 +174,10 @@ def test_a_removal_lists_exposed_tokens_and_outlasts_the_change_of_the_admin_tok
     assert out.splitlines()[1:] == [
         "  id  mine",
         "==> Shutting the machine out",
-        "==> Handing out the new secrets",
+        "==> Distributing the new secrets",
         "    a",
         "a: up",
-        "b: away, it catches up when it returns",
+        "b: offline, will catch up when it returns",
         "Removed c",
     ]
 
@@ -208,7 +208,7 @@ def test_credentials_are_for_their_owner_alone_and_say_when_they_end(run, tmp_pa
     modes = {each.name: each.stat().st_mode & 0o777 for each in (tmp_path / "x").iterdir()}
     assert (code, modes) == (0, dict.fromkeys(("ca.pem", "cert.pem", "key.pem", file), 0o600))
     assert "/etc/x/key.pem" in contents(tmp_path / "x")[file]
-    assert "end at 1970-01-02T00:00:00Z, and earlier with `cluster rotate" in out and "-secret" not in out
+    assert "expire at 1970-01-02T00:00:00Z, or earlier after `cluster rotate" in out and "-secret" not in out
     assert "PRIVATE" not in str(asked)
 
 
@@ -229,10 +229,10 @@ def test_credentials_overwrite_nothing_and_keep_their_key_over_a_failure_and_a_r
 def test_a_rotation_and_the_list_name_the_credentials_that_have_ended(run):
     begun, done = ({"Generation": 2, "Stage": stage, "Machines": HOLDERS} for stage in ("spread", ""))
     assert run("rotate gossip", [], begun, done)[1].splitlines() == [
-        "These follow no rotation, and need new files from `cluster credentials`: real",
-        "==> Handing out the new secrets",
-        "ann: its files are good until 1970-01-02T00:00:00Z",
-        "real: its files have ended, it is cut off until it gets new ones from `cluster credentials -renew`",
+        "These holders are not updated by a rotation, and need new files from `cluster credentials`: real",
+        "==> Distributing the new secrets",
+        "ann: its credentials are valid until 1970-01-02T00:00:00Z",
+        "real: its credentials have expired; it cannot connect until you renew them with `cluster credentials -renew`",
         "Rotated the gossip key",
     ]
     assert "real  consul  its files have ended" in run("credentials", ["-list"], done)[1]
@@ -269,7 +269,7 @@ def test_a_stage_that_lasts_says_once_what_it_waits_for(run):
 
 def test_an_interrupted_rotation_says_that_it_goes_on(run):
     code, _, err, _ = run("rotate ca", [], progress(2, "spread", ""), KeyboardInterrupt())
-    assert (code, err) == (130, "Interrupted. The servers go on by themselves.\n")
+    assert (code, err) == (130, "Interrupted. The servers continue in the background.\n")
 
 
 @pytest.mark.parametrize(
@@ -298,4 +298,4 @@ def test_a_change_that_hangs_or_loses_its_leader_says_that_it_may_take_effect(ru
 
     code, _, errors, _ = run("rotate admin", [], late_failure)
     assert code == 1 and "may take effect later, even if you interrupt" in errors
-    assert errors.endswith("the change may still take effect. Repeat this to be sure\n")
+    assert errors.endswith("the change may still take effect. Run the command again to be sure\n")

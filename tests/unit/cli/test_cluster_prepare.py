@@ -21,7 +21,7 @@ def test_the_files_are_private_and_a_second_run_only_adds_what_is_missing(tmp_pa
     assert main(["cluster", "prepare", "-out", str(folder)]) == 0
     assert contents(folder) == first
     said = capsys.readouterr().out
-    assert "is prepared already" in said
+    assert "is already prepared" in said
     assert "PYC1-" not in said
 
 
@@ -31,7 +31,7 @@ def test_the_files_are_private_and_a_second_run_only_adds_what_is_missing(tmp_pa
         ("init.secret", [], "is damaged"),
         ("server.token", [], "does not belong to init.secret"),
         ("other", ["-datacenter=dc2"], "is prepared for -datacenter dc1"),
-        ("other", ["-datacenter=a b"], "-datacenter takes"),
+        ("other", ["-datacenter=a b"], "-datacenter may contain only"),
         ("other", ["-ttl=0s"], "-ttl must be"),
         ("other", ["-out="], "-out is missing"),
     ],

@@ -145,7 +145,7 @@ def test_json_output_is_one_document(agent, line):
     assert run(agent, *words[:at], "-format=yaml", *words[at:]) == (
         1,
         "",
-        "Invalid format 'yaml': it is pretty or json\n",
+        "Invalid format 'yaml': must be pretty or json\n",
     )
 
 

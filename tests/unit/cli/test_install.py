@@ -146,10 +146,10 @@ def test_a_cluster_that_is_broken_is_not_called_running(system):
 @pytest.mark.parametrize(
     ("words", "cause"),
     [
-        ([TOKEN], "behind -join-token"),
+        ([TOKEN], "pass a join token with -join-token"),
         ([f"-join-token={TOKEN[:-3]}"], "the join token is not valid"),
         (["-init", "-data-dir=/nowhere"], "leave -data-dir out"),
-        (["-remove"], "no flags of the agent"),
+        (["-remove"], "cannot be combined with agent flags"),
     ],
 )
 def test_bad_flags_change_nothing(system, words, cause):
@@ -159,7 +159,7 @@ def test_bad_flags_change_nothing(system, words, cause):
 
 def test_a_machine_without_systemd_is_named(system, monkeypatch, tmp_path):
     monkeypatch.setattr(systemd, "BOOTED", tmp_path / "none")
-    assert "systemd does not run" in refusal("-init")
+    assert "does not use systemd" in refusal("-init")
 
 
 def test_a_program_that_the_service_cannot_run_is_refused(system, monkeypatch):

@@ -136,7 +136,9 @@ def test_a_copied_directory_is_refused(tmp_path):
     paths = [server(tmp_path / name, 1, term=3, index=9) for name in ("a", "b")]
     code, _, err = recover("-yes", *paths)
     assert code == 1
-    assert err == "Two of these directories have one node ID: one is a copy. Name the one that ran last\n"
+    assert (
+        err == "Two of these directories have the same node ID, so one is a copy. Specify only the one that ran last\n"
+    )
 
 
 def test_what_is_no_servers_directory_or_in_use_is_refused(tmp_path):
@@ -156,7 +158,10 @@ def test_what_is_no_servers_directory_or_in_use_is_refused(tmp_path):
 @pytest.mark.parametrize(
     ("peer", "text"),
     [
-        ("s2=10.0.0.2:8300", f"-peer s2 is no voter that these directories know. They know: {IDS[0]}, {IDS[1]}"),
+        (
+            "s2=10.0.0.2:8300",
+            f"-peer s2 is not a voter according to these directories. Known voters: {IDS[0]}, {IDS[1]}",
+        ),
         (f"{IDS[1]}=10.0.0.2", '"10.0.0.2" is not of the form IP:port'),
     ],
 )

@@ -35,11 +35,11 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ({"is_server": True, "members": {"a": 1}, "catalog": {"a": "1"}}, []),
         ({"leader": "", "reason": "no quorum"}, ["there is no leader: no quorum"]),
         ({"leader": "", "reason": "missing: s (DialRefused: dial tcp: refused)"}, [r"s \(dial tcp: refused\)"]),
-        (ALONE, ["knows no other member and was not told of any", "no leader: No known Consul servers"]),
+        (ALONE, ["knows no other member and has no join address", "no leader: No known Consul servers"]),
         ({**ALONE, "dialled": {"s1": "no such host"}}, ["told to join s1: no such host", "no leader"]),
         (
             {**ALONE, "dialled": {"s1": ""}, "join_error": "no installed keys could decrypt the message"},
-            ["s1 answers, but takes it for no member: no installed keys could decrypt", "no leader"],
+            ["s1 responds, but does not accept this agent as a member: no installed keys could decrypt", "no leader"],
         ),
         ({"catalog": {"s": "2"}}, ["the catalog has no node a yet"]),
         ({"catalog": {"a": "9", "s": "2"}}, [r"another node is called a \(ID 9\)"]),
@@ -50,7 +50,7 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
             {**ALONE, "dialled": {"s:8500": ""}, "join_error": "2 errors occurred:\n\t* a: EOF\n\t* b: EOF\n\n"},
             [r"no member: a: EOF; b: EOF\Z", "s:8500 has the usual port of HTTP", "no leader"],
         ),
-        ({"catalog": {}}, ["do the servers have ACLs on"]),
+        ({"catalog": {}}, ["whether ACLs are enabled on the servers"]),
         ({"leader": ""}, ["no leader: run this command on a server"]),
         ({"leader": "", "name_taken_by": "10.0.0.9:8301"}, ["the node at 10.0.0.9:8301 is called a too", "no leader"]),
         (
@@ -58,7 +58,7 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
             [r"a copy of another's\? Member 'b' has conflicting node ID '1' with this\Z", "no leader"],
         ),
         ({"leader": "", "join_error": "connection refused"}, ["no leader"]),
-        ({"health": "critical"}, ["do not reach this one"]),
+        ({"health": "critical"}, ["cannot reach this agent"]),
         ({"members": {"a": 1, "s": 1, "t": 1}}, ["the catalog does not have t yet"]),
     ],
 )
@@ -201,8 +201,8 @@ def test_an_agent_that_is_alone_is_told_what_to_do():
     code, out, err, _ = ask(["troubleshoot"], agent(answers))
     assert (code, out) == (1, "")
     assert err.splitlines()[-2:] == [
-        "it knows no other member and was not told of any: start it with -retry-join=<address of a member>",
-        "there is no leader: the servers do not say why",
+        "it knows no other member and has no join address: start it with -retry-join=<address of a member>",
+        "there is no leader: the servers report no reason",
     ]
 
 
@@ -210,8 +210,8 @@ def test_no_agent_at_all():
     code, _, err, _ = ask(["troubleshoot", f"-http-addr={CLOSED}"])
     assert code == 1
     assert err.startswith("no agent answers: ")
-    assert "connection refused. Does it run" in err
-    assert "`fatal error` of its log" in err
+    assert "connection refused. Check that the agent is running" in err
+    assert "`fatal error` in its log" in err
 
 
 def test_a_certificate_of_another_authority_is_not_taken_for_a_stopped_agent(tmp_path):
@@ -226,7 +226,7 @@ def test_a_certificate_of_another_authority_is_not_taken_for_a_stopped_agent(tmp
             pool.submit(listener.accept)
             code, _, err, _ = ask(["troubleshoot", f"-http-addr={address}", f"-ca-file={tmp_path / 'other.pem'}"])
     assert code == 1
-    assert err.startswith("something answers, but its certificate is not accepted: ")
+    assert err.startswith("a server responded, but its certificate is not accepted: ")
     assert "unknown authority. Check the CA" in err
 
 
@@ -271,8 +271,8 @@ def test_an_agent_that_wants_a_token():
     code, _, err, _ = ask(["troubleshoot"], lambda *_: (403, b"Permission denied"))
     assert code == 1
     refusal, advice = err.splitlines()
-    assert refusal == "the agent refuses to tell about itself: Unexpected response code: 403 (Permission denied)"
-    assert advice.startswith("give a token with agent:read and node:read")
+    assert refusal == "the agent refused to report its status: Unexpected response code: 403 (Permission denied)"
+    assert advice.startswith("use a token with agent:read and node:read")
 
 
 def test_the_agents_dns_is_asked_for_the_agent_itself():

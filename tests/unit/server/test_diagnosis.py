@@ -47,7 +47,7 @@ def test_with_a_leader_there_is_nothing_to_explain():
 
 def test_a_recovery_names_the_survivor_that_it_waits_for_although_a_majority_runs():
     text = reason(raft_of("1", "2", "3"), [info("1"), info("2")], recovering=True)
-    assert text.startswith("the recovery waits for every survivor")
+    assert text.startswith("the recovery is waiting for every surviving server")
     assert "missing are 10.0.0.3:8300 (unknown)." in text
 
 
@@ -61,7 +61,7 @@ def test_expected_servers_that_are_not_there_are_counted_and_the_known_ones_name
 
 def test_server_that_expects_another_number_is_named():
     text = reason(found=[info("1", expect=3), info("2", expect=5)], expect=3)
-    assert text == "-bootstrap-expect is 3 here, but another number on 2"
+    assert text == "-bootstrap-expect is 3 here, but has a different value on 2"
 
 
 def test_server_in_bootstrap_mode_is_named():
@@ -105,7 +105,7 @@ def test_voters_that_gossip_does_not_know_are_missing_though_nobody_dialed_them(
 
 def test_one_absent_voter_of_three_is_no_reason():
     found = [info("1"), info("2"), info("3", FAILED)]
-    assert reason(raft_of("1", "2", "3"), found) == "a quorum of voters can be reached: an election is due"
+    assert reason(raft_of("1", "2", "3"), found) == "a quorum of voters can be reached: an election should start soon"
 
 
 def test_refused_votes_are_told_with_their_terms():

@@ -227,8 +227,8 @@ def test_a_command_that_consul_applies_otherwise_is_named_beside_it_until_a_rest
     state = with_misspelled_check(Follower())
     assert findings(state) == ()
     state.apply(*SPLITS[what])
-    remedy = "Save and restore a snapshot while a pyconsul server leads"
-    assert findings(state) == (f"servers of Consul differ since index 103: {what}. {remedy}",)
+    remedy = "Save and restore a snapshot while a pyconsul server is the leader"
+    assert findings(state) == (f"the Consul servers have diverged since index 103: {what}. {remedy}",)
     assert findings(state, ()) == ()
     state.fsm.restore([written(state.fsm)])()
     assert findings(state) == ()
@@ -272,7 +272,7 @@ def test_the_locality_of_a_node_is_named_beside_a_server_of_consul():
     state = Follower()
     state.apply(CommandType.REGISTER, {"Node": "n", "Address": "10.0.0.1", "Locality": {"Region": "r"}})
     [line] = findings(state)
-    assert line.startswith("node n has a Locality, which a server of Consul leaves out of its snapshots")
+    assert line.startswith("node n has a Locality, which a Consul server omits from its snapshots")
     assert findings(state, servers=()) == ()
 
 
