@@ -62,7 +62,7 @@ def test_a_real_client_agent_is_a_member_until_a_rotation_and_again_with_renewed
     cluster(server, "credentials", "real", "-out", str(tmp_path / "first"))
     real = member(tmp_path / "first")
     for subject in ("gossip", "ca"):
-        assert "real: its files have ended" in cluster(server, f"rotate {subject}")
+        assert "real: its credentials have expired" in cluster(server, f"rotate {subject}")
     real.kill()
     cluster(server, "credentials", "real", f"-renew={tmp_path / 'first'}", f"-out={tmp_path / 'second'}")
     real = member(tmp_path / "second")

@@ -67,11 +67,11 @@ class CertificateInspector:
             if left_s <= 0:
                 yield True, "the certificate of this agent has expired", pairs
             elif certificate.begins > self._wall_ns() / 1e9:
-                yield True, "the certificate of this agent is not valid yet: is the clock right?", pairs
+                yield True, "this agent's certificate is not valid yet: check the clock", pairs
             elif left_s < self._warned_s(certificate):
                 yield False, "the certificate of this agent expires soon", {"days": int(left_s / DAY_S), **pairs}
             if material and (names := _forbidden(material)):
-                message = "the name constraints of its CA forbid names in the certificate of this agent"
+                message = "the CA's name constraints forbid names in this agent's certificate"
                 yield True, message, {"names": ", ".join(names), **pairs}
         if self._server_name and now.rpc_certificate:
             yield from self._as_server(self._read[now.rpc_certificate])
@@ -110,10 +110,14 @@ class CertificateInspector:
 
     def _as_server(self, certificate: Certificate) -> Iterator[Finding]:
         if not any(covers(name, self._server_name) for name in certificate.names):
-            message = "the certificate of this server has not the name that others expect with verify_server_hostname"
+            message = "this server's certificate lacks the name that other agents expect with verify_server_hostname"
             yield False, message, {"expected": self._server_name, "names": ", ".join(certificate.names) or "none"}
         if not (certificate.for_servers and certificate.for_clients):
-            yield False, "the certificate of this server must be for servers and for clients, it is not", {}
+            yield (
+                False,
+                "this server's certificate must be valid for both server and client authentication, but is not",
+                {},
+            )
 
 
 class OwnCertificates(CertificateInspector):

@@ -384,7 +384,10 @@ class Agent:
 
     async def _stop_if_copy(self) -> None:
         twin = await self.delegate.wait_for_twin()
-        text = f"Member {twin} has this agent's node ID '{self.node_id}': is this data directory a copy of another's?"
+        text = (
+            f"Member {twin} has this agent's node ID '{self.node_id}': "
+            "is this data directory a copy of another agent's?"
+        )
         if self._enrollment is not None:
             self._enrollment.stop_as_copy(text, self._fatal)
         elif self._env.environ.get(CLEAN_STOP) == "1":
@@ -396,7 +399,9 @@ class Agent:
         try:
             await join_once(self.delegate.join_lan, addresses, self._log, pool="lan")
         except JoinFailed as error:
-            self._log.info("Nobody to join where the configuration says, looking for known servers", error=str(error))
+            self._log.info(
+                "No member found at the configured join addresses, looking for known servers", error=str(error)
+            )
 
     async def _retry_join(self, retry: Callable[[], Awaitable[None]]) -> None:
         try:

@@ -17,9 +17,9 @@ async def refuse_living_servers(census: Census, name: str) -> None:
     """Raise ConfigError if `-retry-join` names a running server, since `-init` would found a second cluster."""
     if servers := (await census.take([], with_seeds=True)).foreign:
         raise ConfigError(
-            f"-init: a cluster exists already, with a server at {servers[0]}: to join it, give a join token in place "
-            f"of -init (first run `cluster retire {name}` there if this machine was reinstalled); to found another "
-            "cluster, leave that server out of -retry-join"
+            f"-init: a cluster already exists, with a server at {servers[0]}: to join it, use a join token instead of "
+            f"-init (first run `cluster retire {name}` there if this machine was reinstalled); "
+            "to create another cluster, remove that server from -retry-join"
         )
 
 
@@ -40,6 +40,6 @@ async def give_way(identity_store: IdentityStore, census: Census, fatal: Callabl
 def founded_already(server: str, name: str) -> str:
     """Why a server does not found a prepared cluster, and the cure."""
     return (
-        f"the cluster of this init.secret exists already, with a server at {server}: run `cluster retire {name}` "
-        "there, and start this machine with an empty data directory and a new join token in place of -init"
+        f"the cluster for this init.secret already exists, with a server at {server}: run `cluster retire {name}` "
+        "there, and start this machine with an empty data directory and a new join token instead of -init"
     )

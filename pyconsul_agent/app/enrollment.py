@@ -67,7 +67,7 @@ class Enrollment:
         enrolled_as = (identity.name, trust.datacenter, trust.domain)
         if enrolled_as != (options.node_name, options.datacenter, options.domain.strip(".")):
             flags = "-node={} -datacenter={} -domain={}".format(*enrolled_as)
-            raise ConfigError(f"this machine is enrolled with {flags}: leave these settings out, or enroll it again")
+            raise ConfigError(f"this machine is enrolled with {flags}: remove these settings, or enroll it again")
         self._options = options
         self._env = env
         self._log = log.named("enrollment")

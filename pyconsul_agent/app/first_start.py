@@ -44,7 +44,9 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
         return
     token = parse_join_token(options.enrolled.join_token) if options.enrolled.join_token else None
     if not NODE_NAME.fullmatch(options.node_name):
-        raise ConfigError("an enrolled node's name has up to 128 letters, digits, dots, - and _: choose one with -node")
+        raise ConfigError(
+            "an enrolled node's name must have at most 128 letters, digits, dots, - and _: choose one with -node"
+        )
     if token is not None and not (options.retry_join or options.start_join):
         raise ConfigError("a join token needs -retry-join with the address of a server")
     unlock = lock_data_dir(env.files, options.data_dir)
@@ -65,7 +67,9 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
             reenrollment.keep_token(env.files, options.data_dir, identity, options.enrolled.join_token)
             write_identity(env.files, path, identity)
         except OSError as error:
-            raise ConfigError(f"cannot store the enrollment: {reason_of(error)}; mend that and start again") from None
+            raise ConfigError(
+                f"cannot save the enrollment: {reason_of(error)}; fix this and restart the agent"
+            ) from None
     finally:
         unlock()
     if identity.is_trial:
@@ -102,7 +106,7 @@ def _report_unused_token(options: Options, env: Env, log: Log) -> None:
     if mismatch := _token_mismatch(options.enrolled.unused_token, env.files, options.data_dir):
         log.warn(f"The join token is not used: {mismatch}")
     else:
-        log.info("The join token is not used: this machine is enrolled already")
+        log.info("The join token is not used: this machine is already enrolled")
 
 
 def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
@@ -135,10 +139,15 @@ def _begin_anew(data_dir: str, env: Env, log: Log) -> None:
     try:
         folder = restore.set_aside(env.files, data_dir)
     except OSError as error:
-        raise ConfigError(f"cannot join the restored cluster: {reason_of(error)}; mend that and start again") from None
+        raise ConfigError(
+            f"cannot join the restored cluster: {reason_of(error)}; fix this and restart the agent"
+        ) from None
     finally:
         unlock()
-    log.warn("Joining the restored cluster. Writes after its backup are only in the data set aside", folder=folder)
+    log.warn(
+        "Joining the restored cluster. Writes made after its backup exist only in the data that was set aside",
+        folder=folder,
+    )
 
 
 def exchange_of(options: Options, env: Env, key: issuing.Key) -> Exchange:
@@ -166,7 +175,7 @@ async def _founded_as_prepared(
     try:
         prepared = read_prepared(env.files.read(path, bytes_max=FILE_BYTES_MAX))
     except OSError as error:
-        raise ConfigError(f"-init-file: open {reason_of(error)}; `cluster prepare` makes the file") from None
+        raise ConfigError(f"-init-file: open {reason_of(error)}; `cluster prepare` creates the file") from None
     except DecodeError as error:
         raise ConfigError(f"-init-file: {path} {error.reason}: copy it again") from None
     if (prepared.datacenter, prepared.domain) != (options.datacenter, options.domain.strip(".")):
@@ -176,11 +185,11 @@ async def _founded_as_prepared(
     await refuse_living_servers(census, options.node_name)
     if prepared.ends <= env.clock.wall_ns() // 10**9:
         raise ConfigError(
-            f"{path} has expired by this machine's clock: if its cluster exists, enroll with a new join token in "
-            "place of -init; for a new cluster run `cluster prepare` with another folder"
+            f"{path} has expired according to this machine's clock: if its cluster exists, enroll with a new join "
+            "token instead of -init; for a new cluster run `cluster prepare` with another directory"
         )
     if not (options.retry_join or options.start_join):
-        log.warn("Without -retry-join, this server cannot tell whether the cluster of -init-file exists already")
+        log.warn("Without -retry-join, this server cannot tell whether the cluster of -init-file already exists")
     plain = _founded(options, env, key)
     grant = replace(plain.grant, trust=with_prepared_ca(plain.grant.trust, prepared))
     return replace(plain, grant=grant, join_tokens=token_rows(prepared))
@@ -230,7 +239,9 @@ async def _attempt(
             if reply.grant is None:
                 raise ConfigError(f"cannot enroll: {reply.refusal}")
             if reply.grant.role != token.role:
-                raise ConfigError(f"cannot enroll as a {token.role}: the cluster knows this machine as the other role")
+                raise ConfigError(
+                    f"cannot enroll as a {token.role}: this machine is already enrolled with the other role"
+                )
             return Identity(name=name, grant=reply.grant, servers=(endpoint(host, port),))
     return None
 

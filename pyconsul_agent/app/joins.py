@@ -60,7 +60,7 @@ class Joins:
 def missing_servers(options: Options) -> str:
     """Why no agent starts with these options and no further flags, where Consul asks nobody for ever; else empty."""
     if options.auto_encrypt.tls and not (options.retry_join or options.start_join):
-        return "auto_encrypt.tls needs retry_join or -retry-join: these servers are asked for a certificate"
+        return "auto_encrypt.tls needs retry_join or -retry-join: the agent requests its certificate from those servers"
     return ""
 
 
@@ -69,7 +69,7 @@ def cloud_warnings(options: Options) -> list[str]:
     for key in ("start_join", "start_join_wan"):
         if any(map(is_cloud, getattr(options, key))):
             raise ConfigError(
-                f"{key} takes no provider= or exec=: cloud auto-join is for {key.replace('start', 'retry')}"
+                f"{key} does not accept provider= or exec=: cloud auto-join is for {key.replace('start', 'retry')}"
             )
     return [f"{key}: {doubt}" for key in ("retry_join", "retry_join_wan") for doubt in _doubts(options, key)]
 

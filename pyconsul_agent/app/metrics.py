@@ -117,7 +117,7 @@ class Metrics:
         for pause_ns in facts.gc_pauses_ns:
             registry.sample("runtime.gc_pause_ns", pause_ns)
         if self._was_full:
-            self._log.warn("too many open files, further clients are refused")
+            self._log.warn("too many open files, refusing new clients")
             self._was_full = False
         registry.gauge("version", 1, version=self._version, pre_release="")
         self._lag_s = 0.0

@@ -71,7 +71,7 @@ def _of_folders(options: Options, files: Files) -> Iterator[str]:
         paths += [(f"addresses.{name}", each.removeprefix("unix://")) for each in used if each.startswith("unix://")]
     for key, path in paths:
         if (folder := posixpath.dirname(path)) and not files.is_dir(folder):
-            yield f"{key}: there is no folder {folder}: {NO_START}"
+            yield f"{key}: there is no directory {folder}: {NO_START}"
 
 
 def _of_certificates(options: Options, env: Env) -> list[str]:

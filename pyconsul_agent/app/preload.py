@@ -74,7 +74,7 @@ async def preload(options: Options, log: Log) -> None:
             importlib.import_module(name)
             await sleep(0)
     except Exception as error:  # the edge of a task
-        log.error("Cannot load a part of this program: restart the agent", error=f"{type(error).__name__}: {error}")
+        log.error("Cannot load part of the program: restart the agent", error=f"{type(error).__name__}: {error}")
     else:
         log.debug("The whole program is loaded")
 

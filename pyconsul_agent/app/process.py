@@ -99,7 +99,7 @@ async def _main(options: Options, env: Env, reread: Reread | None) -> int:
             try:
                 options = reread() if reread else options
             except ConfigError as error:
-                _warn(f"Starting again with the earlier configuration, since the present one is wrong: {error}\n")
+                _warn(f"Restarting with the previous configuration, because the current one is invalid: {error}\n")
         return code
     with tempfile.TemporaryDirectory(prefix="pyconsul-dev-", dir=_scratch_parent()) as scratch:
         return await _run(options, env, scratch, reread)
@@ -212,8 +212,8 @@ def _warnings(options: Options, log: Any, wall_ns: int) -> None:
         log.warn(text)
     if not options.acl.enabled:
         log.info(
-            "ACLs are off: whoever reaches this agent's ports may read and change all keys, services and members. "
-            "`agent -init` founds a secured cluster"
+            "ACLs are off: anyone who can reach this agent's ports can read and change all keys, services and "
+            "members. `agent -init` creates a secure cluster"
         )
 
 

@@ -46,7 +46,7 @@ async def examine(env: Env, data_dir: str, log: Log) -> Survivor:
     """Read a stopped server's data directory. Raises ConfigError, StorageError."""
     files, directory = env.files, f"{data_dir}/raft"
     if not files.exists(f"{directory}/{LOG_FILE}") or not files.exists(f"{data_dir}/node-id"):
-        raise ConfigError(f"{data_dir} is no data directory of a server")
+        raise ConfigError(f"{data_dir} is not a server's data directory")
     unlock = lock_data_dir(files, data_dir)
     storage = SqliteRaftStorage(directory, blocking=env.blocking.worker("raft log"), wall_ns=env.clock.wall_ns, log=log)
     try:

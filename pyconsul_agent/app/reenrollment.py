@@ -71,7 +71,7 @@ async def enroll_again(
         if reply.grant is None:
             raise ConfigError(_failure(options, reply.refusal))
         if options.server and reply.grant.role != SERVER:
-            raise ConfigError(_failure(options, "a server runs release 0.3.0, which cannot do this: upgrade it"))
+            raise ConfigError(_failure(options, "a server runs release 0.3.0, which does not support this: upgrade it"))
         identity = replace(identity, grant=reply.grant)
         files.write_atomic(f"{data_dir}/{KEY_FILE}", issuing.key_pem(key).encode())
         keep_token(files, data_dir, identity, token)

@@ -92,7 +92,7 @@ class Reloader:
 
     async def _reload(self) -> None:
         if self._reread is None:
-            raise ConfigError("this agent has no configuration to read again")
+            raise ConfigError("this agent has no configuration to reload")
         fresh = await self._blocking(self._reread)
         with locating(fresh.origins):
             definitions = examine(self._registry, Definitions(fresh.services, fresh.checks))

@@ -72,7 +72,9 @@ async def restored(
     now_ms, public = env.clock.wall_ns() // 10**6, key.public_key()
     now = now_ms // 1000
     if now < certificates.start_of(saved.trust.authorities[0].certificate):
-        raise ConfigError("-restore: by this machine's clock the archive's cluster is not founded yet: set the clock")
+        raise ConfigError(
+            "-restore: this machine's clock is earlier than the creation of the archive's cluster: correct the clock"
+        )
     others = {each: node.address for each, node in saved.nodes.items() if each != name}
     awaited = Awaited(until=now + AWAITED_S, names=tuple(others), hosts=tuple(others.values()))
     if asked.is_trial:
@@ -93,7 +95,7 @@ async def restored(
     if survivors:
         log.warn("Surviving servers may hold later writes, and will set their data aside", servers=" ".join(survivors))
     if saved.lacks_connect_ca:
-        log.warn("Connect's CA is encrypted in the archive: `snapshot restore -ca-key-file` brings it back")
+        log.warn("Connect's CA is encrypted in the archive: `snapshot restore -ca-key-file` restores it")
     trust = saved.trust_after(name, certificates.fingerprint(public), now, found_down=found_down)
     servers = tuple(each.address for each in saved.meta.configuration.servers or ())
     if asked.is_trial:

@@ -88,7 +88,9 @@ class RestoreRejoin:
         except FileNotFoundError:
             pass
         except (OSError, ValueError, DecodeError) as error:
-            self._log.warn("cannot read which machines to call: give them -retry-join", error=str(error))
+            self._log.warn(
+                "cannot read the list of machines to contact: configure them with -retry-join", error=str(error)
+            )
         return Awaited(has_followers=True)
 
     @property

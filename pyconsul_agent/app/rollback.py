@@ -18,7 +18,7 @@ def harms_of_rollback(files: Files, data_dir: str) -> list[str]:
         raise ConfigError(f"{data_dir}/{ROSTER_FILE} is damaged: restart the agent, which writes it again") from None
     harms = []
     if trust.admin_salt:
-        harms.append("bring back the admin.token from before `cluster rotate admin`")
+        harms.append("restore the admin.token from before `cluster rotate admin`")
     if trust.horizon:
         harms.append("accept the keys of machines that were retired or removed long ago")
     if roster.ephemeral_tokens or any(each.retire_after_s for each in roster.machines):

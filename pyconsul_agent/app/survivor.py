@@ -139,7 +139,7 @@ class Survivor:
                 elif self._options.server and greeted.is_vouched and not is_recovering:
                     await self._stop_if_removed(server, greeted)
             except ConsulError as error:
-                self._throttled.say(self._log.warn, "cannot ask a server", server=server, error=str(error))
+                self._throttled.say(self._log.warn, "cannot query a server", server=server, error=str(error))
 
     async def _agree(self, server: str, greeted: Greeted) -> None:
         """Adopt the trust of another survivor if it ranks higher. Each has made a CA, and Raft needs one for all."""

@@ -47,7 +47,7 @@ def _services_without_address(options: Options) -> Iterator[str]:
     """Consul starts with them too."""
     for service in options.services:
         if any(fault.about == "address" for fault in faults(service)):
-            yield f'service "{service.name}" will not reach the catalog: nobody can connect to {service.address}'
+            yield f'service "{service.name}" will not reach the catalog: no client can connect to {service.address}'
 
 
 def ca_warnings(options: Options) -> list[str]:

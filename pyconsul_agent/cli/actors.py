@@ -54,5 +54,5 @@ class ActorNames:
         if not found:
             raise ValueError(f"no token has this description or AccessorID: {text}")
         if len(found) > 1:
-            raise ValueError(f"{len(found)} tokens match {text}; give one AccessorID: {', '.join(found[:10])}")
+            raise ValueError(f"{len(found)} tokens match {text}; specify one AccessorID: {', '.join(found[:10])}")
         return found[0]

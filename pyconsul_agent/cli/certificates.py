@@ -72,7 +72,7 @@ def sign(
     if not isinstance(signer, ec.EllipticCurvePrivateKey):
         raise Refused("unknown PEM block type for signing key")
     if signer.public_key() != parent.public_key():
-        raise Refused("the key is not that of the CA")
+        raise Refused("the key does not match the CA certificate")
     name = f"{kind}.{datacenter}.{domain}"
     names = _names(kind, name, [f"{node}.{name}"] if node else [], dns, addresses)
     key = issuing.make_key()
@@ -133,4 +133,4 @@ def _validity(days: int) -> tuple[datetime.datetime, datetime.datetime]:
     try:
         return now, now + datetime.timedelta(days=days)
     except OverflowError:
-        raise Refused(f"{days} days are more than a certificate can name") from None
+        raise Refused(f"{days} days exceeds the maximum validity of a certificate") from None

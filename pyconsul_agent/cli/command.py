@@ -29,38 +29,50 @@ CLIENT_FLAGS = (
     Flag(
         "http-addr",
         "string",
-        "Address of the agent's HTTP API: an IP or DNS name with a port, a URL, or unix:// "
-        "and a path. Also from CONSUL_HTTP_ADDR. The default is http://127.0.0.1:8500.",
+        "Address of the agent's HTTP API: an IP or DNS name with a port, a URL, or unix:// and a path. "
+        "Can also be set with CONSUL_HTTP_ADDR. The default is http://127.0.0.1:8500.",
         shown="address",
     ),
-    Flag("token", "string", "ACL token of the request. Also from CONSUL_HTTP_TOKEN.", shown="value"),
-    Flag("token-file", "string", "File that holds the ACL token. Also from CONSUL_HTTP_TOKEN_FILE.", shown="value"),
-    Flag("ca-file", "string", "File of certificate authorities for TLS. Also from CONSUL_CACERT.", shown="value"),
-    Flag("ca-path", "string", "Folder of certificate authorities for TLS. Also from CONSUL_CAPATH.", shown="value"),
-    Flag("client-cert", "string", "Client certificate file for TLS. Also from CONSUL_CLIENT_CERT.", shown="value"),
-    Flag("client-key", "string", "Client key file for TLS. Also from CONSUL_CLIENT_KEY.", shown="value"),
+    Flag("token", "string", "ACL token to use for the request. Can also be set with CONSUL_HTTP_TOKEN.", shown="value"),
+    Flag(
+        "token-file",
+        "string",
+        "File that contains the ACL token. Can also be set with CONSUL_HTTP_TOKEN_FILE.",
+        shown="value",
+    ),
+    Flag("ca-file", "string", "File of CA certificates for TLS. Can also be set with CONSUL_CACERT.", shown="value"),
+    Flag(
+        "ca-path", "string", "Directory of CA certificates for TLS. Can also be set with CONSUL_CAPATH.", shown="value"
+    ),
+    Flag(
+        "client-cert",
+        "string",
+        "Client certificate file for TLS. Can also be set with CONSUL_CLIENT_CERT.",
+        shown="value",
+    ),
+    Flag("client-key", "string", "Client key file for TLS. Can also be set with CONSUL_CLIENT_KEY.", shown="value"),
     Flag(
         "tls-server-name",
         "string",
-        "Name to expect in the server's certificate. Also from CONSUL_TLS_SERVER_NAME.",
+        "Name to expect in the server's certificate. Can also be set with CONSUL_TLS_SERVER_NAME.",
         shown="value",
     ),
 )
 SERVER_FLAGS = (
-    Flag("datacenter", "string", "Datacenter to ask. Unset, the agent's own.", shown="value"),
-    Flag("stale", "bool", "Let any server answer, not only the leader."),
+    Flag("datacenter", "string", "Datacenter to query. Defaults to the agent's datacenter.", shown="value"),
+    Flag("stale", "bool", "Allow any server to respond, not only the leader."),
 )
-PARTITION_FLAGS = (Flag("partition", "string", "Admin partition to ask (Consul Enterprise).", shown="string"),)
+PARTITION_FLAGS = (Flag("partition", "string", "Admin partition to query (Consul Enterprise).", shown="string"),)
 NAMESPACE_FLAGS = (
-    Flag("namespace", "string", "Namespace to ask (Consul Enterprise).", shown="string"),
+    Flag("namespace", "string", "Namespace to query (Consul Enterprise).", shown="string"),
     *PARTITION_FLAGS,
 )
 LEGACY_FLAGS = (
     Flag(
         "rpc-addr",
         "string",
-        "Address of the agent's legacy RPC of 0.5-0.7, which is "
-        "then spoken instead of HTTP. CONSUL_RPC_ADDR wins over it.",
+        "Address of the agent's legacy RPC interface (Consul 0.5-0.7), to use instead of HTTP. "
+        "CONSUL_RPC_ADDR takes precedence.",
         shown="addr",
     ),
 )
@@ -99,7 +111,7 @@ class Context:
         """Return whether -format asks for JSON. Raises Failure for an unknown format."""
         form = self.values.get("format", "pretty")
         if form not in ("pretty", "json"):
-            raise Failure(f"Invalid format {form!r}: it is pretty or json")
+            raise Failure(f"Invalid format {form!r}: must be pretty or json")
         return form == "json"
 
     def say_json(self, document: object) -> None:

@@ -100,7 +100,7 @@ def change(arguments: Sequence[str], environ: Mapping[str, str], program: str, o
     for made in changes.made:
         out.write(f"{made}\n")
     if changes.made and install:
-        out.write("Shells that start from now on complete commands and flags.\n")
+        out.write("Commands and flags will be completed in new shells.\n")
     for problem in changes.problems:
         err.write(f"Error: {problem}\n")
     return 1 if changes.problems else 0

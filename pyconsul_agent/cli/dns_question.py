@@ -15,13 +15,13 @@ def trouble_with(host: str, port: int, name: str) -> str:
     except TimeoutError:
         return "no answer"
     except DNSError as error:
-        return f"an answer that is no DNS: {error}"
+        return f"an invalid DNS response: {error}"
     except UnicodeError:
-        return "a name that DNS cannot carry"
+        return "a name that is not valid in DNS"
     except OSError as error:
         return (error.strerror or str(error)).lower()
     if answer.header.id != question.header.id:
-        return "an answer to another question"
+        return "a response to a different query"
     if answer.header.rcode:
         return str(RCODE.get(answer.header.rcode))
     return "" if answer.rr else "no records"

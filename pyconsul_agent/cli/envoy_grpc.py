@@ -85,7 +85,9 @@ def _discovered(context: Context, api: API) -> tuple[str, bool]:
     try:
         ports = _ports(api)
     except APIError as error:
-        context.complain(f"Assuming -grpc-addr={DEFAULT_GRPC}, since the agent does not tell (agent:read): {error}")
+        context.complain(
+            f"Assuming -grpc-addr={DEFAULT_GRPC}, because the agent's port cannot be read (needs agent:read): {error}"
+        )
         return DEFAULT_GRPC, is_https
     if ports.secure and (not ports.plain or is_https or any(_ca_paths(context))):
         url, with_tls = ports.secure[0], True

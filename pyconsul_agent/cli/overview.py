@@ -90,7 +90,7 @@ def _nodes(api: API, *, is_stale: bool) -> tuple[Sequence[Row], str, bool | None
         return (), str(error), False
     nodes = decoded(reply.body) or ()
     if not nodes and reply.is_filtered is not False:  # every catalog has at least one server
-        raise Failure(why_hidden(api, reply) or "The token may read no node. It needs node:read and service:read.")
+        raise Failure(why_hidden(api, reply) or "The token cannot read any node. It needs node:read and service:read.")
     return nodes, "", reply.is_filtered
 
 

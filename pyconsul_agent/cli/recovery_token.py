@@ -17,15 +17,15 @@ DEFAULT_FOLDERS = ("/var/lib/pyconsul", "/data", "/consul/data")
 DATA_DIR = Flag(
     "data-dir",
     "string",
-    f"The agent's data directory: its {NAME} is used, which is good without servers. Without this flag and without a "
-    f"token, {', '.join(DEFAULT_FOLDERS)} are tried for an agent on loopback.",
+    f"The agent's data directory, whose {NAME} is used; this works without servers. If neither this flag nor a token "
+    f"is given and the agent is on loopback, the command tries {', '.join(DEFAULT_FOLDERS)}.",
     shown="path",
 )
 ADMIN_DATA_DIR = Flag(
     "data-dir",
     "string",
-    "The data directory of an enrolled server, whose admin.token is used. Without this flag and without a token, "
-    f"{', '.join(DEFAULT_FOLDERS)} are tried for an agent on loopback.",
+    "The data directory of an enrolled server, whose admin.token is used. If neither this flag nor a token is given "
+    f"and the agent is on loopback, the command tries {', '.join(DEFAULT_FOLDERS)}.",
     shown="path",
 )
 

@@ -45,7 +45,7 @@ def locked() -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise Failure("Error: another upgrade is running on this machine: wait for it") from None
+            raise Failure("Error: another upgrade is running on this machine: wait for it to finish") from None
         yield
 
 
@@ -65,7 +65,7 @@ def build(requirements: Sequence[str], active: Path | None, environ: Mapping[str
     python = Path(sys.executable).resolve()  # python3.N, which stays the same when the system's default changes
     pip = [str(release / "bin" / "python"), "-I", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     try:
-        _run([str(python), "-I", "-m", "venv", str(release)], environ, f"{python} cannot make a virtual environment")
+        _run([str(python), "-I", "-m", "venv", str(release)], environ, f"{python} cannot create a virtual environment")
         _run([*pip, *requirements], environ, "pip cannot install the new release")
         if DISTRIBUTION not in _distributions(release):
             raise Failure(f"Error: {requirements[0]} is not a release of pyconsul")

@@ -38,7 +38,7 @@ def read_key(path: str) -> bytes:
     except ValueError:
         key = b""
     if len(key) != KEY_BYTES:
-        raise ValueError(f"{path} does not hold {KEY_BYTES} bytes in base64")
+        raise ValueError(f"{path} does not contain {KEY_BYTES} bytes in base64")
     return key
 
 

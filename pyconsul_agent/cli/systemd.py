@@ -103,7 +103,9 @@ def parse_unit(text: str) -> Unit:
 
     words = _words(value("ExecStart="))
     if "agent" not in words[1:]:
-        raise Failure(f"Error: ExecStart in {UNIT_FILE} starts no agent: run `pyconsul install` with your flags again")
+        raise Failure(
+            f"Error: ExecStart in {UNIT_FILE} does not start an agent: run `pyconsul install` with your flags again"
+        )
     position, pinned = words.index("agent", 1), value(_PINNED).split()
     flags = words[position + 1 :]
     if flags[len(flags) - len(pinned) :] != pinned:
@@ -124,7 +126,9 @@ def installed_text() -> str:
     text = UNIT_FILE.read_text(errors="replace") if UNIT_FILE.exists() else ""
     found = str(UNIT_FILE) if os.path.lexists(UNIT_FILE) else state().file
     if found and os.path.lexists(found) and not text.startswith(MARK):
-        raise Failure(f"Error: {found} was not written by install: stop the service, move that file away, and repeat")
+        raise Failure(
+            f"Error: {found} was not written by install: stop the service, move that file away, and try again"
+        )
     return text
 
 
@@ -173,7 +177,7 @@ def call(*command: str) -> str:
             command, input="", capture_output=True, errors="replace", start_new_session=True
         )
     except FileNotFoundError:
-        raise Failure(f"Error: {command[0]} is not in PATH: install it, or add its folder") from None
+        raise Failure(f"Error: {command[0]} is not in PATH: install it, or add its directory to PATH") from None
     if done.returncode:
         raise Failure(f"Error: `{' '.join(command)}` failed: {one_line(done.stderr.strip())}")
     return done.stdout

@@ -104,4 +104,4 @@ def test_what_cannot_be_honored_is_told_in_one_line(make, fragment, text):
 def test_an_open_agent_says_once_how_to_secure_it(make, flag, times):
     agent = make(flag).start()
     wait_for(lambda: "Consul agent running!" in agent.out, what="the start")
-    assert agent.out.count("`agent -init` founds a secured cluster") == times
+    assert agent.out.count("`agent -init` creates a secure cluster") == times

@@ -171,7 +171,7 @@ def test_a_clone_takes_no_traffic_and_stays_stopped(site):
         clone.boot()
         wait_for(lambda: clone.shown("ActiveState") == "failed", "the clone stops", timeout_s=SETTLE_S, every_s=1)
     assert (clone.shown("ExecMainStatus"), clone.shown("NRestarts")) == ("78", "0")
-    assert "a copy of another's" in clone.ok("journalctl -u pyconsul")
+    assert "a copy of another agent's" in clone.ok("journalctl -u pyconsul")
     clone.power_off()
 
 

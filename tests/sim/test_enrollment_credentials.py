@@ -125,8 +125,8 @@ def test_credentials_take_no_name_key_or_role_of_another_and_enroll_nothing():
         for body, cause in (
             (wanted("N1", "consul", new), "the name n1 is taken"),
             (wanted("Ann", "https", new), "the name ann is taken"),
-            (wanted("ann", "consul", key), "keep name and role"),
-            (wanted("x", "consul", issuing.load_key(site.read(server, "enrollment.key"))), "is that of n1"),
+            (wanted("ann", "consul", key), "keep the same name and role"),
+            (wanted("x", "consul", issuing.load_key(site.read(server, "enrollment.key"))), "belongs to n1"),
             (wanted("x", "server", new), "the role consul or https"),
             (wanted('x" {', "consul", new), "a name of up to 128"),
             (wanted("x", "consul", new, 0), "a TTL of at least"),
@@ -138,6 +138,6 @@ def test_credentials_take_no_name_key_or_role_of_another_and_enroll_nothing():
         node = site.add(await site.token(), name="ann")
         site.files(node).make_dirs(DATA_DIR)
         site.files(node).write_atomic(f"{DATA_DIR}/enrollment.key", issuing.key_pem(key).encode())
-        assert "is of `cluster credentials`" in await site.refusal(node)
+        assert "was issued by `cluster credentials`" in await site.refusal(node)
 
     simulate(scenario)

@@ -46,7 +46,7 @@ def test_a_join_token_that_is_not_used_is_reported():
         client = await site.join(await site.token())
         foreign = JoinToken("client", "ab" * 32, bytes(24)).text()
         for token, level, cause in (
-            (client.join_token, "INFO", "enrolled already"),
+            (client.join_token, "INFO", "already enrolled"),
             (foreign, "WARN", "another cluster"),
         ):
             await client.stop()

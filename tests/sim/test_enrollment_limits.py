@@ -39,7 +39,7 @@ def test_the_secret_goes_to_no_server_that_the_token_does_not_vouch_for_and_no_k
         server = await site.found()
         token = await site.token()
         client, foreign = await site.join(token), await site.found()
-        assert "it is of another cluster" in await site.refusal(site.add(token, retry_join=[foreign.ip]))
+        assert "it belongs to another cluster" in await site.refusal(site.add(token, retry_join=[foreign.ip]))
         own = server.server._enrolling._identity_store
         sent_before = len(sent)
         shown = certificates.sign(own.trust, "client", own.key.public_key(), site.now + 999)

@@ -41,7 +41,7 @@ def test_prepared_machines_start_at_once_and_the_file_founds_no_second_cluster()
         assert prepared.authority.key not in [each["Key"] for each in site.grant(first)["Trust"]["Authorities"]]
         first.kill()
         again = founder(site, prepared, name="n1")
-        assert "exists already, with a server at 10.0.0.2:8300: run `cluster retire n1`" in await site.refusal(again)
+        assert "already exists, with a server at 10.0.0.2:8300: run `cluster retire n1`" in await site.refusal(again)
 
         for node in others:
             node.kill()
@@ -52,7 +52,7 @@ def test_prepared_machines_start_at_once_and_the_file_founds_no_second_cluster()
             node.start()
         await asyncio.sleep(15)
         assert not again.process.running
-        assert "exists already" in "".join(site.log[-200:])
+        assert "already exists" in "".join(site.log[-200:])
         assert site.grant(again)["Trust"]["GossipKeys"] != site.grant(others[0])["Trust"]["GossipKeys"]
         await site.serving(*others)
 
@@ -66,7 +66,7 @@ def test_a_bad_init_file_ends_the_start_with_its_cause_and_blocks_no_later_one()
         node = founder(site, good)
         for content, cause in (
             (gojson.encode(good)[:-9], "is damaged"),
-            (good.tokens[0].encode(), "is no init.secret"),
+            (good.tokens[0].encode(), "is not an init.secret"),
             (gojson.encode(prepare("dc2", "consul", now, 3600, os.urandom)), "prepared for -datacenter=dc2"),
             (gojson.encode(prepare("dc1", "consul", now - 99, 9, os.urandom)), "has expired"),
         ):

@@ -54,7 +54,7 @@ def test_a_stray_founder_gets_no_vote_no_entry_and_no_traffic_also_after_a_resta
         await asyncio.sleep(5)
         assert not stray.is_leader
         diagnosis = await run.json("stray", "/v1/status/diagnosis")
-        assert "has the log of another cluster" in diagnosis["Reason"]
+        assert "log belongs to another cluster" in diagnosis["Reason"]
         run.world.network.heal()
         await run.ask("stray", "PUT", "/v1/agent/join/10.0.0.11")
         await run.alive()

@@ -52,7 +52,7 @@ def test_a_retired_server_leaves_raft_and_the_ca_admin_token_and_join_tokens_sta
         assert await site.voters() == ["n1", "n2"]
         assert "n3" not in first.statuses()
         for line in (f"DELETE {ROUTES}machines", f"POST {ROUTES}removal-plan"):
-            assert "n3 was retired, which has not replaced" in (await site.said(line, {"Subject": "n3"}))[1]
+            assert "n3 was retired, which does not replace" in (await site.said(line, {"Subject": "n3"}))[1]
         assert await what_works(site, disk) == set()
         await site.join(token, name="n3")
         await asyncio.sleep(20)

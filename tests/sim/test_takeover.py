@@ -152,7 +152,7 @@ def test_init_is_refused_if_retry_join_names_a_living_server():
     async def scenario(site):
         server = await site.found()
         again = site.add(name="n1", retry_join=[server.ip])
-        assert "a cluster exists already, with a server at 10.0.0.1:8300" in await site.refusal(again)
+        assert "a cluster already exists, with a server at 10.0.0.1:8300" in await site.refusal(again)
         assert not site.files(again).exists(f"{DATA_DIR}/enrollment.json")
 
     simulate(scenario)

@@ -17,51 +17,71 @@ from pyconsul_agent.errors import ConfigError
 
 # flag, kind, configuration key, help
 _KEYED: tuple[tuple[str, Kind | Literal["duration-text"], str, str], ...] = (
-    ("advertise", "string", "advertise_addr", "Address that is told to the other members."),
-    ("advertise-wan", "string", "advertise_addr_wan", "Address that is told to members of other datacenters."),
+    ("advertise", "string", "advertise_addr", "Address to advertise to other members."),
+    ("advertise-wan", "string", "advertise_addr_wan", "Address to advertise to members in other datacenters."),
     (
         "allow-write-http-from",
         "strings",
         "http_config.allow_write_http_from",
-        "Network (CIDR) that may use the writing HTTP endpoints. May be given several times.",
+        "Network (CIDR) that may use the HTTP write endpoints. May be given several times.",
     ),
-    ("alt-domain", "string", "alt_domain", "Second domain of the DNS interface."),
+    ("alt-domain", "string", "alt_domain", "Additional domain for the DNS interface."),
     ("auto-reload-config", "bool", "auto_reload_config", "Reload when configuration or certificates have changed."),
     ("bind", "string", "bind_addr", "Address to listen on for the cluster."),
-    ("bootstrap", "bool", "bootstrap", "Make this server the first one, without waiting for others."),
+    ("bootstrap", "bool", "bootstrap", "Bootstrap the cluster with this server, without waiting for others."),
     ("bootstrap-expect", "int", "bootstrap_expect", "Number of servers to wait for before the first election."),
-    ("check_output_max_size", "int", "check_output_max_size", "Most bytes of a check's output that are kept."),
+    ("check_output_max_size", "int", "check_output_max_size", "Maximum size of a check's stored output, in bytes."),
     ("client", "string", "client_addr", "Address of the HTTP and DNS interfaces."),
-    ("data-dir", "string", "data_dir", "Folder for the agent's state."),
+    ("data-dir", "string", "data_dir", "Directory for the agent's state."),
     ("datacenter", "string", "datacenter", "Datacenter of the agent."),
-    ("default-query-time", "duration-text", "default_query_time", "Wait of a blocking query without `wait`."),
-    ("disable-host-node-id", "bool", "disable_host_node_id", "Make a random node id, not one from the host."),
+    (
+        "default-query-time",
+        "duration-text",
+        "default_query_time",
+        "Timeout of a blocking query that does not specify `wait`.",
+    ),
+    (
+        "disable-host-node-id",
+        "bool",
+        "disable_host_node_id",
+        "Generate a random node ID instead of deriving it from the host.",
+    ),
     ("disable-keyring-file", "bool", "disable_keyring_file", "Keep gossip keys in memory only."),
     ("dns-port", "int", "ports.dns", "Port of the DNS interface."),
     ("domain", "string", "domain", "Domain of the DNS interface."),
-    ("enable-local-script-checks", "bool", "enable_local_script_checks", "Allow script checks from files."),
-    ("enable-script-checks", "bool", "enable_script_checks", "Allow script checks, also over HTTP."),
+    (
+        "enable-local-script-checks",
+        "bool",
+        "enable_local_script_checks",
+        "Allow script checks defined in configuration files.",
+    ),
+    (
+        "enable-script-checks",
+        "bool",
+        "enable_script_checks",
+        "Allow script checks, including those registered over HTTP.",
+    ),
     ("encrypt", "string", "encrypt", "Gossip key, base64."),
     ("grpc-port", "int", "ports.grpc", "Port of the gRPC interface."),
     ("grpc-tls-port", "int", "ports.grpc_tls", "Port of the gRPC interface with TLS."),
     ("http-port", "int", "ports.http", "Port of the HTTP interface."),
     ("https-port", "int", "ports.https", "Port of the HTTPS interface."),
-    ("join", "strings", "start_join", "Member to join at the start. May be given several times."),
-    ("join-wan", "strings", "start_join_wan", "Member of the WAN pool to join at the start."),
-    ("log-file", "string", "log_file", "File, or folder ending in /, that gets the log too."),
-    ("log-format", "string", "log_format", "How log lines look: modern, classic or json."),
-    ("log-json", "bool", "log_json", "Log lines are JSON."),
+    ("join", "strings", "start_join", "Member to join at startup. May be given several times."),
+    ("join-wan", "strings", "start_join_wan", "Member of the WAN pool to join at startup."),
+    ("log-file", "string", "log_file", "Also write the log to this file, or to this directory if it ends in /."),
+    ("log-format", "string", "log_format", "Log format: modern, classic or json."),
+    ("log-json", "bool", "log_json", "Write the log as JSON."),
     ("log-level", "string", "log_level", "Level of the log."),
     ("log-rotate-bytes", "int", "log_rotate_bytes", "Size at which the log file is rotated."),
     ("log-rotate-duration", "duration-text", "log_rotate_duration", "Age at which the log file is rotated."),
-    ("log-rotate-max-files", "int", "log_rotate_max_files", "Rotated log files that are kept."),
-    ("max-query-time", "duration-text", "max_query_time", "Longest wait of a blocking query."),
+    ("log-rotate-max-files", "int", "log_rotate_max_files", "Number of rotated log files to keep."),
+    ("max-query-time", "duration-text", "max_query_time", "Maximum timeout of a blocking query."),
     ("node", "string", "node_name", "Name of this node."),
-    ("node-id", "string", "node_id", "Id of this node."),
+    ("node-id", "string", "node_id", "ID of this node."),
     ("node-meta", "pairs", "node_meta", "Metadata pair key:value. May be given several times."),
     ("non-voting-server", "bool", "read_replica", "Consul Enterprise; no effect."),
-    ("pid-file", "string", "pid_file", "File that gets the process id."),
-    ("present-version", "string", "present_version", "Consul to present exactly: 1.10.11, 1.16.4 or 1.22."),
+    ("pid-file", "string", "pid_file", "File to write the process ID to."),
+    ("present-version", "string", "present_version", "Consul version to emulate exactly: 1.10.11, 1.16.4 or 1.22."),
     ("primary-gateway", "strings", "primary_gateways", "Mesh gateway of the primary datacenter; no effect."),
     ("protocol", "int", "protocol", "Protocol version to speak."),
     ("raft-protocol", "int", "raft_protocol", "Raft protocol version."),
@@ -77,15 +97,30 @@ _KEYED: tuple[tuple[str, Kind | Literal["duration-text"], str, str], ...] = (
     ("search-network", "bool", "search_network", "Look for known servers by name and on the local network too."),
     ("retry-interval", "duration-text", "retry_interval", "Time between attempts of -retry-join."),
     ("retry-interval-wan", "duration-text", "retry_interval_wan", "Time between attempts of -retry-join-wan."),
-    ("retry-join", "strings", "retry_join", "Member to join, or a cloud auto-join string; tried until it works."),
-    ("retry-join-wan", "strings", "retry_join_wan", "Member of the WAN pool to join, tried until it works."),
-    ("retry-max", "int", "retry_max", "Most attempts of -retry-join; 0 is for ever."),
-    ("retry-max-wan", "int", "retry_max_wan", "Most attempts of -retry-join-wan; 0 is for ever."),
+    (
+        "retry-join",
+        "strings",
+        "retry_join",
+        "Member to join, or a cloud auto-join string; retried until the join succeeds.",
+    ),
+    ("retry-join-wan", "strings", "retry_join_wan", "Member of the WAN pool to join; retried until the join succeeds."),
+    ("retry-max", "int", "retry_max", "Maximum number of -retry-join attempts; 0 means unlimited."),
+    ("retry-max-wan", "int", "retry_max_wan", "Maximum number of -retry-join-wan attempts; 0 means unlimited."),
     ("segment", "string", "segment", "Consul Enterprise; no effect."),
-    ("serf-lan-allowed-cidrs", "strings", "serf_lan_allowed_cidrs", "Network that may be a LAN member."),
+    (
+        "serf-lan-allowed-cidrs",
+        "strings",
+        "serf_lan_allowed_cidrs",
+        "Network (CIDR) from which LAN members are accepted.",
+    ),
     ("serf-lan-bind", "string", "serf_lan", "Address of the LAN pool's listener."),
     ("serf-lan-port", "int", "ports.serf_lan", "Port of the LAN pool."),
-    ("serf-wan-allowed-cidrs", "strings", "serf_wan_allowed_cidrs", "Network that may be a WAN member."),
+    (
+        "serf-wan-allowed-cidrs",
+        "strings",
+        "serf_wan_allowed_cidrs",
+        "Network (CIDR) from which WAN members are accepted.",
+    ),
     ("serf-wan-bind", "string", "serf_wan", "Address of the WAN pool's listener."),
     ("serf-wan-port", "int", "ports.serf_wan", "Port of the WAN pool."),
     ("server", "bool", "server", "Run as a server."),
@@ -93,7 +128,7 @@ _KEYED: tuple[tuple[str, Kind | Literal["duration-text"], str, str], ...] = (
     ("syslog", "bool", "enable_syslog", "Log to syslog too."),
     ("ui", "bool", "ui_config.enabled", "Serve the web UI."),
     ("ui-content-path", "string", "ui_config.content_path", "Path of the web UI."),
-    ("ui-dir", "string", "ui_config.dir", "Folder of a web UI."),
+    ("ui-dir", "string", "ui_config.dir", "Directory of a custom web UI."),
 )
 
 GONE = (
@@ -115,23 +150,34 @@ FLAGS = (
         Flag(name, "string" if kind == "duration-text" else kind, text, colon_pairs=True)
         for name, kind, _, text in _KEYED
     ),
-    Flag("config-dir", "strings", "Folder of configuration files. May be given several times.", store="paths"),
+    Flag("config-dir", "strings", "Directory of configuration files. May be given several times.", store="paths"),
     Flag("config-file", "strings", "Configuration file. May be given several times.", store="paths"),
-    Flag("config-format", "string", "Format of all files: hcl or json. Unset, by their names."),
-    Flag("dev", "bool", "Run a server of its own in memory, for development."),
+    Flag("config-format", "string", "Format of all files: hcl or json. Default: detected from each file name."),
+    Flag("dev", "bool", "Run a standalone in-memory server for development."),
     Flag("hcl", "strings", "Fragment of configuration. May be given several times."),
-    Flag("init", "bool", "At the first start, found a cluster with TLS, ACLs and gossip encryption."),
-    Flag("init-file", "string", "With -init: the init.secret of `cluster prepare`, whose join tokens then work."),
+    Flag("init", "bool", "On first start, create a cluster with TLS, ACLs and gossip encryption."),
+    Flag(
+        "init-file",
+        "string",
+        "With -init: the init.secret from `cluster prepare`, which makes the prepared join tokens valid.",
+    ),
     Flag(
         "join-token",
         "string",
-        "At the first start, enroll with this token of `cluster token`, through -retry-join. "
-        "Also from PYCONSUL_JOIN_TOKEN.",
+        "On first start, enroll through -retry-join with this token from `cluster token`. "
+        "Can also be set with PYCONSUL_JOIN_TOKEN.",
     ),
-    Flag("join-token-file", "string", "File that holds the join token. Also from PYCONSUL_JOIN_TOKEN_FILE."),
-    Flag("restore", "string", "With -init: begin with this backup, as the new first server of its cluster."),
-    Flag("backup-key-file", "string", "The backup.key that opens the backup of -restore."),
-    Flag("trial", "bool", "With -restore: rehearse on loopback, and contact no machine. Later starts stay trials."),
+    Flag(
+        "join-token-file", "string", "File that contains the join token. Can also be set with PYCONSUL_JOIN_TOKEN_FILE."
+    ),
+    Flag("restore", "string", "With -init: restore this backup, and become the new first server of its cluster."),
+    Flag("backup-key-file", "string", "The backup.key that decrypts the -restore backup."),
+    Flag(
+        "trial",
+        "bool",
+        "With -restore: rehearse on loopback, without contacting any machine. "
+        "The agent remains a trial after restarts.",
+    ),
     Flag("dc", "string", "", hidden=True, store="datacenter"),
     Flag("atlas-join", "bool", "", hidden=True),
     *(Flag(name, "string", "", hidden=True) for name in GONE),
@@ -145,7 +191,9 @@ def sources_of(given: Mapping[str, Value], environ: Mapping[str, str]) -> Source
     flags: dict[str, Any] = {}
     list_flags: dict[str, Any] = {}
     warnings = [
-        f"-{name} has no effect: the service behind it is gone" for name in (*GONE, "atlas-join") if name in given
+        f"-{name} has no effect: the service that it used no longer exists"
+        for name in (*GONE, "atlas-join")
+        if name in given
     ]
     for name, kind, key, _ in _KEYED:
         if name not in given:

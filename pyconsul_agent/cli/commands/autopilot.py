@@ -48,10 +48,18 @@ SETTINGS: dict[str, tuple[str, Callable[[str], Any], str]] = {
     "last-contact-threshold": (
         "LastContactThreshold",
         _duration,
-        "How long a healthy server may be without contact to the leader.",
+        "Maximum time that a server can be out of contact with the leader and still be healthy.",
     ),
-    "max-trailing-logs": ("MaxTrailingLogs", parse_uint, "How many entries a healthy server may be behind."),
-    "min-quorum": ("MinQuorum", parse_uint, "Servers that are never removed below."),
+    "max-trailing-logs": (
+        "MaxTrailingLogs",
+        parse_uint,
+        "Maximum number of log entries that a server can lag behind and still be healthy.",
+    ),
+    "min-quorum": (
+        "MinQuorum",
+        parse_uint,
+        "Minimum number of servers. Autopilot removes no server below this number.",
+    ),
     "redundancy-zone-tag": ("RedundancyZoneTag", str, "Consul Enterprise."),
     "server-stabilization-time": (
         "ServerStabilizationTime",
@@ -144,7 +152,7 @@ GET = Command(
 )
 SET = Command(
     "consul operator autopilot set-config [options]",
-    "Changes autopilot's settings; what is not given stays.",
+    "Changes autopilot's settings. Settings that you do not specify are kept.",
     run_set,
     tuple(Flag(name, "string", text, shown="value") for name, (_, _, text) in SETTINGS.items()),
     shared_flags=(CONNECTION, SERVERS),
@@ -152,7 +160,7 @@ SET = Command(
 STATE = Command(
     # compat: 1.10.11 names the neighbouring command in its own usage line.
     "consul operator autopilot get-config [options]",
-    "Shows how autopilot sees the servers: who votes, who is healthy.",
+    "Shows autopilot's view of the servers: which are voters, and which are healthy.",
     run_state,
     (FORMAT,),
     shared_flags=(CONNECTION, SERVERS),

@@ -110,10 +110,10 @@ NODES = Command(
     "Lists the nodes of a datacenter.",
     run_nodes,
     (
-        Flag("detailed", "bool", "Show whole ids, tagged addresses and metadata."),
-        Flag("filter", "string", "Filter expression of the request."),
+        Flag("detailed", "bool", "Show full IDs, tagged addresses and metadata."),
+        Flag("filter", "string", "Filter expression to apply to the results."),
         FORMAT,
-        Flag("near", "string", "Order by the distance from this node; `_agent` is the agent's own."),
+        Flag("near", "string", "Sort by round-trip time from this node; `_agent` means the agent's own node."),
         NODE_META,
         Flag("service", "string", "Only nodes with an instance of this service."),
     ),
@@ -125,7 +125,7 @@ SERVICES = Command(
     run_services,
     (
         FORMAT,
-        Flag("node", "string", "Only services of this node, by name or id."),
+        Flag("node", "string", "Only services of this node, by name or ID."),
         NODE_META,
         Flag("tags", "bool", "Show tags too."),
     ),

@@ -160,7 +160,11 @@ WRITE = Command(
     "input.",
     run_write,
     (
-        Flag("cas", "bool", "Write only if the entry's index is still -modify-index; 0: only if there is none."),
+        Flag(
+            "cas",
+            "bool",
+            "Write only if the entry's index is still -modify-index. With 0, write only if the entry does not exist.",
+        ),
         Flag("modify-index", "uint", "The index for -cas.", 0),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),

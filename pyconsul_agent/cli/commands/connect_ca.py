@@ -65,14 +65,14 @@ GET_CONFIG = Command(
 )
 SET_CONFIG = Command(
     "consul connect ca set-config [options]",
-    "Replaces the configuration of Connect's CA. Another key, or kind of key, rotates the root.",
+    "Replaces the configuration of Connect's CA. Changing the key or the key type rotates the root.",
     run_set,
     (
         Flag("config-file", "string", "JSON file with Provider and Config."),
         Flag(
             "force-without-cross-signing",
             "bool",
-            "Rotate without a signature of the old root. Connections can fail until all services have the new one.",
+            "Rotate without cross-signing by the old root. Connections can fail until all services have the new one.",
         ),
         Flag("private-key-file", "string", "PEM file whose content is sent as PrivateKey."),
         Flag("root-cert-file", "string", "PEM file whose content is sent as RootCert."),

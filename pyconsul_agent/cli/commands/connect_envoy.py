@@ -145,10 +145,12 @@ ENVOY = Command(
     "Runs Envoy as a sidecar or gateway that is registered at the agent, which needs ports.grpc or ports.grpc_tls.",
     run,
     (
-        Flag("sidecar-for", "string", "ID of the service whose sidecar to run. Also from CONNECT_SIDECAR_FOR."),
-        Flag("proxy-id", "string", "Service ID of the proxy itself. Also from CONNECT_PROXY_ID."),
+        Flag(
+            "sidecar-for", "string", "ID of the service whose sidecar to run. Can also be set with CONNECT_SIDECAR_FOR."
+        ),
+        Flag("proxy-id", "string", "Service ID of the proxy itself. Can also be set with CONNECT_PROXY_ID."),
         Flag("bootstrap", "bool", "Print Envoy's bootstrap configuration, token included, and do not run it."),
-        Flag("envoy-binary", "string", "Envoy's executable. Unset, envoy in PATH."),
+        Flag("envoy-binary", "string", "Path of the Envoy executable. Defaults to envoy in PATH."),
         Flag("envoy-version", "string", "Written to the node's metadata.", default="1.20.2"),
         Flag(
             "admin-bind",
@@ -160,29 +162,29 @@ ENVOY = Command(
         Flag(
             "grpc-addr",
             "string",
-            "The agent's gRPC address: host:port, with https:// for TLS, or unix:// and a "
-            "path. Also from CONSUL_GRPC_ADDR. Unset, the agent is asked.",
+            "The agent's gRPC address: host:port, with https:// for TLS, or unix:// and a path. "
+            "Can also be set with CONSUL_GRPC_ADDR. By default, it is read from the agent.",
         ),
-        Flag("grpc-ca-file", "string", "Replaces -ca-file for gRPC. Also from CONSUL_GRPC_CACERT."),
-        Flag("grpc-ca-path", "string", "Replaces -ca-path for gRPC. Also from CONSUL_GRPC_CAPATH."),
+        Flag("grpc-ca-file", "string", "Replaces -ca-file for gRPC. Can also be set with CONSUL_GRPC_CACERT."),
+        Flag("grpc-ca-path", "string", "Replaces -ca-path for gRPC. Can also be set with CONSUL_GRPC_CAPATH."),
         Flag("no-central-config", "bool", "Ignore the envoy_* keys of the proxy's config."),
         Flag("omit-deprecated-tags", "bool", "Leave out the metric tags that consul.destination.* has replaced."),
         Flag("prometheus-scrape-path", "string", "Path that envoy_prometheus_bind_addr serves.", default="/metrics"),
-        Flag("prometheus-backend-port", "string", "Local port that answers those scrapes instead of Envoy."),
-        Flag("prometheus-cert-file", "string", "Certificate with which Envoy serves those scrapes over TLS."),
+        Flag("prometheus-backend-port", "string", "Local port that serves Prometheus scrapes instead of Envoy."),
+        Flag("prometheus-cert-file", "string", "Certificate that Envoy uses to serve Prometheus scrapes over TLS."),
         Flag("prometheus-key-file", "string", "Key of that certificate."),
-        Flag("prometheus-ca-file", "string", "Authority of the certificates that scrapers may show."),
-        Flag("prometheus-ca-path", "string", "Folder of such authorities."),
-        Flag("envoy-ready-bind-address", "string", "IP address at which Envoy answers /ready."),
-        Flag("envoy-ready-bind-port", "int", "Port at which Envoy answers /ready.", default=0),
+        Flag("prometheus-ca-file", "string", "CA file for verifying the certificates of Prometheus scrapers."),
+        Flag("prometheus-ca-path", "string", "Directory of CA files for verifying Prometheus scrapers."),
+        Flag("envoy-ready-bind-address", "string", "IP address at which Envoy serves /ready."),
+        Flag("envoy-ready-bind-port", "int", "Port at which Envoy serves /ready.", default=0),
         Flag("gateway", "string", "Run a gateway: api, ingress, mesh or terminating."),
         Flag("register", "bool", "Register the gateway at the agent first."),
-        Flag("service", "string", "Name of the gateway. Unset, its kind, such as mesh-gateway."),
+        Flag("service", "string", "Name of the gateway. Defaults to its kind, such as mesh-gateway."),
         Flag(
             "address",
             "string",
             "The gateway's address, as host:port or a template; the port is 8443 if left out. "
-            "An ingress gateway answers /ready there. A sidecar makes no use of it.",
+            "An ingress gateway serves /ready there. A sidecar ignores it.",
         ),
         Flag("wan-address", "string", "The gateway's address for other datacenters and for cluster peers."),
         Flag("bind-address", "strings", "name=ip:port, where the gateway listens instead. May be repeated."),

@@ -28,7 +28,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if not context.number("port"):
         return context.complain("A port must be provided via the -port flag.")
     if not 0 < context.number("port") <= 65535:
-        return context.complain("-port is a number from 1 to 65535")
+        return context.complain("-port must be a number from 1 to 65535")
     api = context.api()
     return _expose(context, api, gateway, service) or _allow(context, api, gateway, service)
 
@@ -49,7 +49,7 @@ def _expose(context: Context, api: API, gateway: str, service: str) -> int:
     if not api.read(
         "Error writing ingress config entry", call(ConfigEntries.put, entry, cas=entry.get("ModifyIndex", 0))
     ):
-        return context.complain("Error writing ingress config entry: it was changed meanwhile, try again")
+        return context.complain("Error writing ingress config entry: it was modified concurrently, try again")
     context.say(f'Successfully updated config entry for ingress service "{gateway}"')
     return 0
 

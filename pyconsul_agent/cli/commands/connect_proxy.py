@@ -69,7 +69,9 @@ def _options(context: Context, api: API, banner: Callable[[str], None]) -> Optio
         sidecar_for = context.environ.get("CONNECT_SIDECAR_FOR", "")
     if proxy_id or sidecar_for:
         if flag := next((flag for flag in MANUAL_FLAGS if context.values[flag]), None):  # compat: Consul ignores it
-            raise ConfigError(f"-{flag} cannot be used with -proxy-id or -sidecar-for: the registration decides")
+            raise ConfigError(
+                f"-{flag} cannot be used with -proxy-id or -sidecar-for: the proxy's registration sets it"
+            )
         line("Configuration mode", "Agent API")
         if not proxy_id:
             line("Sidecar for ID", sidecar_for)
@@ -101,9 +103,10 @@ PROXY = Command(
         Flag(
             "sidecar-for",
             "string",
-            "ID of the local service whose one registered proxy this is. Also from CONNECT_SIDECAR_FOR.",
+            "ID of the local service whose sidecar to run. It must have exactly one registered proxy. "
+            "Can also be set with CONNECT_SIDECAR_FOR.",
         ),
-        Flag("proxy-id", "string", "ID under which this proxy is registered. Also from CONNECT_PROXY_ID."),
+        Flag("proxy-id", "string", "ID under which this proxy is registered. Can also be set with CONNECT_PROXY_ID."),
         Flag("service", "string", "Name of the service to act as, for a proxy that is configured by flags."),
         Flag(
             "upstream",

@@ -163,7 +163,11 @@ REDIRECT_TRAFFIC = Command(
         Flag("exclude-uid", "strings", "User whose connections are left alone. May be repeated.", shown="value"),
         Flag("consul-dns-ip", "string", "Redirect DNS queries to this IP address."),
         Flag("consul-dns-port", "int", "Redirect DNS queries for -consul-dns-ip, or else 127.0.0.1, to this port."),
-        Flag("netns", "string", "Path of the network namespace, such as /run/netns/web. Unset, the command's own."),
+        Flag(
+            "netns",
+            "string",
+            "Path of the network namespace, such as /run/netns/web. Defaults to the current namespace.",
+        ),
     ),
     shared_flags=(CONNECTION, NAMESPACE),
 )

@@ -241,15 +241,19 @@ def _now() -> str:
 
 DEBUG = Command(
     "consul debug [options]",
-    "Records for a while what an agent is, measures and logs, and packs it into an archive for operators. It may hold "
-    "secrets of the configuration: look before you pass it on.",
+    "Records an agent's configuration, metrics and logs for a period of time, and packs them into an archive. "
+    "The archive may contain secrets from the configuration: review it before you share it.",
     run,
     (
-        Flag("archive", "bool", "Pack the folder into an archive.", True),
-        Flag("capture", "strings", f"What to record: {', '.join(TARGETS)}. May be given several times; unset, all."),
+        Flag("archive", "bool", "Pack the output directory into an archive.", True),
+        Flag(
+            "capture", "strings", f"What to record: {', '.join(TARGETS)}. May be given several times. Defaults to all."
+        ),
         Flag("duration", "duration", "How long to record.", "2m0s"),
-        Flag("interval", "duration", "How often to record what changes.", "30s"),
-        Flag("output", "string", "Folder, and name of the archive; unset, consul-debug- and the time."),
+        Flag("interval", "duration", "Interval between samples of changing data.", "30s"),
+        Flag(
+            "output", "string", "Name of the output directory and archive. Defaults to consul-debug- and a timestamp."
+        ),
     ),
     shared_flags=(CONNECTION,),
 )

@@ -42,7 +42,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 EVENT = Command(
     "consul event [options] [payload]",
-    "Sends a user event through the cluster by gossip. Delivery is not certain, and not ordered.",
+    "Sends a user event through the cluster by gossip. Delivery and order are not guaranteed.",
     run,
     (
         Flag("name", "string", "Name of the event."),

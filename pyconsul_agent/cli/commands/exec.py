@@ -258,13 +258,15 @@ EXEC = Command(
     run,
     (
         Flag("node", "string", "Regular expression: only nodes whose names match."),
-        Flag("prefix", "string", "Where the job lies in the key-value store.", "_rexec"),
+        Flag("prefix", "string", "Prefix in the key-value store under which the job is stored.", "_rexec"),
         Flag("service", "string", "Regular expression: only nodes with an instance of a matching service."),
-        Flag("shell", "bool", "Have the command run by a shell.", True),
+        Flag("shell", "bool", "Run the command in a shell.", True),
         Flag("tag", "string", "Regular expression: only services with a matching tag. Needs -service."),
-        Flag("verbose", "bool", "Say what happens."),
-        Flag("wait", "duration", "The job is over when nothing was heard for this time.", "2s"),
-        Flag("wait-repl", "duration", "Time for the servers to copy the job before nodes hear of it.", "200ms"),
+        Flag("verbose", "bool", "Print verbose output."),
+        Flag("wait", "duration", "How long to wait for further responses before the job is considered finished.", "2s"),
+        Flag(
+            "wait-repl", "duration", "How long to let the servers replicate the job before nodes are notified.", "200ms"
+        ),
     ),
     shared_flags=(CONNECTION, SERVERS),
     runs_program=True,

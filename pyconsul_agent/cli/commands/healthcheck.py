@@ -69,7 +69,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 HEALTHCHECK = Command(
     "consul healthcheck [options]",
-    "Exits with 0 when the agent's HTTP API answers, whatever it says.",
+    "Exits with 0 if the agent's HTTP API responds, regardless of the response.",
     run,
     (Flag("http-addr", "string", "Address of the agent's HTTP API.", shown="address"),),
 )

@@ -37,7 +37,7 @@ HEAD = ("Index", "Time", "Kind", "Node", "Name", "Change")
 NAMES_SHOWN = 20
 TEXT_CHARACTERS = 100
 UNATTRIBUTED = "Not complete: there are changes whose actor is not known. -actor=unknown shows them\n"
-OUTCOME_UNKNOWN = "\nIt may have been carried out all the same"
+OUTCOME_UNKNOWN = "\nIt may have been applied anyway"
 _KEY_WORDS = {"lock": "locked", "release": "released", "delete": "deleted"}
 _WORDS = {
     "create": "created",
@@ -59,7 +59,7 @@ def _asking(work: Callable[[Context, Sequence[str], BlockingClient], int], *name
         if len(arguments) > len(names):
             return context.complain(f"Error! Too many arguments (expected {len(names)}, got {len(arguments)})")
         if context.values.get("format", "json") not in ("pretty", "json"):
-            return context.complain("Error! -format is pretty or json")
+            return context.complain("Error! -format must be pretty or json")
         api = context.api()
         try:
             return work(context, arguments, BlockingClient(BlockingCaller(api)))
@@ -133,7 +133,7 @@ def _selectors(context: Context) -> ChangeOptions:
     texts = {name: context.text(name) for name in ("service", "node", "prefix", "type", "name", "op", "actor")}
     times = {name: _moment(name, context.text(name)) for name in ("since", "until") if context.text(name)}
     if context.on("follow") and "until" in times:
-        raise ValueError("-follow and -until exclude each other")
+        raise ValueError("-follow and -until are mutually exclusive")
     usual: Sequence[str] = ALL_KINDS if times or texts["actor"] or texts["type"] or texts["name"] else CATALOG
     kinds = context.several("kind") or (() if texts["prefix"] else usual)
     options = {**texts, **times, "kind": kinds, "node_checks": bool(texts["service"]), "stale": context.on("stale")}
@@ -153,7 +153,9 @@ def _moment(flag: str, text: str) -> datetime:
         ahead = timedelta(hours=1 if flag == "until" else 0)
         return (today - timedelta(days=today.astimezone() > now.astimezone() + ahead)).astimezone()
     except (ValueError, OverflowError):
-        raise ValueError(f"-{flag} is a time as 03:10 or 2026-01-31T03:10, or a duration as 2h, not: {text}") from None
+        raise ValueError(
+            f"-{flag} must be a time such as 03:10 or 2026-01-31T03:10, or a duration such as 2h, not: {text}"
+        ) from None
 
 
 def _gaps(found: Changes, options: ChangeOptions) -> list[str]:
@@ -225,7 +227,7 @@ def show_versions(context: Context, arguments: Sequence[str], consul: BlockingCl
     key = arguments[0].removeprefix("/")
     versions = consul.kv.history(key, limit=context.number("limit"), stale=context.on("stale"))
     if not versions:
-        return context.complain(f"Error! No key exists at, and the journal has no version of: {key}")
+        return context.complain(f"Error! No key exists at {key}, and the journal has no version of it")
     if _is_json(context):
         context.out.writelines(f"{_json(version)}\n" for version in versions)
         return 0
@@ -237,7 +239,7 @@ def show_versions(context: Context, arguments: Sequence[str], consul: BlockingCl
     for change in _newest_event(context, consul, {"kind": "restore"}):
         if change.index > versions[-1].index:
             context.say(
-                f"A snapshot was restored at {_when(change.time)}, so the last version may not be the present one"
+                f"A snapshot was restored at {_when(change.time)}, so the last version may not be the current one"
             )
     for change in _newest_event(context, consul, {"kind": "forget", "key": key}):
         by = f" by {printable(names.of(change.actor))}" if _is_known(change.actor) else ""
@@ -288,7 +290,7 @@ def _show_differences(context: Context, versions: Sequence[Version], names: Acto
 def _index(text: str, command: str) -> int:
     """Raises ValueError."""
     if not (text.isascii() and text.isdigit()):
-        raise ValueError(f"INDEX is a number of the first column of `{command}`, not: {text}")
+        raise ValueError(f"INDEX must be a number from the first column of `{command}`, not: {text}")
     return int(text)
 
 
@@ -299,9 +301,9 @@ def roll_back(context: Context, arguments: Sequence[str], consul: BlockingClient
     if context.on("recurse"):
         return _show_plan(context, key, consul.kv.rollback_tree(key, index, dry_run=context.on("dry-run"), cas=cas))
     if context.on("dry-run"):
-        return context.complain("Error! -dry-run takes -recurse; `kv history -diff` shows the versions of one key")
+        return context.complain("Error! -dry-run requires -recurse; `kv history -diff` shows the versions of one key")
     if not consul.kv.rollback(key, index, cas=cas):
-        return context.complain(f"Error! Did not roll back {key}: it has been written meanwhile")
+        return context.complain(f"Error! Did not roll back {key}: it was modified concurrently")
     context.say(f"Success! Rolled back {key} to its version {index}")
     return 0
 
@@ -321,7 +323,7 @@ def _show_plan(context: Context, prefix: str, plan: Rollback) -> int:
     if plan.done:
         context.say(f"Success! Rolled back {counts}")
     else:
-        context.say(f"Dry run: {counts}. Nothing was written; -modify-index={plan.index} carries out just this plan.")
+        context.say(f"Dry run: {counts}. Nothing was written; -modify-index={plan.index} applies exactly this plan.")
     return 0
 
 
@@ -331,7 +333,7 @@ def forget(context: Context, arguments: Sequence[str], consul: BlockingClient) -
     if pending := consul.kv.forget(key, recurse=context.on("recurse")):
         context.err.write(
             f"Not confirmed by: {', '.join(pending)}. A server that is down, has left or has a full disk erases the "
-            "values when it works again; for one of an earlier release, repeat this after its upgrade\n"
+            "values when it works again; if a server runs an older release, run this again after you upgrade it\n"
         )
         return 2
     what = f"keys under {key or '/'}" if context.on("recurse") else key
@@ -373,39 +375,40 @@ def roll_back_entry(context: Context, arguments: Sequence[str], consul: Blocking
     """Write an earlier version of a config entry again."""
     (kind, name), index = _entry_name(context), _index(arguments[0], "config history")
     if not consul.config.rollback(kind, name, index):
-        return context.complain(f"Error! Did not roll back {kind}/{name}: it has been written meanwhile")
+        return context.complain(f"Error! Did not roll back {kind}/{name}: it was modified concurrently")
     context.say(f"Success! Rolled back {kind}/{name} to its version {index}")
     return 0
 
 
 _ENTRY = (Flag("kind", "string", "The kind of the entry."), Flag("name", "string", "Its name."))
-_FORMAT = Flag("format", "string", "Output format: pretty, or json with one object on each line.", "pretty")
+_FORMAT = Flag("format", "string", "Output format: pretty, or json with one object per line.", "pretty")
 
 HISTORY = Command(
     "consul history [options]",
-    "Shows the latest changes, oldest first: of nodes, services and checks, or with -actor or a time of all kinds.",
+    "Shows the latest changes, oldest first. By default, it shows changes to nodes, services and checks. "
+    "With -actor or a time, it shows all kinds.",
     _asking(show_changes),
     (
         Flag(
             "actor",
             "string",
-            "Only changes by the token with this description or AccessorID, by a duty of the leader, or unknown.",
+            "Only changes by the token with this description or AccessorID, by a leader task, or unknown.",
         ),
-        Flag("actors", "bool", "Show the column of actors also where no token is among them."),
-        Flag("follow", "bool", "Go on, and show changes as they come."),
+        Flag("actors", "bool", "Show the actor column even if no change was made with a token."),
+        Flag("follow", "bool", "Keep running, and show new changes as they happen."),
         _FORMAT,
         Flag(
             "kind",
             "strings",
             "Only changes of this kind: node, service, check, kv, config, acl, restore or forget. Repeatable.",
         ),
-        Flag("limit", "uint", "How many changes, at most 10000.", 50),
+        Flag("limit", "uint", "Maximum number of changes to show, up to 10000.", 50),
         Flag("name", "string", "Only config entries and ACL objects with this name or ID."),
         Flag("node", "string", "Only this node, its services and its checks."),
-        Flag("op", "string", "Only set, or only delete."),
-        Flag("prefix", "string", "Changes of the keys with this prefix instead."),
+        Flag("op", "string", "Only this operation: set or delete."),
+        Flag("prefix", "string", "Show changes to the keys with this prefix instead."),
         Flag("service", "string", "Only the instances of this service, their checks and those of their nodes."),
-        Flag("since", "string", "Only from this local time on: 03:10, 2026-01-31T03:10, or a duration ago, as 2h."),
+        Flag("since", "string", "Only changes since this local time (03:10, 2026-01-31T03:10) or this long ago (2h)."),
         Flag("type", "string", "Only config entries of this kind, or ACL objects of this type."),
         Flag("until", "string", "Only before this time."),
     ),
@@ -418,22 +421,23 @@ KV_HISTORY = Command(
     (
         Flag("diff", "bool", "Show what each version changed."),
         _FORMAT,
-        Flag("limit", "uint", "How many versions.", 100),
+        Flag("limit", "uint", "Maximum number of versions to show.", 100),
     ),
     shared_flags=(CONNECTION, SERVERS),
 )
 KV_ROLLBACK = Command(
     "consul kv rollback [options] KEY INDEX",
-    "Writes value and flags of the version INDEX of a key again, by check-and-set; or deletes the key as that did. "
-    "With -recurse, makes all keys with a prefix what they were at INDEX, in one transaction. Held locks are spared.",
+    "Restores the value and flags of a key from version INDEX, using check-and-set. If that version was a deletion, "
+    "the key is deleted. With -recurse, restores all keys with the prefix to their state at INDEX, in one "
+    "transaction. Held locks are skipped.",
     _asking(roll_back, "KEY", "INDEX"),
     (
         Flag("dry-run", "bool", "With -recurse: show the plan, and write nothing."),
         Flag(
             "modify-index",
             "uint",
-            "Only if the key's index is still this one; 0: if there is no such key. With -recurse, only if no key was "
-            "written after this index.",
+            "Roll back only if the key's index is still this one; 0 means that the key must not exist. "
+            "With -recurse, roll back only if no key was written after this index.",
             0,
         ),
         Flag("recurse", "bool", "KEY is a prefix."),
@@ -452,12 +456,13 @@ CONFIG_HISTORY = Command(
     "consul config history [options]",
     "Shows the versions of a config entry, oldest first, and who wrote them.",
     _asking(show_entry_versions),
-    (_FORMAT, _ENTRY[0], Flag("limit", "uint", "How many versions.", 100), _ENTRY[1]),
+    (_FORMAT, _ENTRY[0], Flag("limit", "uint", "Maximum number of versions to show.", 100), _ENTRY[1]),
     shared_flags=(CONNECTION, SERVERS),
 )
 CONFIG_ROLLBACK = Command(
     "consul config rollback [options] INDEX",
-    "Writes the version INDEX of a config entry again, by check-and-set; or deletes the entry as that did.",
+    "Restores version INDEX of a config entry, using check-and-set. "
+    "If that version was a deletion, the entry is deleted.",
     _asking(roll_back_entry, "INDEX"),
     _ENTRY,
     shared_flags=(CONNECTION, SERVERS),

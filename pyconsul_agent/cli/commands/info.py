@@ -32,7 +32,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 INFO = Command(
     "consul info [options]",
-    "Shows what the agent knows of itself, for operators.",
+    "Shows debugging information about the agent.",
     run,
     (FORMAT,),
     shared_flags=(CONNECTION, LEGACY),

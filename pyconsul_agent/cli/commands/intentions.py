@@ -76,11 +76,11 @@ def _from_file(path: str) -> Row:
     except RecursionError:
         raise ValueError("exceeded max depth") from None
     if not isinstance(value, dict):
-        raise ValueError(f"{path} holds no JSON object")
+        raise ValueError(f"{path} does not contain a JSON object")
     row = {FIELDS[key.lower()]: item for key, item in value.items() if key.lower() in FIELDS and item is not None}
     for name in TEXTS:
         if not isinstance(row.get(name, ""), str):
-            raise ValueError(f"{name} in {path} is no text")
+            raise ValueError(f"{name} in {path} is not a string")
     return row
 
 
@@ -245,27 +245,27 @@ def _name(row: Mapping[str, Any], side: str) -> str:
 
 CREATE = Command(
     "consul intention create [options] SRC DST",
-    "Makes an intention that allows (default) or denies connections from SRC to DST, or those in the given files of "
-    "JSON. One that exists already is an error unless -replace is given.",
+    "Creates an intention that allows (default) or denies connections from SRC to DST, or creates intentions from "
+    "the given JSON files. It fails if the intention already exists, unless -replace is given.",
     run_create,
     (
-        Flag("allow", "bool", "Allow what matches. The default."),
-        Flag("deny", "bool", "Deny what matches."),
-        Flag("file", "bool", "The arguments are files that hold an intention each."),
+        Flag("allow", "bool", "Allow matching connections. This is the default."),
+        Flag("deny", "bool", "Deny matching connections."),
+        Flag("file", "bool", "Treat the arguments as files that contain one intention each."),
         Flag("meta", "pairs", "Metadata as key=value; may be given several times.", shown="<key>=<value>"),
-        Flag("replace", "bool", "Replace an intention between the same names."),
+        Flag("replace", "bool", "Replace an existing intention with the same source and destination."),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 DELETE = Command(
     "consul intention delete [options] SRC DST",
-    "Deletes the intention from SRC to DST, or that with the given ID.",
+    "Deletes the intention from SRC to DST, or the one with the given ID.",
     run_delete,
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 GET = Command(
     "consul intention get [options] SRC DST",
-    "Shows the intention from SRC to DST, or that with the given ID.",
+    "Shows the intention from SRC to DST, or the one with the given ID.",
     run_get,
     (FORMAT,),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
@@ -279,7 +279,7 @@ LIST = Command(
 )
 MATCH = Command(
     "consul intention match [options] SRC|DST",
-    "Shows the intentions that apply to a destination (or source), in the order in which they are looked at.",
+    "Shows the intentions that apply to a destination (or source), in evaluation order.",
     run_match,
     (
         Flag("destination", "bool", "The argument is a destination. The default."),
@@ -290,7 +290,7 @@ MATCH = Command(
 )
 CHECK = Command(
     "consul intention check [options] SRC DST",
-    "Tells whether SRC may connect to DST. Exit code 0: it may, 1: it may not, 2: an error.",
+    "Checks whether SRC may connect to DST. The exit code is 0 if it is allowed, 1 if it is denied, and 2 on an error.",
     run_check,
     (FORMAT,),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),

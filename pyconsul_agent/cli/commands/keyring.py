@@ -78,17 +78,17 @@ def _pool(answer: dict[str, Any], keys: dict[str, int]) -> str:
 
 KEYRING = Command(
     "consul keyring [options]",
-    "Manages the keys that encrypt gossip: a new key is installed, then used, then the old one removed.",
+    "Manages the gossip encryption keys. To rotate a key, install the new one, use it, and then remove the old one.",
     run,
     (
         FORMAT,
         Flag("install", "string", "Install a key on every member, without using it yet."),
         Flag("list", "bool", "List the keys, and how many members have each."),
-        Flag("list-primary", "bool", "List the keys that encrypt, and how many members use each."),
+        Flag("list-primary", "bool", "List the primary keys, and how many members use each."),
         Flag("local-only", "bool", "List only the keys of this datacenter's LAN pool."),
-        Flag("relay-factor", "int", "Through how many other members answers come a second time, 0 to 5."),
+        Flag("relay-factor", "int", "Number of other members that also relay each response, 0 to 5."),
         Flag("remove", "string", "Remove a key that is not in use from every member."),
-        Flag("use", "string", "Encrypt with a key that every member has."),
+        Flag("use", "string", "Make this key the primary key. It must be installed on every member."),
     ),
     shared_flags=(CONNECTION, LEGACY),
 )

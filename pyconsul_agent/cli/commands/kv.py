@@ -91,7 +91,7 @@ def _show_expiries(context: Context, key: str) -> int:
     for row in rows:
         context.say(f"{printable(row['Key'])} expires in {row['Remaining']} (written with {row['ExpireAfter']})")
     if not rows:
-        context.err.write(f"No expiring key that the token may read is at: {key or '/'}\n")
+        context.err.write(f"No expiring key that the token may read exists at: {key or '/'}\n")
     return 0
 
 
@@ -307,8 +307,8 @@ GET = Command(
         replace(FORMAT, help="Output format: pretty, or json with values in base64."),
         Flag("expiry", "bool", "Show when the key expires, instead of its value."),
         Flag("keys", "bool", "Show only names."),
-        Flag("recurse", "bool", "Everything below the prefix."),
-        Flag("separator", "string", "With -keys: names are cut after this text.", "/"),
+        Flag("recurse", "bool", "Include all keys under the prefix."),
+        Flag("separator", "string", "With -keys: truncate names after this separator.", "/"),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
@@ -317,15 +317,19 @@ PUT = Command(
     "Writes a key. DATA is literal, @ and a file name, or - for standard input.",
     run_put,
     (
-        Flag("acquire", "bool", "Take the lock of the key for -session."),
+        Flag("acquire", "bool", "Acquire the key's lock for -session."),
         Flag("base64", "bool", "DATA is base64."),
-        Flag("cas", "bool", "Write only if the key's index is still -modify-index; 0: only if there is none."),
+        Flag(
+            "cas",
+            "bool",
+            "Write only if the key's index is still -modify-index. With 0, write only if the key does not exist.",
+        ),
         Flag(
             "expire-after", "duration", "Delete the key after this time, such as 30s. Without it, the key is permanent."
         ),
-        Flag("flags", "uint", "A number kept with the key.", 0),
+        Flag("flags", "uint", "An integer to store with the key.", 0),
         Flag("modify-index", "uint", "The index for -cas.", 0),
-        Flag("release", "bool", "Give the lock of the key back for -session."),
+        Flag("release", "bool", "Release the key's lock for -session."),
         Flag("session", "string", "Session for -acquire and -release."),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
@@ -337,17 +341,17 @@ DELETE = Command(
     (
         Flag("cas", "bool", "Delete only if the key's index is still -modify-index."),
         Flag("modify-index", "uint", "The index for -cas.", 0),
-        Flag("recurse", "bool", "Everything below the prefix."),
+        Flag("recurse", "bool", "Include all keys under the prefix."),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 EXPORT = Command(
     "consul kv export [KEY_OR_PREFIX]",
-    "Shows a tree as JSON.",
+    "Exports a tree of keys as JSON.",
     run_export,
     (
         Flag("backup", "string", "Read the keys from this backup or snapshot, without an agent.", shown="path"),
-        Flag("backup-key-file", "string", "The backup.key that opens the file of -backup.", shown="path"),
+        Flag("backup-key-file", "string", "The backup.key that decrypts the -backup file.", shown="path"),
         FORMAT,
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),

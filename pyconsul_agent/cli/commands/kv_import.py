@@ -77,7 +77,7 @@ def _incomplete(written: int, total: int, error: APIError) -> str:
     outcome = "was not" if 400 <= error.status < 500 else "may have been"
     return (
         f"The import is incomplete: {written} of {total} keys were written, and this one {outcome}. "
-        "Repeating it writes all keys."
+        "Running it again writes all keys."
     )
 
 
@@ -174,7 +174,7 @@ def too_large(api: API, values: Sizes, transactions: Sizes) -> Iterator[tuple[st
     answer = api.reply(call(LocalAgent.info))
     shown = (decoded(answer.body).get("DebugConfig") or {}) if answer.status == 200 else {}
     most = shown.get("KVMaxValueSize") or VALUE_BYTES_USUAL
-    doubt = "" if shown else " by default (reading the agent's own takes agent:read)"
+    doubt = "" if shown else " by default (reading the agent's setting needs agent:read)"
     for key, size in values:
         if size > most:
             yield key, f"its value has {size} bytes, and limits.kv_max_value_size is {most}{doubt}"
@@ -204,7 +204,7 @@ IMPORT = Command(
     run_import,
     (
         Flag("dry-run", "bool", "Write nothing; show what would change, as a diff, and fail where the import would."),
-        Flag("prefix", "string", "Write below this key."),
+        Flag("prefix", "string", "Import the keys under this prefix."),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

@@ -53,7 +53,7 @@ def _body(context: Context, arguments: Sequence[str]) -> dict[str, object] | Non
     """Return the change that the arguments ask for, or None if they ask for none. Raises Failure."""
     choices = [bool(arguments), *map(context.on, ("all", "none", "reset"))]
     if sum(choices) > 1:
-        raise Failure("Error! Give only one of PREFIX, -all, -none and -reset")
+        raise Failure("Error! Specify only one of PREFIX, -all, -none and -reset")
     if flag := next((each for each in arguments if each.startswith("-")), None):
         raise Failure(f"Error! Put the flag {flag} before the prefixes")
     if not any(choices):

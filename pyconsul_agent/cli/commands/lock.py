@@ -224,23 +224,28 @@ class _Run:
 
 LOCK = Command(
     "consul lock [options] prefix child...",
-    "Acquires the lock below a prefix of the key-value store, or with -n a place of a semaphore, and runs a program "
-    "while it holds it. When the lock is lost, or cannot be renewed in time, the program and all that it has started "
-    "are terminated, and killed if that is not enough; the exit code is then 3.",
+    "Acquires a lock under a prefix of the key-value store, or with -n a semaphore slot, and runs a program while "
+    "holding it. If the lock is lost or cannot be renewed in time, the program and all its child processes are "
+    "terminated, and killed if they do not exit. The exit code is then 3.",
     run,
     (
-        Flag("break", "bool", "Run nothing, but destroy the sessions that hold the lock."),
+        Flag("break", "bool", "Destroy the sessions that hold the lock, instead of running a program."),
         FORMAT,
         Flag("child-exit-code", "bool", "Exit with 2 when the program fails."),
-        Flag("monitor-retry", "int", "Errors of servers in a row that do not lose the lock.", 3),
+        Flag(
+            "monitor-retry",
+            "int",
+            "Number of consecutive server errors to tolerate before the lock is considered lost.",
+            3,
+        ),
         Flag("n", "int", "Number of holders; more than one makes it a semaphore.", 1),
         Flag("name", "string", "Name of the session."),
-        Flag("pass-stdin", "bool", "Hand our standard input to the program."),
-        Flag("shell", "bool", "Run the program by the shell of $SHELL.", True),
-        Flag("show", "bool", "Run nothing, but show who holds the lock."),
-        Flag("timeout", "duration", "Give up after this time; 0 is never.", "0"),
+        Flag("pass-stdin", "bool", "Pass standard input to the program."),
+        Flag("shell", "bool", "Run the program in the shell given by $SHELL.", True),
+        Flag("show", "bool", "Show the holders of the lock, instead of running a program."),
+        Flag("timeout", "duration", "Maximum time to wait for the lock; 0 means no limit.", "0"),
         Flag("try", "duration", "Old name of -timeout.", "0", store="timeout"),
-        Flag("verbose", "bool", "Say what happens."),
+        Flag("verbose", "bool", "Print verbose output."),
     ),
     shared_flags=(CONNECTION, SERVERS),
     runs_program=True,

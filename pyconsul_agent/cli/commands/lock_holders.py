@@ -35,7 +35,7 @@ def run_holders(context: Context, arguments: Sequence[str]) -> int:
     if as_json:
         context.say_json(holders)
     elif not holders:
-        context.say(f"Nobody holds a lock at {quote(prefix)}")
+        context.say(f"No session holds a lock at {quote(prefix)}")
     else:
         columns = ("Key", "Node", "Session", "Name")
         context.say(columnize([columns, *([printable(holder[name]) for name in columns] for holder in holders)]))
@@ -67,4 +67,6 @@ def _sessions_of(entry: Mapping[str, Any]) -> list[str]:
     try:
         return [str(holder) for holder in json.loads(base64.b64decode(entry["Value"] or "e30=")).get("Holders") or ()]
     except (ValueError, AttributeError, TypeError):
-        raise Failure(f"Error reading the lock: the key {quote(entry['Key'])} holds no valid semaphore") from None
+        raise Failure(
+            f"Error reading the lock: the key {quote(entry['Key'])} does not contain a valid semaphore"
+        ) from None

@@ -74,16 +74,17 @@ def _show(context: Context, node: str) -> int:
 
 MAINT = Command(
     "consul maint [options]",
-    "Takes the node, or with -service one of its services, out of the answers of DNS and health queries, until it is "
-    "put back. Survives a restart of the agent. Without -enable or -disable: shows what is in maintenance.",
+    "Puts the node, or with -service one of its services, into maintenance mode, which excludes it from DNS "
+    "responses and queries for healthy instances. Maintenance mode persists across agent restarts. "
+    "Without -enable or -disable, shows what is in maintenance.",
     run,
     (
-        Flag("disable", "bool", "Put it back."),
-        Flag("enable", "bool", "Take it out."),
+        Flag("disable", "bool", "Disable maintenance mode."),
+        Flag("enable", "bool", "Enable maintenance mode."),
         FORMAT,
         NODE,
-        Flag("reason", "string", "Why; shown as the notes of the check that does it."),
-        Flag("service", "string", "ID of a service of the node; unset, the whole node."),
+        Flag("reason", "string", "Reason for the maintenance, shown in the notes of the maintenance check."),
+        Flag("service", "string", "ID of a service on the node. By default, the whole node is affected."),
     ),
     shared_flags=(CONNECTION,),
 )

@@ -107,7 +107,7 @@ def _detailed(members: Sequence[Mapping[str, Any]]) -> list[list[str]]:
 
 MEMBERS = Command(
     "consul members [options]",
-    "Lists the members that the agent's gossip knows.",
+    "Lists the members of the agent's gossip pool.",
     run,
     (
         Flag("detailed", "bool", "Show all tags of each member."),

@@ -85,24 +85,24 @@ JOIN = Command(
 )
 LEAVE = Command(
     "consul leave [options]",
-    "Makes the agent leave the cluster in order and stop.",
+    "Makes the agent leave the cluster gracefully and shut down.",
     run_leave,
     shared_flags=(CONNECTION, LEGACY),
 )
 FORCE_LEAVE = Command(
     "consul force-leave [options] name",
-    "Turns a failed member into a left one, so that nobody tries to reach it any more. A member that is still alive "
-    "joins again.",
+    "Marks a failed member as left, so that other members stop trying to reach it. "
+    "A member that is still alive rejoins.",
     run_force_leave,
     (
-        Flag("prune", "bool", "Forget the member at once."),
+        Flag("prune", "bool", "Remove the member from the member list immediately."),
         Flag("wan", "bool", "Only in the WAN pool, where the name ends with the datacenter."),
     ),
     shared_flags=(CONNECTION, LEGACY, PARTITION),
 )
 RELOAD = Command(
     "consul reload [options]",
-    "Makes the agent read its configuration again (as SIGHUP does).",
+    "Reloads the agent's configuration, as SIGHUP does.",
     run_reload,
     shared_flags=(CONNECTION, LEGACY),
 )

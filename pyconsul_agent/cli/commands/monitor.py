@@ -33,11 +33,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 MONITOR = Command(
     "consul monitor [options]",
-    "Shows the log of a running agent, also at a finer level than the agent's own.",
+    "Streams the log of a running agent. The level can be more verbose than the agent's own.",
     run,
     (
         Flag("log-json", "bool", "Show lines as JSON."),
-        Flag("log-level", "string", "Level of the lines to show.", "INFO"),
+        Flag("log-level", "string", "Minimum log level to show.", "INFO"),
     ),
     shared_flags=(CONNECTION, LEGACY),
 )

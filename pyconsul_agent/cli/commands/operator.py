@@ -54,25 +54,25 @@ def run_transfer_leader(context: Context, arguments: Sequence[str]) -> int:
 
 TRANSFER_LEADER = Command(
     "consul operator raft transfer-leader [options]",
-    "Hands leadership to another server, for example before maintenance of the leader.",
+    "Transfers leadership to another server, for example before maintenance of the leader.",
     run_transfer_leader,
-    (Flag("id", "string", "Id of the server that is to lead. Unset, the leader chooses."),),
+    (Flag("id", "string", "ID of the server that should become the leader. By default, the leader chooses."),),
     shared_flags=(CONNECTION, SERVERS),
 )
 LIST_PEERS = Command(
     "consul operator raft list-peers [options]",
-    "Shows the servers of raft's configuration.",
+    "Lists the servers in the Raft configuration.",
     run_list_peers,
     (FORMAT,),
     shared_flags=(CONNECTION, SERVERS),
 )
 REMOVE_PEER = Command(
     "consul operator raft remove-peer [options]",
-    "Removes a server that is gone for good from raft's configuration.",
+    "Removes a permanently lost server from the Raft configuration.",
     run_remove_peer,
     (
         Flag("address", "string", "Address of the server, IP:port."),
-        Flag("id", "string", "Id of the server."),
+        Flag("id", "string", "ID of the server."),
     ),
     shared_flags=(CONNECTION, SERVERS),
 )
@@ -88,13 +88,13 @@ def run_raft(context: Context, arguments: Sequence[str]) -> int:
 
 RAFT = Command(
     "consul operator raft <subcommand> [options] [args]",
-    "Reads and changes raft's peers: list-peers, remove-peer.",
+    "Lists and changes the Raft peers: list-peers, remove-peer.",
     run_raft,
     (
         Flag("list-peers", "bool", "Show the servers (old form of `list-peers`)."),
         Flag("remove-peer", "bool", "Remove a server (old form of `remove-peer`)."),
         Flag("address", "string", "Address of the server, IP:port."),
-        Flag("id", "string", "Id of the server."),
+        Flag("id", "string", "ID of the server."),
     ),
     shared_flags=(CONNECTION, SERVERS),
 )

@@ -53,11 +53,11 @@ def _host_of(address: str) -> str:
 
 PORTS = Command(
     "consul troubleshoot ports [options]",
-    "Connects to TCP ports of a host and tells which are open. Gossip and DNS also need UDP, which is not tried.",
+    "Connects to TCP ports of a host and reports which are open. Gossip and DNS also need UDP, which is not tested.",
     run,
     (
         FORMAT,
-        Flag("host", "string", "The host. Unset, that of CONSUL_HTTP_ADDR."),
+        Flag("host", "string", "Host to check. Defaults to the host of CONSUL_HTTP_ADDR."),
         Flag("ports", "string", "The ports, separated by commas.", CONSUL_PORTS),
     ),
 )

@@ -89,8 +89,8 @@ def _coordinate(value: Mapping[str, Any]) -> VivaldiCoordinate:
 
 RTT = Command(
     "consul rtt [options] node1 [node2]",
-    "Estimates the round trip between two nodes, without a packet, from the coordinates that gossip keeps. "
-    "Without a second name: to this agent. With -wan the names are <node>.<datacenter>.",
+    "Estimates the round-trip time between two nodes from their network coordinates, without sending a packet. "
+    "The second node defaults to this agent. With -wan, names have the form <node>.<datacenter>.",
     run,
     (
         FORMAT,

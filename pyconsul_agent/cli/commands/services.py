@@ -148,14 +148,14 @@ REGISTER = Command(
     run_register,
     (
         Flag("address", "string", "Address of the service."),
-        Flag("id", "string", "ID of the service; unset, its name."),
+        Flag("id", "string", "ID of the service. Defaults to its name."),
         Flag("kind", "string", "Kind of the service."),
         Flag("meta", "pairs", "Metadata pair key=value. May be given several times."),
         Flag("name", "string", "Name of the service."),
         Flag("port", "int", "Port of the service.", 0),
         Flag("socket", "string", "Path of the service's Unix socket, instead of address and port."),
         Flag("tag", "strings", "Tag of the service. May be given several times."),
-        Flag("tagged-address", "pairs", "Further address, name=address:port. May be given several times."),
+        Flag("tagged-address", "pairs", "Additional address, name=address:port. May be given several times."),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

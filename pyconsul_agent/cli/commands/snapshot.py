@@ -41,8 +41,8 @@ SHARED_KEY_NAME = "consul-ca.key"
 CA_KEY_FILE = Flag(
     "ca-key-file",
     "string",
-    f"File with the key that encrypts Connect's CA in archives; saving creates it if it is "
-    f"missing. Default: {SHARED_KEY_NAME} beside the archive.",
+    "File with the key that encrypts Connect's CA in archives; saving creates it if it is missing. Default: "
+    f"{SHARED_KEY_NAME} next to the archive.",
     shown="path",
 )
 CA_IN_CLEAR = Flag("ca-in-clear", "bool", "Leave the private key of Connect's CA unencrypted, as Consul does.")
@@ -56,7 +56,9 @@ def run_save(context: Context, arguments: Sequence[str]) -> int:
         return context.complain(CA_FLAGS_CONFLICT)
     if parts := [part.strip() for part in context.text("append-filename").split(",") if part.strip()]:
         if unknown := [part for part in parts if part not in NAME_PARTS]:
-            return context.complain(f"-append-filename cannot have {unknown[0]!r}: it takes {', '.join(NAME_PARTS)}")
+            return context.complain(
+                f"-append-filename cannot contain {unknown[0]!r}: valid values are {', '.join(NAME_PARTS)}"
+            )
         with failing("Error querying Consul agent for -append-filename", APIError):
             path = _appended(context.api(), path, parts, context.text("datacenter"))
     return save_to(context, path, hints=context.err.isatty())  # scripts see only what Consul prints
@@ -148,10 +150,10 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
 def run_decrypt(context: Context, arguments: Sequence[str]) -> int:
     """Write the archive that a backup holds."""
     if len(arguments) != 2 or not context.text("backup-key-file"):
-        return context.misused("-backup-key-file, a backup and the name of a new file are needed")
+        return context.misused("Specify -backup-key-file, a backup and the name of a new file")
     path, out = arguments
     if os.path.lexists(out):
-        return context.complain(f"{out} exists already: name a new file")
+        return context.complain(f"{out} already exists: specify a new file")
     unverified = f"{out}.unverified"
     with open_archive(context, path) as file, opening("Error writing snapshot file: "):
         try:
@@ -161,7 +163,7 @@ def run_decrypt(context: Context, arguments: Sequence[str]) -> int:
             os.replace(unverified, out)
         finally:
             _remove(unverified)
-    context.say(f"Wrote and verified snapshot to index {index}. It holds all secrets of the cluster in clear")
+    context.say(f"Wrote and verified snapshot to index {index}. It contains all of the cluster's secrets, unencrypted")
     return 0
 
 
@@ -215,7 +217,9 @@ def _seal(context: Context, path: str, *, hints: bool) -> None:
         if not found.has_clear_key:
             return
         if _create_key(key_path) and hints:
-            context.err.write(f"Created {key_path}: Connect's CA is restored only with it. Keep a copy elsewhere.\n")
+            context.err.write(
+                f"Created {key_path}: Connect's CA cannot be restored without it. Keep a copy elsewhere.\n"
+            )
         os.remove(path)
         with Progress(context.err, "Encrypting", 0) as progress:
             _write(path, found.sealed(read_key(key_path)), progress)
@@ -341,8 +345,9 @@ def _json(meta: SnapshotMeta, found: Census) -> str:
 
 SAVE = Command(
     "consul snapshot save [options] FILE",
-    "Asks the leader for the state of all servers and saves it in FILE, which is written beside its name, read back "
-    "and checked first. With -stale any server answers, as it does when there is no leader.",
+    "Saves a snapshot of the servers' state, taken by the leader, to FILE. The snapshot is first written to a "
+    "temporary file next to FILE and verified. With -stale, any server can provide it, which also works when there "
+    "is no leader.",
     run_save,
     (
         Flag("append-filename", "string", "What to add to the name, separated by commas: version, dc, node, status."),
@@ -353,7 +358,8 @@ SAVE = Command(
 )
 RESTORE = Command(
     "consul snapshot restore [options] FILE",
-    "Replaces the state of all servers by that in FILE. The leader first saves a backup of the state that it replaces.",
+    "Replaces the state of all servers with the snapshot in FILE. "
+    "The leader first saves a backup of the current state.",
     run_restore,
     (BACKUP_KEY_FILE, CA_KEY_FILE, Flag("skip-backup", "bool", "Do not save a backup of the current state first.")),
     shared_flags=(CONNECTION, SERVERS),
@@ -366,19 +372,19 @@ DECODE = Command(
 )
 DECRYPT = Command(
     "consul snapshot decrypt [options] FILE OUT",
-    "Writes the ordinary archive OUT, which Consul can restore too, from the backup FILE of an enrolled server.",
+    "Decrypts an enrolled server's backup FILE into the ordinary snapshot archive OUT, which Consul can also restore.",
     run_decrypt,
     (BACKUP_KEY_FILE,),
 )
 INSPECT = Command(
     "consul snapshot inspect [options] FILE",
-    "Shows what FILE holds, without a server.",
+    "Shows the contents of the snapshot FILE. Does not need a server.",
     run_inspect,
     (
         BACKUP_KEY_FILE,
-        Flag("format", "string", "How to print: pretty or json.", default="pretty"),
-        Flag("kvdepth", "int", "How many parts of a key make a group.", default=2),
+        Flag("format", "string", "Output format: pretty or json.", default="pretty"),
+        Flag("kvdepth", "int", "Number of key path segments to group by.", default=2),
         Flag("kvdetails", "bool", "Also count the keys by group."),
-        Flag("kvfilter", "string", "Count only keys that begin so."),
+        Flag("kvfilter", "string", "Count only keys with this prefix."),
     ),
 )

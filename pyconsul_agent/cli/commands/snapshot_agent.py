@@ -142,14 +142,14 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if retain < 1:
         return context.complain("-retain must be at least 1")
     if not os.path.isdir(folder):
-        return context.complain(f"-local-path {folder} is no folder")
+        return context.complain(f"-local-path {folder} is not a directory")
     undo = signal.signal(signal.SIGTERM, _terminate)
     try:
         if context.on("restore") and (code := restore_if_new(context, folder)):
             return code
         return _repeat(lambda: save(context, folder, retain, time.time()), interval_s)
     except APIError as error:
-        return context.complain(f"Error asking the cluster: {error}")
+        return context.complain(f"Error querying the cluster: {error}")
     except _Terminated:
         return 0
     finally:
@@ -172,14 +172,14 @@ def _terminate(number: int, frame: FrameType | None) -> None:
 
 SNAPSHOT_AGENT = Command(
     "consul snapshot agent [options]",
-    "Saves the state of all servers at an interval, into files of its own in a folder, and keeps the newest. Runs "
-    "until it is stopped.",
+    "Periodically saves a snapshot of the servers' state to a directory, and keeps the newest ones. "
+    "Runs until it is stopped.",
     run,
     (
         CA_IN_CLEAR,
         CA_KEY_FILE,
-        Flag("interval", "duration", "Time between two snapshots; 0 saves one and ends.", "1h0m0s"),
-        Flag("local-path", "string", "Folder of the archives.", ".", shown="path"),
+        Flag("interval", "duration", "Time between snapshots; 0 saves one snapshot and exits.", "1h0m0s"),
+        Flag("local-path", "string", "Directory for the archives.", ".", shown="path"),
         Flag("retain", "int", "How many archives to keep.", 30),
         Flag("restore", "bool", "First restore the newest archive, if the cluster has neither keys nor services yet."),
     ),

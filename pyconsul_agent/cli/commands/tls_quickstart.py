@@ -48,7 +48,7 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
     folder = Path(context.text("out")).absolute()
     renew = context.on("renew")
     if folder.exists() and not renew:
-        return context.complain(f"{folder} exists already; -renew makes new certificates in it")
+        return context.complain(f"{folder} already exists; use -renew to create new certificates in it")
     try:
         authority = (
             _old_authority(folder) if renew else make_authority(days=AUTHORITY_DAYS, domain=context.text("domain"))
@@ -68,7 +68,7 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
     context.say(_renewed(folder, ends.date()) if renew and not installed else _summary(folder, installed, ends.date()))
     if ends == authority_ends:
         context.say(
-            "That is when their authority ends: replace it before (docs/guides/tls.md#replacing-the-authority)."
+            "That is when their CA expires: replace it before then (docs/guides/tls.md#replacing-the-authority)."
         )
     return 0
 
@@ -76,7 +76,7 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
 def _old_authority(folder: Path) -> Pair:
     certificate, key = (folder / "ca" / AUTHORITY).read_bytes(), (folder / "ca" / KEY).read_bytes()
     if (ends := _end(certificate)) <= datetime.datetime.now(datetime.UTC):
-        raise Refused(f"the authority ended on {ends.date()}: make a new folder, without -renew")
+        raise Refused(f"the CA expired on {ends.date()}: create a new directory, without -renew")
     return certificate, key
 
 
@@ -151,9 +151,10 @@ def _write(path: Path, data: bytes, mode: int) -> None:
 
 
 def _renewed(folder: Path, ends: datetime.date) -> str:
-    return f"""\
-New certificates are in {folder}/server, client and cli; the agents' settings are as they were.
-Copied over the old ones, they are taken while the agents run. They end on {ends}."""
+    return (
+        f"New certificates are in {folder}/server, client and cli; the agents' settings are unchanged.\nCopy them "
+        f"over the old ones, and running agents reload them. They expire on {ends}."
+    )
 
 
 def _summary(folder: Path, installed: Path | None, ends: datetime.date) -> str:
@@ -161,30 +162,34 @@ def _summary(folder: Path, installed: Path | None, ends: datetime.date) -> str:
     return f"""\
 ==> {folder}/server  copy it to each server{copied}
 ==> {folder}/client  copy it to each other agent{copied}
-==> {folder}/cli     for those who use the command line
-==> {folder}/ca      signs further certificates: keep it safe, copy it nowhere
+==> {folder}/cli     for users of the command line
+==> {folder}/ca      signs more certificates: keep it safe, and do not copy it
 
-Start each agent with one option more:
+Start each agent with one more option:
     -config-file={installed or folder / "server"}/tls.hcl{"" if installed else "     (others: client/tls.hcl)"}
 Then, for the command line:
     . {folder}/cli/env
 
-The certificates end on {ends}. Agents say so weeks ahead. `tls quickstart -renew` makes new ones;
-copied over the old ones, they are taken while the agents run."""
+The certificates expire on {ends}. Agents warn weeks in advance. `tls quickstart -renew` creates new ones.
+Copy them over the old ones, and running agents reload them."""
 
 
 QUICKSTART = Command(
     "consul tls quickstart [options]",
-    "Makes an authority, certificates and settings for a cluster that verifies every connection and talks HTTPS.",
+    "Creates a CA, certificates and configuration for a cluster that verifies every connection and uses HTTPS.",
     run_quickstart,
     (
-        Flag("additional-dnsname", "strings", "Further DNS name of the agents. May be given several times."),
-        Flag("additional-ipaddress", "strings", "Further address of the agents. May be given several times."),
+        Flag("additional-dnsname", "strings", "Additional DNS name of the agents. May be given several times."),
+        Flag("additional-ipaddress", "strings", "Additional IP address of the agents. May be given several times."),
         Flag("days", "int", "How long the certificates are valid.", 365),
         Flag("dc", "string", "Datacenter.", "dc1"),
         Flag("domain", "string", "Domain of the cluster.", "consul"),
-        Flag("installed", "string", "Folder in which the agents will find their files; unset, where they are made."),
-        Flag("out", "string", "Folder to make.", "consul-tls"),
-        Flag("renew", "bool", "Make new certificates of the authority that is there, with the same names and places."),
+        Flag(
+            "installed",
+            "string",
+            "Directory where the files will be installed on the agents. Defaults to where they are created.",
+        ),
+        Flag("out", "string", "Directory to create.", "consul-tls"),
+        Flag("renew", "bool", "Issue new certificates from the existing CA, with the same names and paths."),
     ),
 )

@@ -194,7 +194,7 @@ def _is_virtual(path: Path) -> bool:
 ADMIN = Flag(
     "envoy-admin-endpoint",
     "string",
-    f"Host and port of Envoy's admin API. Also from ENVOY_ADMIN_ENDPOINT. The default is {DEFAULT_ADMIN}.",
+    f"Host and port of Envoy's admin API. Can also be set with ENVOY_ADMIN_ENDPOINT. The default is {DEFAULT_ADMIN}.",
 )
 PROXY = Command(
     "consul troubleshoot proxy [options]",
@@ -204,8 +204,16 @@ PROXY = Command(
     (
         ADMIN,
         FORMAT,
-        Flag("upstream-envoy-id", "string", "ID of an upstream or a gateway's service. Also from UPSTREAM_ENVOY_ID."),
-        Flag("upstream-ip", "string", "Address that is dialed through a transparent proxy. Also from UPSTREAM_IP."),
+        Flag(
+            "upstream-envoy-id",
+            "string",
+            "ID of an upstream or a gateway's service. Can also be set with UPSTREAM_ENVOY_ID.",
+        ),
+        Flag(
+            "upstream-ip",
+            "string",
+            "Address that is dialed through a transparent proxy. Can also be set with UPSTREAM_IP.",
+        ),
     ),
     shared_flags=(CONNECTION, SERVERS),
 )

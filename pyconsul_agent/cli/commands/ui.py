@@ -27,7 +27,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         api, told = _accepted(context)
         wanted = (told.get("DebugConfig") or {}).get("UIConfig") or {}
         if not wanted.get("Enabled", True):
-            raise Failure("Error: this agent serves no web interface: set ui_config { enabled = true } and reload it")
+            raise Failure(
+                "Error: this agent does not serve the web interface: set ui_config { enabled = true } and reload it"
+            )
         if api.connection.unix_path:
             raise Failure("Error: a browser cannot open a Unix socket: give -http-addr with a host and a port")
         path = f"/{wanted.get('ContentPath', 'ui').strip('/')}/".replace("//", "/")
@@ -35,13 +37,13 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         answer = api.reply(command_calls.login_code(_person(context)))
         if answer.status == 404:
             context.say(address)
-            context.err.write("This address logs nobody in: only enrolled agents make login codes.\n")
+            context.err.write("This URL does not log you in: only enrolled agents create login codes.\n")
             return 0
         if answer.status == 403:
-            raise Failure(f"Error: the token may not make a login code: {CURE}")
+            raise Failure(f"Error: the token is not permitted to create a login code: {CURE}")
         made = decoded(expect_ok(answer).body)
     context.say(f"{address}#login={made['Code']}")
-    context.err.write(f"It logs one browser in as an administrator, within {made['TTL'] // 60} minutes.\n")
+    context.err.write(f"It logs one browser in as an administrator, and is valid for {made['TTL'] // 60} minutes.\n")
     return 0
 
 
@@ -69,8 +71,8 @@ def _accepted(context: Context) -> tuple[API, Any]:
 
 UI = Command(
     "consul ui [options]",
-    "Prints an address of the web interface that logs one browser in. It holds a code that works once and for a few "
-    "minutes, which the page exchanges for a management token that expires.",
+    "Prints a URL that logs one browser in to the web interface. The URL contains a single-use code that is valid "
+    "for a few minutes. The page exchanges the code for a management token that expires.",
     run,
     (DATA_DIR, Flag("user", "string", "The name that the history shows for this login. Default: your login name.")),
     shared_flags=(CONNECTION,),

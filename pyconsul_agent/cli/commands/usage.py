@@ -73,7 +73,7 @@ def _table(title: str, head: Sequence[str], rows: Sequence[Sequence[Any]], *, by
 
 INSTANCES = Command(
     "consul operator usage instances [options]",
-    "Counts nodes, services and instances. Billable, in Consul's terms, are instances other than proxies, gateways "
+    "Counts nodes, services and instances. In Consul's terms, billable instances are all except proxies, gateways "
     "and servers.",
     run,
     (

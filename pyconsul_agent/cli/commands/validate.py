@@ -14,7 +14,9 @@ from pyconsul_agent.errors import ConfigError
 if TYPE_CHECKING:
     from pyconsul_agent.config.options import Options
 
-VALID_ELSEWHERE = "The configuration has no mistake, but no agent starts with it until what is missing above is there."
+VALID_ELSEWHERE = (
+    "The configuration is valid, but an agent cannot start with it until you provide the missing items above."
+)
 
 
 def warnings_of(context: Context, paths: Sequence[str], config_format: str, **assumed: str) -> list[str]:
@@ -65,20 +67,24 @@ def run_configtest(context: Context, arguments: Sequence[str]) -> int:
 
 VALIDATE = Command(
     "consul validate [options] FILE_OR_DIRECTORY...",
-    "Judges configuration files as the agent would at its start.",
+    "Validates configuration files as the agent does at startup.",
     run,
     (
-        Flag("config-format", "string", "Format of all files: hcl or json. Unset, by their names."),
-        Flag("data-dir", "string", "Data directory, if no file names one. It tells whether the agent is enrolled."),
-        Flag("quiet", "bool", "Say nothing when valid."),
+        Flag("config-format", "string", "Format of all files: hcl or json. Default: detected from each file name."),
+        Flag(
+            "data-dir",
+            "string",
+            "Data directory, if no file specifies one. Used to determine whether the agent is enrolled.",
+        ),
+        Flag("quiet", "bool", "Print nothing if the configuration is valid."),
     ),
 )
 CONFIGTEST = Command(
     "consul configtest [options]",
-    "Judges configuration files (the name that `validate` had before 0.8).",
+    "Validates configuration files (the name that `validate` had before 0.8).",
     run_configtest,
     (
-        Flag("config-dir", "strings", "Folder of configuration files."),
+        Flag("config-dir", "strings", "Directory of configuration files."),
         Flag("config-file", "strings", "Configuration file."),
     ),
 )

@@ -49,7 +49,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 VERSION_COMMAND = Command(
     "consul version [options]",
-    "Prints the version of Consul that this program is equal to on the wire; as pyconsul, its own version too.",
+    "Prints the Consul version that this program is wire-compatible with. "
+    "When run as pyconsul, also prints its own version.",
     run,
     (Flag("format", "string", "Output format: pretty or json.", "pretty"),),
 )

@@ -139,8 +139,9 @@ def _handle(context: Context, words: Sequence[str], news: News) -> str:
 
 WATCH = Command(
     "consul watch [options] [child...]",
-    "Waits for changes of a view of the cluster. Without a program: shows the present result and ends. With one: runs "
-    "it now and at each change, with the result as JSON on its standard input and CONSUL_INDEX in its environment.",
+    "Watches cluster data for changes. Without a program, prints the current result and exits. With a program, runs "
+    "it immediately and on each change, with the result as JSON on standard input and CONSUL_INDEX in its "
+    "environment.",
     run,
     (
         Flag("filter", "string", "With types services, nodes, service and checks: a filter expression."),
@@ -149,7 +150,7 @@ WATCH = Command(
         Flag("passingonly", "string", "With type service: only instances that are passing (true or false)."),
         Flag("prefix", "string", "With type keyprefix: the prefix."),
         Flag("service", "string", "With type service: the service. With checks: only its checks."),
-        Flag("shell", "bool", "Run the program by the shell of $SHELL.", True),
+        Flag("shell", "bool", "Run the program in the shell given by $SHELL.", True),
         Flag("state", "string", "With type checks: only checks in this state."),
         Flag("tag", "strings", "With type service: only instances with this tag. May be given several times."),
         Flag("type", "string", "What is watched: key, keyprefix, services, nodes, service, checks or event."),

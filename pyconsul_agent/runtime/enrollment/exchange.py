@@ -93,7 +93,10 @@ class Exchange:
                 raise Unfit("it was restored or recovered, and this machine has not joined it")
             if abs(ahead_s := greeted.ahead_ms // 1000) > CLOCKS_APART_S_MAX:
                 side = "ahead of" if ahead_s > 0 else "behind"
-                wrong_clock(f"the clock of this machine is {abs(ahead_s)} s {side} the server's: set the wrong one")
+                wrong_clock(
+                    f"the clock of this machine is {abs(ahead_s)} s {side} the server's: "
+                    "correct the clock that is wrong"
+                )
             proof = certificates.request_for(self._key, certificates.audience(greeted.fingerprint, greeting.nonce))
             async with timeout(ANSWER_TIMEOUT_S + request.wait_ms / 1000):
                 reply = await _call(*streams, GRANT, replace(request, csr=proof))
@@ -137,7 +140,7 @@ class Exchange:
             raise Unfit(str(error)) from None
         is_trusted = is_vouched or server in pinned
         if not is_trusted:
-            raise Foreign("it is of another cluster: check -retry-join, and where the join token was made")
+            raise Foreign("it belongs to another cluster: check -retry-join, and which cluster issued the join token")
         if self._server_name not in names:
             shown = names[0] if names else "no name"
             raise Unfit(f"its certificate is for {shown}, not {self._server_name}: check -datacenter and -domain")

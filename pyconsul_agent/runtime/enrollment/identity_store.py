@@ -27,7 +27,7 @@ def own_key(files: Files, data_dir: str, *, make: bool) -> issuing.Key:
             files.write_atomic(path, issuing.key_pem(issuing.make_key()).encode())
         return issuing.load_key(files.read(path).decode("ascii", "replace"))
     except OSError as error:
-        raise ConfigError(f"cannot keep the machine's key: {reason_of(error)}; mend {data_dir}") from None
+        raise ConfigError(f"cannot save the machine's key: {reason_of(error)}; check {data_dir}") from None
     except ValueError:
         raise ConfigError(f"{path} is damaged: run `cluster retire` for this node, and empty {data_dir}") from None
 

@@ -48,7 +48,7 @@ def read_prepared(data: bytes) -> Prepared:
             return found
     except (ValueError, DecodeError):
         pass
-    raise DecodeError("is damaged, or is no init.secret of `cluster prepare`")
+    raise DecodeError("is damaged, or is not an init.secret from `cluster prepare`")
 
 
 def with_prepared_ca(trust: Trust, prepared: Prepared) -> Trust:

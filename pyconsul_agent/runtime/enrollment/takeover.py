@@ -19,8 +19,8 @@ GENERATIONS_SKIPPED = 1_000_000
 ROUNDING_MS = 1000
 """Servers state their time in whole seconds."""
 UNCONFIRMED = (
-    "The earlier servers are unreachable, but may be running, so no machine is taken over. If they are lost, run "
-    "`cluster takeover` on this server"
+    "The earlier servers are unreachable, but may be running, so this server is not taking over any machine. "
+    "If they are lost, run `cluster takeover` on this server"
 )
 
 

@@ -31,7 +31,7 @@ from pyconsul_agent.structs.enrollment import (
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of
 
 FINGERPRINT = patterns.pattern(r"[0-9a-f]{64}")
-NEW_TOKEN = "make a new one with `cluster token`"  # noqa: S105  (a cure)
+NEW_TOKEN = "create a new one with `cluster token`"  # noqa: S105  (a cure)
 RETURN_AFTER_RESTORE_S = 7 * 86400
 """How long after a restore or a takeover the ephemeral machines of the earlier cluster need no join token."""
 REMOVED = GrantReply(
@@ -128,7 +128,7 @@ class Admission(Family):
             return
         if earlier is not None and not is_same:
             await self._roll.count_departure()
-            self._log.info("ephemeral machine retired: another takes its name", node=earlier.name)
+            self._log.info("ephemeral machine retired: another machine is taking its name", node=earlier.name)
         token = self._rows.join_token(machine.join_token)
         if token is not None and not token.retire_after_s and self._is_used_up(token):
             await self._roll.publish(trust)  # as at a revocation
@@ -142,10 +142,12 @@ class Admission(Family):
         if request.fingerprint in trust.removed:
             return REMOVED
         if request.name.lower() in map(str.lower, trust.leaving):
-            raise RPCError(f"the removal of the earlier {request.name} has not ended yet")
+            raise RPCError(f"the removal of the previous {request.name} has not finished yet")
         holder = self._rows.machine(request.name)
         if holder is not None and holder.ends and holder.fingerprint == request.fingerprint:
-            return GrantReply(refusal="this key is of `cluster credentials`: enroll with an empty data directory")
+            return GrantReply(
+                refusal="this key was issued by `cluster credentials`: enroll with an empty data directory"
+            )
         if holder is not None and (holder.name, holder.fingerprint) == (request.name, request.fingerprint):
             return self._enrolled(request, trust, holder)
         if request.secret:

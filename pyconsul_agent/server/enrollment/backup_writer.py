@@ -52,7 +52,7 @@ class BackupWriter:
             await source.close()
         self._log.info("backup saved and verified", path=folder.path_at(time), index=source.meta.index)
         for path in await self._worker(partial(folder.prune, time, self._retention, size)):
-            self._log.warn("a backup is removed early, since its disk is nearly full", path=path)
+            self._log.warn("removed a backup early, because its disk is nearly full", path=path)
         return folder.path_at(time)
 
     async def carry_out(self, steps: Iterator[object]) -> None:

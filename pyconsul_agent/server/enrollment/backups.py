@@ -137,7 +137,7 @@ class Backups:
             raise
         # This is a problem of the cluster, not of the backups. If it persists, they become overdue.
         except (ConsulError, TimeoutError) as error:
-            self._log.debug("no backup now", reason=str(error) or "this server lags behind the leader")
+            self._log.debug("skipping this backup", reason=str(error) or "this server lags behind the leader")
             await sleep(RETRY_S)
 
     def _is_outdated(self) -> bool:

@@ -57,7 +57,7 @@ class Issuer(Family):
             self._refuse_conflict(trust, Machine(name=name, role=role, fingerprint=fingerprint))
             ends = min(self._now() + request.ttl_s, rotation_due(trust))
             if trust.stage or ends <= self._now():
-                raise RPCError("a rotation or removal is under way: repeat this when it has ended")
+                raise RPCError("a rotation or removal is in progress: try again when it has finished")
             holds = secrets_digest(trust, role)
             await self._rows.put(Machine(name=name, role=role, fingerprint=fingerprint, ends=ends, holds=holds))
         is_agent, seed = role == CONSUL, trust.seeds[-1]
@@ -78,6 +78,8 @@ class Issuer(Family):
             raise RPCError("this key was removed from the cluster: use an empty directory, without -renew")
         for each in self._rows.machines():
             if each.fingerprint == wanted.fingerprint and (each.name, each.role) != (wanted.name, wanted.role):
-                raise RPCError(f"this key is that of {each.name}, with the role {each.role}: keep name and role")
+                raise RPCError(
+                    f"this key belongs to {each.name}, with the role {each.role}: keep the same name and role"
+                )
             if each.fingerprint != wanted.fingerprint and each.name.lower() == wanted.name.lower():
                 raise RPCError(f"the name {each.name} is taken: use -renew, or run `cluster retire {each.name}`")

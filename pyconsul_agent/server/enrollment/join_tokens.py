@@ -65,7 +65,7 @@ class JoinTokenEndpoints(Family):
         if request.subject != CLIENT:
             raise RPCError("an ephemeral token is for clients only")
         if not RETIRE_AFTER_S_MIN <= request.retire_after_s <= RETIRE_AFTER_S_MAX:
-            raise RPCError("the time after which an ephemeral machine is retired must be between 1s and 8760h")
+            raise RPCError("the retirement delay of an ephemeral machine must be between 1s and 8760h")
         if not self._is_ready():
             raise NoLeader
         self._presence.require_upgraded_servers("an ephemeral token")
@@ -73,7 +73,10 @@ class JoinTokenEndpoints(Family):
 
     async def _create(self, request: OperatorRequest, *, retire_after_s: int) -> JoinTokenInfo:
         if request.subject not in (SERVER, CLIENT) or not 0 < request.ttl_s <= JOIN_TOKEN_TTL_S_MAX or request.uses < 0:
-            raise RPCError("a join token needs the role server or client, a TTL of 1s to 87600h, and no negative uses")
+            raise RPCError(
+                "a join token needs the role server or client, a TTL of 1s to 87600h, and a number of uses that is "
+                "not negative"
+            )
         secret = self._token_bytes(SECRET_BYTES)
         digest = digest_of(secret)
         row = StoredJoinToken(
@@ -86,7 +89,7 @@ class JoinTokenEndpoints(Family):
         )
         async with self._roll.changing() as trust:
             if trust.removal == SERVER:  # the token would name a CA whose key that server has
-                raise RPCError("a server's removal is replacing the CA: repeat this in some seconds")
+                raise RPCError("a server's removal is replacing the CA: try again in a few seconds")
             await self._delete_expired()
             if len(self._rows.join_tokens()) >= JOIN_TOKENS_MAX:
                 raise RPCError(f"there are {JOIN_TOKENS_MAX} join tokens: revoke some with `cluster token -revoke`")

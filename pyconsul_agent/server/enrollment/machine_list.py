@@ -126,9 +126,9 @@ class MachineList:
         if name.lower() not in self._rows.departures().names:
             return RPCError(otherwise)
         return RPCError(
-            f"{name} was retired, which has not replaced the secrets that it knew. If a client's disk was stolen, "
-            "revoke its join token and run `cluster rotate gossip`. If a server's was, run `cluster remove` for any "
-            "other server, and enroll that one again"
+            f"{name} was retired, which does not replace the secrets that it had. If a client's disk was stolen, "
+            "revoke its join token and run `cluster rotate gossip`. "
+            "If a server's disk was stolen, run `cluster remove` for any other server, and enroll that server again"
         )
 
     async def _complete(self) -> None:

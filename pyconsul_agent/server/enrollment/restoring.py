@@ -88,7 +88,7 @@ class SavedCluster:
         if first.startswith(backup.MAGIC):
             pieces = backup.decrypted(pieces, self._keys)
         elif not first.startswith(GZIP_MAGIC):
-            raise DecodeError("it is neither a backup nor a snapshot: name a file from a server's folder backups")
+            raise DecodeError("it is neither a backup nor a snapshot: specify a file from a server's backups directory")
         state: list[bytes] = []
         reader = ArchiveReader(state.append)
         parts = (piece[at : at + FEED_BYTES] for piece in pieces for at in range(0, len(piece), FEED_BYTES))

@@ -61,7 +61,7 @@ class Roster:
         try:
             return read_roster(self._env.files, data_dir)
         except (OSError, ValueError, DecodeError) as error:
-            self._log.warn("cannot read the copy of the machine list, making it again", error=str(error))
+            self._log.warn("cannot read the copy of the machine list, rebuilding it", error=str(error))
             return StoredRoster()
 
     def _age_of_state(self) -> tuple[int, int]:

@@ -98,7 +98,7 @@ class Rotation(Family):
         async with self._roll.changing() as trust:
             if len(trust.authorities if is_ca else trust.gossip_keys) == 1:
                 if trust.removal:
-                    raise RPCError("a removal is under way: repeat this when it has ended")
+                    raise RPCError("a removal is in progress: try again when it has finished")
                 now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes
                 await self._roll.publish(stages.with_new(trust, now, token_bytes, gossip=not is_ca, ca=is_ca))
         return self._progress()
@@ -197,7 +197,7 @@ class Rotation(Family):
         """Move the start of CAs that a fast clock has dated. Their keys stay, so no machine is cut off."""
         async with self._roll.changing() as trust:
             await self._roll.publish(grants.valid_now(trust, self._identity_store.now))
-        self._log.warn("the CA was not valid yet by this server's clock, and now starts earlier")
+        self._log.warn("the CA was not valid yet according to this server's clock, and now starts earlier")
 
     async def _publish_following(self, trust: Trust) -> None:
         now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes
@@ -214,7 +214,7 @@ class Rotation(Family):
             await self._lan.force_leave(name, prune=True)
         # The other members will detect its failure anyway.
         except NetTimeout as error:
-            self._log.warn("not all members were told of a removal", node=name, error=str(error))
+            self._log.warn("not all members were notified of a removal", node=name, error=str(error))
 
     async def _until_forgotten(self, names: tuple[str, ...]) -> None:
         """Wait until gossip has pruned these members, which takes a few seconds if they were alive."""

@@ -128,4 +128,4 @@ def _newest_first(some: tuple[T, ...]) -> tuple[T, ...]:
 
 def _refuse_if_crowded(trust: Trust) -> None:
     if len(trust.gossip_keys) >= PENDING_MAX:
-        raise RPCError("too many removals are under way: repeat this when they have ended")
+        raise RPCError("too many removals are in progress: try again when they have finished")

@@ -419,7 +419,7 @@ class Folder:
         """Load a segment's index file. Raises DecodeError if it is damaged or out of date."""
         index = StoredIndex(partial(self._files.read_parts, self._file(segment) + INDEX_SUFFIX))
         if index.file_size != segment.size or index.lasts[-1] < segment.last_block:
-            raise DecodeError("the index is not of this segment")
+            raise DecodeError("the index does not belong to this segment")
         self._indexes[segment], segment.index_bytes, segment.value_bytes = index, index.size, index.value_bytes
 
     async def find(self, segments: Sequence[Segment], wanted: Wanted, after: int, through: int) -> list[Found]:
@@ -456,7 +456,7 @@ class Folder:
         if parts is None:
             whole = blocks.decode(self._files.read(self._file(segment)))
             if not whole or whole[-1].last < end:
-                raise DecodeError("the segment ends early")
+                raise DecodeError("the segment is truncated")
             return whole
         read = self._files.read_parts(self._file(segment), parts) if parts else []
         return [

@@ -188,7 +188,7 @@ class Journal:
                 self.values.change(self.setting.effective(self._config).prefixes, changed_at)
             self.values.take_up(floors)
         except OSError as error:
-            self._log.warn("the journal cannot be read, and begins anew", error=str(error))
+            self._log.warn("the journal cannot be read, starting a new one", error=str(error))
             self.why, self._unreadable = DAMAGED, True
         if self._segments:
             first, last = self._segments[0], self._segments[-1]
@@ -482,7 +482,7 @@ class Journal:
     def damaged(self, segment: Segment) -> None:
         """Drop an unreadable segment and all segments before it."""
         if segment in self._segments:
-            self._log.warn("a segment of the journal is damaged; it and those before are dropped", file=segment.name)
+            self._log.warn("a journal segment is damaged; dropping it and all earlier segments", file=segment.name)
             self._drop(self._segments.index(segment) + 1, DAMAGED)
             self._write_now()
 
@@ -495,7 +495,7 @@ class Journal:
         """Drop all rows and start over after `index`."""
         if why != AGED and (self._known or self._has_rows()):
             say = self._log.info if why == REPLACED else self._log.warn  # a restore is no fault
-            say("the journal begins anew", index=index, reason=why)
+            say("starting a new journal", index=index, reason=why)
         self._dropped += self._segments
         self._segments, self._open, self._tail, self._tail_sizes = [], None, [], []
         self.since = self._known = self._written = self._claimed = self._tail_after = index
@@ -598,7 +598,7 @@ class Journal:
         await self._remove_dropped()
         if self.trouble:
             self.trouble = ""
-            self._log.info("the journal is written again")
+            self._log.info("the journal is writable again")
 
     async def _save_marks(self) -> None:
         """Save the settings, terms and floors, and erase forgotten values.

@@ -152,7 +152,7 @@ class JournalLifecycle:
             try:
                 told = await self.ask(self._raft.leader_id, JournalHeadRequest())
             except ConsulError as error:
-                self._log.debug("the leader does not tell the journal's history", error=str(error))
+                self._log.debug("the leader did not report the journal's history", error=str(error))
             else:
                 if (term := term_of(told.history)) is not None:
                     journal.terms.learn(term, told.index)
@@ -166,4 +166,4 @@ class JournalLifecycle:
             try:
                 await self._env.blocking(lambda: files.remove_tree(self._path))
             except OSError as error:
-                self._log.warn("the journal is switched off, but its files cannot be removed", error=str(error))
+                self._log.warn("the journal is disabled, but its files cannot be removed", error=str(error))

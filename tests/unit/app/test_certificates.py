@@ -75,8 +75,8 @@ def test_the_metric_is_the_time_that_is_left():
     [
         ([SERVER, "localhost"], ("server", "client"), None),
         (["*.dc1.consul"], ("server", "client"), None),
-        (["server1.example"], ("server", "client"), "has not the name"),
-        ([SERVER], ("server",), "must be for servers and for clients"),
+        (["server1.example"], ("server", "client"), "lacks the name"),
+        ([SERVER], ("server",), "must be valid for both server and client"),
     ],
 )
 def test_a_server_says_what_others_will_not_accept(names, usages, words):

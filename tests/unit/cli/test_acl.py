@@ -97,7 +97,7 @@ def test_servers_that_ignore_a_chosen_secret_do_not_lose_the_token():
     code, out, err, _ = ask(["acl", "bootstrap", "-"], lambda *_: (200, {"SecretID": "theirs"}), b"mine")
     assert code == 1
     assert "theirs" in out
-    assert "take no chosen secret" in err
+    assert "do not accept a chosen secret" in err
 
 
 def test_bootstrap_after_a_reset_takes_a_chosen_secret(agent):

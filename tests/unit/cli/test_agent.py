@@ -189,7 +189,8 @@ def test_flags_of_the_05_line_are_accepted():
     result = options("-data-dir=/d", "-dc", "EAST", "-atlas=a/b", "-atlas-join", "-atlas-token", "x")
     assert result.datacenter == "east"
     assert [w for w in result.warnings if "atlas" in w] == [
-        f"-{name} has no effect: the service behind it is gone" for name in ("atlas", "atlas-token", "atlas-join")
+        f"-{name} has no effect: the service that it used no longer exists"
+        for name in ("atlas", "atlas-token", "atlas-join")
     ]
 
 

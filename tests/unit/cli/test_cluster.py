@@ -235,7 +235,7 @@ def test_a_rotation_and_the_list_name_the_credentials_that_have_ended(run):
         "real: its credentials have expired; it cannot connect until you renew them with `cluster credentials -renew`",
         "Rotated the gossip key",
     ]
-    assert "real  consul  its files have ended" in run("credentials", ["-list"], done)[1]
+    assert "real  consul  its credentials have expired" in run("credentials", ["-list"], done)[1]
     listed = json.loads(run("credentials", ["-list", "-format=json"], done)[1])
     assert [(each["Name"], each["Valid"]) for each in listed] == [("ann", True), ("real", False)]
     assert listed[0]["Expires"] == "1970-01-02T00:00:00Z"
@@ -258,7 +258,7 @@ def test_a_removal_says_that_a_join_token_is_revoked(run):
 
 def test_without_a_leader_a_removal_ends_at_once_and_names_the_cure(run):
     code, _, err, asked = run("remove", ["c"], Reply(500, 0, b"No cluster leader"))
-    assert (code, len(asked)) == (1, 1) and err.startswith("Error: No cluster leader; `troubleshoot` says why")
+    assert (code, len(asked)) == (1, 1) and err.startswith("Error: No cluster leader; run `troubleshoot` to see why")
 
 
 def test_a_stage_that_lasts_says_once_what_it_waits_for(run):

@@ -335,7 +335,7 @@ def test_an_import_that_stops_halfway_says_what_it_has_left(status, doubt):
     assert (code, out) == (1, "Imported: a\n")
     assert err.splitlines() == [
         f"Error! Failed writing data for key b: Unexpected response code: {status} (no)",
-        f"The import is incomplete: 1 of 3 keys were written, and this one {doubt}. Repeating it writes all keys.",
+        f"The import is incomplete: 1 of 3 keys were written, and this one {doubt}. Running it again writes all keys.",
     ]
 
 
@@ -459,7 +459,7 @@ def test_certificates_that_cannot_be_made(tmp_path, monkeypatch):
         run = case("tls", name)
         assert tls(*run["argv"][2:]) == (run["exit"], run["stdout"], run["stderr"])
     assert tls("cert", "create")[2] == "Please provide either -server, -client, or -cli\n"
-    assert "more than a certificate can name" in tls("cert", "create", "-client", "-days=999999999")[2]
+    assert "exceeds the maximum validity" in tls("cert", "create", "-client", "-days=999999999")[2]
     Path("consul-agent-ca-key.pem").write_text("no key")
     assert tls("cert", "create", "-client")[2] == "failed to parse root certificate or its key\n"
 

@@ -156,7 +156,7 @@ def test_a_lock_is_shown_and_broken(agent):
     assert json.loads(run(agent, "lock", "-show", "-format=json", "jobs/report")[1]) == [holder]
     code, out, _ = run(agent, "lock", "-break", "jobs/report")
     assert code == 0 and session in out and "Destroyed" in out
-    assert run(agent, "lock", "-show", "jobs/report") == (0, 'Nobody holds a lock at "jobs/report"\n', "")
+    assert run(agent, "lock", "-show", "jobs/report") == (0, 'No session holds a lock at "jobs/report"\n', "")
 
 
 def test_a_test_without_receivers_fails(agent):

@@ -37,7 +37,7 @@ def test_a_key_is_rolled_back_to_a_value_with_its_flags_and_to_its_deletion(agen
         ["0", "one\\n\\x1b[2J\\n"],
     ]
     code, _, err = run(agent, "kv", "rollback", f"-modify-index={first.index}", "app/a", first.index)
-    assert code == 1 and "written meanwhile" in err
+    assert code == 1 and "modified concurrently" in err
     assert run(agent, "kv", "rollback", f"-modify-index={last.index}", "app/a", first.index)[0] == 0
     assert (kv.entry("app/a").value, kv.entry("app/a").flags) == (b"one\ntwo\n", 7)
     assert run(agent, "kv", "history", "-diff", "app/a")[1].endswith("@@ -1,2 +1,2 @@\n one\n-\\x1b[2J\n+two\n")
@@ -70,7 +70,7 @@ def test_a_rollback_whose_outcome_is_not_known_says_so(agent, monkeypatch):
     agent.kv.put("app/doubt", "v")
     monkeypatch.setattr(endpoint, "propose", lost)
     code, _, err = run(agent, "kv", "rollback", "-recurse", "app/doubt", index)
-    assert code == 1 and "leadership lost" in err and "may have been carried out" in err
+    assert code == 1 and "leadership lost" in err and "may have been applied" in err
     assert "may have been" not in run(agent, "kv", "rollback", "-recurse", "app/doubt", 10**9)[2]
 
 
@@ -213,7 +213,7 @@ def test_history_selects_by_time_and_says_when_a_search_by_actor_is_not_complete
     agent.kv.put("app/recent", "v")
     assert "app/recent" in run(agent, "history", "-since=1h")[1]
     assert run(agent, "history", "-until=1h")[1] == ""
-    assert "a duration as 2h" in run(agent, "history", "-since=noon")[2]
+    assert "a duration such as 2h" in run(agent, "history", "-since=noon")[2]
     assert not agent.client.changes(since=datetime.now(UTC) + timedelta(hours=1))
     _, out, err = run(agent, "history", "-actor=11111111-1111-4111-8111-111111111111")
     assert out == "" and "Not complete" in err

@@ -104,8 +104,8 @@ def test_a_file_is_sent_as_it_is_understood(tmp_path):
     ("content", "text"),
     [
         (None, "open {path}: no such file or directory"),
-        (b"", "{path} holds no JSON object"),
-        (b"[1]", "{path} holds no JSON object"),
+        (b"", "{path} does not contain a JSON object"),
+        (b"[1]", "{path} does not contain a JSON object"),
         (b'{"SourceName": 1}', "SourceName in {path} is no text"),
         (b"\xff{}", ""),
         (b'{"SourceName": "' + b"a" * FILE_BYTES_MAX + b'"}', ""),

@@ -109,7 +109,7 @@ def test_usage_of_several_datacenters_has_totals(address):
     [
         ("troubleshoot ports -ports=65536", "-ports cannot have '65536'"),
         ("troubleshoot ports -host=unix:///x", "A host is required"),
-        ("snapshot save -append-filename=day x", "-append-filename cannot have 'day'"),
+        ("snapshot save -append-filename=day x", "-append-filename cannot contain 'day'"),
         ("operator usage instances -billable -connect", "Cannot specify both"),
         ("operator raft transfer-leader server2", "name the server with -id"),
         ("watch -type=key -key=k -filter=x", "Invalid parameters: [filter]"),

@@ -106,7 +106,7 @@ def test_bad_arguments(tmp_path, flags, text):
 
 
 def test_a_folder_that_is_not_there(tmp_path):
-    assert run(Cluster(), tmp_path / "none")[2] == f"-local-path {tmp_path / 'none'} is no folder\n"
+    assert run(Cluster(), tmp_path / "none")[2] == f"-local-path {tmp_path / 'none'} is not a directory\n"
 
 
 @pytest.mark.parametrize(("policy", "restored"), [("another", []), (MANAGEMENT_POLICY.id, [ARCHIVE])])

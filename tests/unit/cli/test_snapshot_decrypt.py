@@ -66,7 +66,7 @@ def test_an_export_from_bad_input_prints_one_line_and_no_keys(capsys, flags, cau
         ("decode -backup-key-file=none backup", "open none: no such file"),
         ("decrypt -backup-key-file=key cut out", "cut short or damaged"),
         ("decrypt -backup-key-file=key other out", "invalid header"),
-        ("decrypt -backup-key-file=key backup key", "exists already"),
+        ("decrypt -backup-key-file=key backup key", "already exists"),
     ],
 )
 def test_bad_input_is_named_and_leaves_no_file(tmp_path, capsys, line, cause):

@@ -72,7 +72,7 @@ def test_it_makes_new_certificates_only_when_told_and_keeps_the_authority(made):
     before = {name: (made / name).read_bytes() for name in names}
     code, _, err = quickstart("-dc=dc7")
     assert code == 1
-    assert "-renew makes new certificates in it" in err
+    assert "-renew to create new certificates in it" in err
     assert {name: (made / name).read_bytes() for name in names} == before
     assert quickstart("-dc=dc7", "-renew", "-days=9")[0] == 0
     after = {name: (made / name).read_bytes() for name in names}
@@ -95,7 +95,7 @@ def test_settings_name_the_folder_of_the_machines(tmp_path, monkeypatch):
     [
         (["-renew"], "consul-tls/ca/ca.pem: no such file or directory"),
         (["-additional-ipaddress=nonsense"], "failed to parse certificate"),
-        (["-days=999999999"], "more than a certificate can name"),
+        (["-days=999999999"], "exceeds the maximum validity"),
         (["-out=/proc/x"], "no such file or directory"),
     ],
 )
@@ -143,6 +143,6 @@ def test_a_renewal_names_the_end_of_the_authority_and_refuses_one_that_has_ended
         return x509.load_pem_x509_certificate(certificate).not_valid_after_utc.astimezone(), *quickstart("-renew")
 
     ends, code, out, _ = renewed(40)
-    assert code == 0 and f"They end on {ends.date()}" in out and "when their authority ends" in out
+    assert code == 0 and f"They expire on {ends.date()}" in out and "when their CA expires" in out
     ends, code, _, err = renewed(0)
-    assert code == 1 and f"the authority ended on {ends.date()}" in err
+    assert code == 1 and f"the CA expired on {ends.date()}" in err

@@ -36,7 +36,7 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ({"leader": "", "reason": "no quorum"}, ["there is no leader: no quorum"]),
         ({"leader": "", "reason": "missing: s (DialRefused: dial tcp: refused)"}, [r"s \(dial tcp: refused\)"]),
         (ALONE, ["knows no other member and has no join address", "no leader: No known Consul servers"]),
-        ({**ALONE, "dialled": {"s1": "no such host"}}, ["told to join s1: no such host", "no leader"]),
+        ({**ALONE, "dialled": {"s1": "no such host"}}, ["configured to join s1: no such host", "no leader"]),
         (
             {**ALONE, "dialled": {"s1": ""}, "join_error": "no installed keys could decrypt the message"},
             ["s1 responds, but does not accept this agent as a member: no installed keys could decrypt", "no leader"],
@@ -48,14 +48,14 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ({"is_refused": True, "catalog": {}}, ["the servers do not know the token"]),
         (
             {**ALONE, "dialled": {"s:8500": ""}, "join_error": "2 errors occurred:\n\t* a: EOF\n\t* b: EOF\n\n"},
-            [r"no member: a: EOF; b: EOF\Z", "s:8500 has the usual port of HTTP", "no leader"],
+            [r"as a member: a: EOF; b: EOF\Z", "s:8500 has the usual port of HTTP", "no leader"],
         ),
         ({"catalog": {}}, ["whether ACLs are enabled on the servers"]),
         ({"leader": ""}, ["no leader: run this command on a server"]),
-        ({"leader": "", "name_taken_by": "10.0.0.9:8301"}, ["the node at 10.0.0.9:8301 is called a too", "no leader"]),
+        ({"leader": "", "name_taken_by": "10.0.0.9:8301"}, ["the node at 10.0.0.9:8301 is also named a", "no leader"]),
         (
             {"leader": "", "join_error": "1 error occurred:\n\t* Member 'b' has conflicting node ID '1' with this\n\n"},
-            [r"a copy of another's\? Member 'b' has conflicting node ID '1' with this\Z", "no leader"],
+            [r"copied from another\? Member 'b' has conflicting node ID '1' with this\Z", "no leader"],
         ),
         ({"leader": "", "join_error": "connection refused"}, ["no leader"]),
         ({"health": "critical"}, ["cannot reach this agent"]),
@@ -282,5 +282,5 @@ def test_the_agents_dns_is_asked_for_the_agent_itself():
         seen = Seen(**{**WELL, "name": "other"}, dns=str(consul.dns), domain="consul")
         assert dns_fault(seen) == f"but its DNS at {consul.dns} does not know it: NXDOMAIN for other.node.consul"
         assert dns_fault(replace(seen, name="x" * 64)).endswith(
-            f": a name that DNS cannot carry for {'x' * 64}.node.consul"
+            f": a name that is not valid in DNS for {'x' * 64}.node.consul"
         )

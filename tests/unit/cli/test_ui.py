@@ -37,7 +37,7 @@ def test_the_code_is_in_the_fragment_which_no_server_is_sent(run, path):
 def test_an_agent_that_is_not_enrolled_has_a_plain_address(run):
     code, out, err = run(itself(Enabled=True, ContentPath="/ui/"), Reply(404, 0, b""))
     assert (code, out) == (0, "http://127.0.0.1:8500/ui/\n")
-    assert "logs nobody in" in err
+    assert "does not log you in" in err
 
 
 @pytest.mark.parametrize(

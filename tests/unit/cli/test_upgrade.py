@@ -150,7 +150,7 @@ def test_release_0_3_0_is_given_what_it_does_not_remember(system):
         (
             "enrollment.extras",
             {"Generation": 0, "Voucher": "", "Trust": {"AdminSalt": "ab"}},
-            "bring back the admin.token",
+            "restore the admin.token",
         ),
         ("enrollment.extras", {"Generation": 0, "Voucher": "", "Trust": {"Horizon": 7}}, "accept the keys"),
         ("enrollment.machines", {"EphemeralTokens": [{"ID": "a"}]}, "stop retiring"),

@@ -74,16 +74,19 @@ def test_a_file_that_another_machine_may_have_is_a_warning_and_a_damaged_one_an_
 @pytest.mark.parametrize(
     ("keys", "warning"),
     [
-        ({"log_file": "logs/"}, "log_file: there is no folder logs: no agent starts without it"),
-        ({"pid_file": "run/pid"}, "pid_file: there is no folder run: no agent starts without it"),
-        ({"addresses": {"http": "unix://run/s"}}, "addresses.http: there is no folder run: no agent starts without it"),
+        ({"log_file": "logs/"}, "log_file: there is no directory logs: no agent starts without it"),
+        ({"pid_file": "run/pid"}, "pid_file: there is no directory run: no agent starts without it"),
+        (
+            {"addresses": {"http": "unix://run/s"}},
+            "addresses.http: there is no directory run: no agent starts without it",
+        ),
         ({"log_file": "./", "pid_file": "pid", "addresses": {"https": "unix://unused/s"}}, ""),
         ({"ports": {"https": 8501}}, "ports.https refuses connections: tls.https has no certificate"),
         ({"ports": {"grpc_tls": 8503}}, "ports.grpc_tls refuses connections: tls.grpc has no certificate"),
         ({**TLS, "ports": {"https": 8501, "grpc_tls": 8503}}, ""),
         (
             {"service": {"name": "web", "address": "::"}},
-            'service "web" will not reach the catalog: nobody can connect to ::',
+            'service "web" will not reach the catalog: no client can connect to ::',
         ),
     ],
 )
@@ -117,7 +120,7 @@ def test_names_that_the_ca_forbids_are_told_by_validate(validate):
     certificate, key = authority.sign("client.dc1.consul", "db.example.com", "10.0.0.1", valid=(-DAY, 90 * DAY))
     code, said = validate(TLS, ca=authority.pem, cert=certificate, key=key)
     assert code == 0
-    assert 'name constraints of its CA forbid names in the certificate of this agent names="db.example.com"' in said
+    assert 'name constraints forbid names in this agent\'s certificate names="db.example.com"' in said
 
 
 def test_constraints_of_a_root_hold_below_an_intermediate():
@@ -153,4 +156,4 @@ def test_a_token_file_with_more_than_the_token_is_named(run, text, cause):
 def test_a_configuration_with_which_no_agent_starts_is_not_called_valid(validate, capsys):
     validate({"pid_file": "run/pid"})
     assert main(["validate", "a.json"], stdin=io.BytesIO(), environ={}) == 0
-    assert "no agent starts with it" in capsys.readouterr().out
+    assert "cannot start with it" in capsys.readouterr().out

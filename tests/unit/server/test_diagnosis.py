@@ -112,7 +112,7 @@ def test_refused_votes_are_told_with_their_terms():
     found = [info("1"), info("2"), info("3")]
     refusals = {"id-2": Refusal(5, 5), "id-3": Refusal(5, 8)}
     text = reason(raft_of("1", "2", "3"), found, refusals=refusals)
-    assert text.startswith("votes refused: 2 (refused in term 5: it hears a leader, has voted for another")
+    assert text.startswith("votes refused: 2 (refused in term 5: it already has a leader, has voted for another")
     assert text.endswith("3 (refused: it is in term 8, we asked in term 5)")
 
 

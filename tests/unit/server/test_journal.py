@@ -197,7 +197,7 @@ def test_a_defect_of_the_journal_costs_its_rows_and_not_the_commit(monkeypatch):
             server.write()
         server.write()
         assert len(server.machine.store.tables.kvs) == 4
-        assert server.log == ["the journal cannot record a commit", "the journal begins anew"]
+        assert server.log == ["the journal cannot record a commit", "starting a new journal"]
         assert (await server.indexes(2), await server.indexes(3)) == (None, [4])
         await server.journal.stop()
 

@@ -314,4 +314,4 @@ def test_the_log_says_when_clients_are_refused_for_want_of_descriptors():
             await asyncio.gather(task, return_exceptions=True)
 
         world.run(main())
-    assert log.lines == [("warn", "too many open files, further clients are refused", {})]
+    assert log.lines == [("warn", "too many open files, refusing new clients", {})]

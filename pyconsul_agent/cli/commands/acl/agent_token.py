@@ -37,15 +37,15 @@ def _set(context: Context, arguments: Sequence[str]) -> None:
     # compat: Consul takes the newline at the end of a file for a part of the secret.
     secret = filled_data_of(context, source, "Error! ").strip()
     if not secret.isprintable():  # such as the whole output of `acl token create`
-        raise Failure("Error! The token has several lines or control characters; give the SecretID alone")
+        raise Failure("Error! The token has several lines or control characters; pass only the SecretID")
     context.api().perform(f"Failed to set ACL token {quote(kind)}", call(LocalAgent.set_token, TYPES[kind], secret))
     context.say(f"ACL token {quote(kind)} set successfully")
 
 
 SET = command(
     "acl set-agent-token [options] TYPE TOKEN",
-    "Gives one agent a token for its own use. It outlasts a restart only with acl.enable_token_persistence. TOKEN is "
-    f"a secret, @FILE, or - for standard input. TYPE is one of: {', '.join(TYPES)}.",
+    "Sets a token for one agent's own use. It survives a restart only with acl.enable_token_persistence. "
+    f"TOKEN is a secret, @FILE, or - for standard input. TYPE is one of: {', '.join(TYPES)}.",
     _set,
     shared_flags=(CONNECTION, SERVERS),
 )

@@ -117,17 +117,18 @@ _NAME = Flag("name", "string", "Name of the auth method.")
 _CONTENT = (
     _NAME,
     DESCRIPTION,
-    Flag("config", "string", "Its configuration in JSON: the text, @FILE, or - for standard input."),
+    Flag("config", "string", "Configuration of the auth method in JSON: the text, @FILE, or - for standard input."),
     Flag("display-name", "string", "Name to show in a user interface."),
     Flag("kubernetes-ca-cert", "string", "Certificate authority of the Kubernetes API: PEM, or @FILE."),
     Flag("kubernetes-host", "string", "URL of the Kubernetes API."),
-    Flag("kubernetes-service-account-jwt", "string", "JWT with which the servers ask the TokenReview API."),
-    Flag("max-token-ttl", "duration", "How long the token of a login is valid. Unset, until its logout."),
+    Flag("kubernetes-service-account-jwt", "string", "JWT that the servers use to call the TokenReview API."),
+    Flag("max-token-ttl", "duration", "How long a login's token is valid. By default, it is valid until logout."),
     Flag("token-locality", "string", "Whether the token of a login is local (the default) or global."),
 )
 CREATE = command(
     "acl auth-method create -name NAME -type TYPE [options]",
-    "Creates an auth method: it verifies the credentials of a login. Binding rules say what a login gets.",
+    "Creates an auth method, which verifies the credentials of a login. "
+    "Binding rules determine the permissions that a login receives.",
     _create,
     *OUTPUT,
     *_CONTENT,
@@ -136,7 +137,7 @@ CREATE = command(
 READ = command("acl auth-method read -name NAME [options]", "Shows an auth method.", _read, *OUTPUT, _NAME)
 LIST = command("acl auth-method list [options]", "Lists all auth methods.", _list, *OUTPUT)
 UPDATE = command(
-    "acl auth-method update -name NAME [options]", "Changes an auth method.", _update, *OUTPUT, *_CONTENT, NO_MERGE
+    "acl auth-method update -name NAME [options]", "Updates an auth method.", _update, *OUTPUT, *_CONTENT, NO_MERGE
 )
 DELETE = command(
     "acl auth-method delete -name NAME [options]", "Deletes an auth method with its rules and tokens.", _delete, _NAME

@@ -97,24 +97,30 @@ _ID = BINDING_RULE.id_flag()
 _METHOD = Flag("method", "string", "Name of the auth method.")
 _CONTENT = (
     DESCRIPTION,
-    Flag("bind-name", "string", "Name of what a login gets. May hold fields of the credential, as in ${value.team}."),
-    Flag("bind-type", "string", "What a login gets: service, node, role, policy or templated-policy.", "service"),
+    Flag(
+        "bind-name",
+        "string",
+        "Name of the identity, role or policy to bind. May contain fields of the credential, as in ${value.team}.",
+    ),
+    Flag("bind-type", "string", "What to bind: service, node, role, policy or templated-policy.", "service"),
     Flag("bind-vars", "pairs", "A variable of the templated policy, as in name=${value.app}."),
-    Flag("selector", "string", "Filter expression on the fields of the credential. Unset, every login matches."),
+    Flag("selector", "string", "Filter expression on the fields of the credential. By default, every login matches."),
 )
 CREATE = command(
     "acl binding-rule create [options]",
-    "Creates a binding rule: what the matching logins of an auth method get.",
+    "Creates a binding rule, which grants permissions to the matching logins of an auth method.",
     _create,
     *OUTPUT,
     _METHOD,
     *_CONTENT,
 )
 READ = command("acl binding-rule read -id ID [options]", "Shows a binding rule.", _read, *OUTPUT, _ID)
-LIST = command("acl binding-rule list [options]", "Lists binding rules: all, or of -method.", _list, *OUTPUT, _METHOD)
+LIST = command(
+    "acl binding-rule list [options]", "Lists all binding rules, or only those of -method.", _list, *OUTPUT, _METHOD
+)
 UPDATE = command(
     "acl binding-rule update -id ID [options]",
-    "Changes a binding rule. Always give -bind-type: as in Consul, the type becomes service without it.",
+    "Updates a binding rule. Always specify -bind-type: as in Consul, the type becomes service without it.",
     _update,
     *OUTPUT,
     _ID,

@@ -21,8 +21,8 @@ _REPEATS = " May be given several times."
 FLAGS = (
     Flag("policy-id", "strings", f"ID of a policy, or a unique prefix of it.{_REPEATS}"),
     Flag("policy-name", "strings", f"Name of a policy.{_REPEATS}"),
-    Flag("service-identity", "strings", f"The rights of a service: NAME or NAME:DC1,DC2.{_REPEATS}"),
-    Flag("node-identity", "strings", f"The rights of an agent: NODE:DATACENTER.{_REPEATS}"),
+    Flag("service-identity", "strings", f"A service identity: NAME or NAME:DC1,DC2.{_REPEATS}"),
+    Flag("node-identity", "strings", f"A node identity: NODE:DATACENTER.{_REPEATS}"),
 )
 ROLE_FLAGS = (
     Flag("role-id", "strings", f"ID of a role, or a unique prefix of it.{_REPEATS}"),
@@ -37,8 +37,15 @@ TEMPLATE_FLAGS = (
 TEMPLATE_UPDATE_FLAGS = (
     Flag("append-templated-policy", "string", "Add this templated policy."),
     Flag("append-templated-policy-file", "string", "Add the templated policies of this file."),
-    Flag("replace-templated-policy", "string", "Have only this templated policy.", store="templated-policy"),
-    Flag("replace-templated-policy-file", "string", "Have only those of this file.", store="templated-policy-file"),
+    Flag(
+        "replace-templated-policy", "string", "Replace the templated policies with this one.", store="templated-policy"
+    ),
+    Flag(
+        "replace-templated-policy-file",
+        "string",
+        "Replace the templated policies with those in this file.",
+        store="templated-policy-file",
+    ),
     VAR,
 )
 

@@ -13,7 +13,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.errors import DecodeError
 
-TOKEN_SECRET = Flag("token-secret", "bool", "The legacy token is named by its SecretID.")
+TOKEN_SECRET = Flag("token-secret", "bool", "Identify the legacy token by its SecretID.")
 
 
 def rules_of_token(context: Context, name: str, failed: str) -> str:
@@ -53,6 +53,6 @@ TRANSLATE = command(
     "of the flags below it names a legacy token.",
     _translate,
     TOKEN_SECRET,
-    Flag("token-accessor", "bool", "The legacy token is named by its AccessorID."),
+    Flag("token-accessor", "bool", "Identify the legacy token by its AccessorID."),
     shared_flags=(CONNECTION, SERVERS),
 )

@@ -59,14 +59,14 @@ LOGIN = command(
     "-token-file or CONSUL_HTTP_TOKEN_FILE.",
     _login,
     Flag("bearer-token-file", "string", "File that holds the JWT."),
-    Flag("meta", "pairs", "Noted in the token's description. May be given several times."),
+    Flag("meta", "pairs", "Metadata to record in the token's description. May be given several times."),
     Flag("method", "string", "Name of the auth method."),
     Flag("token-sink-file", "string", "File to write the secret to."),
     Flag("type", "string", "Type of the auth method. Not needed: the servers know it."),
 )
 LOGOUT = command(
     "logout [options]",
-    "Deletes the token that it is called with, if a login made it.",
+    "Deletes the token used for this command, if it was created by a login.",
     _logout,
     shared_flags=(CONNECTION, SERVERS),
 )

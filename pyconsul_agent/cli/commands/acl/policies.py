@@ -103,7 +103,11 @@ _WHICH = (POLICY.id_flag(), _NAME)
 _CONTENT = (
     DESCRIPTION,
     Flag("rules", "string", "Rules in HCL or JSON: the text, @FILE, or - for standard input."),
-    Flag("valid-datacenter", "strings", "Datacenter in which it holds; unset, all. May be given several times."),
+    Flag(
+        "valid-datacenter",
+        "strings",
+        "Restrict the policy to this datacenter. Defaults to all datacenters. May be given several times.",
+    ),
 )
 CREATE = command(
     "acl policy create -name NAME [options]",
@@ -113,17 +117,19 @@ CREATE = command(
     _NAME,
     *_CONTENT,
     TOKEN_SECRET,
-    Flag("from-token", "string", "Take the rules of this legacy token: its AccessorID, @FILE, or -."),
+    Flag("from-token", "string", "Copy the rules from this legacy token: its AccessorID, @FILE, or -."),
 )
-READ = command("acl policy read [options]", "Shows the policy of -id or -name.", _read, *OUTPUT, *_WHICH)
+READ = command("acl policy read [options]", "Shows the policy specified by -id or -name.", _read, *OUTPUT, *_WHICH)
 LIST = command("acl policy list [options]", "Lists all policies.", _list, *OUTPUT)
 UPDATE = command(
     "acl policy update [options]",
-    "Changes the policy of -id or -name. With both, it is renamed.",
+    "Updates the policy specified by -id or -name. If both are given, the policy is renamed.",
     _update,
     *OUTPUT,
     *_WHICH,
     *_CONTENT,
     NO_MERGE,
 )
-DELETE = command("acl policy delete [options] -id POLICY", "Deletes the policy of -id or -name.", _delete, *_WHICH)
+DELETE = command(
+    "acl policy delete [options] -id POLICY", "Deletes the policy specified by -id or -name.", _delete, *_WHICH
+)

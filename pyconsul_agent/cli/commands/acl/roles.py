@@ -99,11 +99,11 @@ CREATE = command(
     *grants.FLAGS,
     *grants.TEMPLATE_FLAGS,
 )
-READ = command("acl role read [options]", "Shows the role of -id or -name.", _read, *OUTPUT, *_WHICH)
+READ = command("acl role read [options]", "Shows the role specified by -id or -name.", _read, *OUTPUT, *_WHICH)
 LIST = command("acl role list [options]", "Lists all roles.", _list, *OUTPUT)
 UPDATE = command(
     "acl role update [options]",
-    "Changes the role of -id. Policies and identities are added to those that it has.",
+    "Updates the role specified by -id. Policies and identities are added to the existing ones.",
     _update,
     *OUTPUT,
     *_WHICH,
@@ -112,4 +112,4 @@ UPDATE = command(
     *grants.TEMPLATE_UPDATE_FLAGS,
     NO_MERGE,
 )
-DELETE = command("acl role delete [options] -id ROLE", "Deletes the role of -id or -name.", _delete, *_WHICH)
+DELETE = command("acl role delete [options] -id ROLE", "Deletes the role specified by -id or -name.", _delete, *_WHICH)

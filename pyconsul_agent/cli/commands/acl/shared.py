@@ -27,8 +27,8 @@ FORMATS = ("pretty", "json")
 
 FORMAT = Flag("format", "string", "Output format: pretty or json.", "pretty")
 OUTPUT = (FORMAT, Flag("meta", "bool", "Also show the hash and the raft indexes."))
-DESCRIPTION = Flag("description", "string", "Free text that says what it is for.")
-NO_MERGE = Flag("no-merge", "bool", "Replace the whole object: what is not given becomes empty.")
+DESCRIPTION = Flag("description", "string", "A free-form description.")
+NO_MERGE = Flag("no-merge", "bool", "Replace the whole object. Fields that are not specified are cleared.")
 
 
 def command(
@@ -92,7 +92,7 @@ def filled_data_of(context: Context, source: str, failed: str) -> str:
     text = data_of(context, source, failed)
     if (source == "-" or source.startswith("@")) and not text.strip():
         name = "standard input" if source == "-" else source[1:]
-        raise Failure(f"{failed}{name} is empty; if nothing is meant, give '' in its place")
+        raise Failure(f"{failed}{name} is empty; to use an empty value, pass '' instead")
     return text
 
 
