@@ -34,6 +34,7 @@ from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PING, Empty, Me
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryOptions, SnapshotRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 from pyconsul_agent.telemetry.log_limits import LimitLog
+from pyconsul_agent.wire import netrpc
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
@@ -204,7 +205,7 @@ class Router:
     def retries(self, server: ServerAddress, error: RPCError, held_s: float, *, is_read: bool = True) -> bool:
         """Move away from a server after a failure, and return whether to retry a call that started `held_s` ago."""
         self._list.failed(server)
-        if isinstance(error, Disconnected):
+        if _is_own_connection_lost(error):
             self._list.doubt(server)
         if not isinstance(error, Refused):  # a refused token says nothing about the server
             self._hint.drop(server)
@@ -250,6 +251,13 @@ class Router:
             else:
                 return self._list.adopt(order)
         return False
+
+
+def _is_own_connection_lost(error: RPCError) -> bool:
+    """Return whether this agent's connection broke, and not one over which the server forwarded the call."""
+    if not isinstance(error, Disconnected):
+        return False
+    return isinstance(error, Unsent) or str(error) == netrpc.call_failed(netrpc.EOF)
 
 
 def _goes_to_leader(method: Method[RequestT, ReplyT], request: RequestT) -> bool:

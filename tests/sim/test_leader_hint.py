@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.rpc.session import ServerSession
 from pyconsul_agent.sim.owner import OWNER
 from tests.support.example_cluster import WARM, example
@@ -115,5 +116,20 @@ def test_a_leader_that_only_the_client_cannot_reach_is_called_through_a_follower
                 await asyncio.wait_for(site.at(site.client).ok("PUT /v1/kv/a", "2"), 0.5)
                 await asyncio.sleep(1)
         assert site.leader.name not in called
+
+    example(scenario)
+
+
+def test_a_follower_that_reports_its_own_broken_connection_is_not_avoided():
+    async def scenario(site):
+        await until_hint_is_leader(site)
+        router = router_of(site)
+        frozen = router.hinted_leader
+        followers = [server for server in router.servers if server != frozen]
+        router.retries(frozen, RPCError("rpc error making call: EOF"), 0.0)
+        for follower in followers:
+            router.retries(follower, RPCError("rpc error making call: rpc error making call: EOF"), 0.0)
+            assert router.first() != frozen
+        assert router.unreachable == (frozen,)
 
     example(scenario)
