@@ -13,7 +13,7 @@ from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.server.write_shortcuts import ServerWrites
 from pyconsul_agent.sim.owner import OWNER
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire import msgpack, yamux
 from tests.sim.writes_support import ACLS, put, request, slow_followers
 from tests.support.acl_cluster import ROOT, rule
 from tests.support.example_cluster import WARM, example
@@ -159,5 +159,30 @@ def test_each_server_decodes_a_write_once(line, body):
             await asyncio.sleep(1)
         assert +decodes == {server.name: 1 for server in site.site.cluster.servers}
         assert len({server.server.machine.state_digest() for server in site.site.cluster.servers}) == 1
+
+    example(scenario)
+
+
+def test_abandoned_writes_do_not_pile_up_behind_a_server_that_accepts_no_streams(monkeypatch):
+    monkeypatch.setattr(yamux, "ACCEPT_BACKLOG", 4)
+
+    async def scenario(site):
+        site.place("client before leader")
+        await warm_line(site)
+        for server in site.site.cluster.servers:
+            server.process.pause()
+        for _ in range(50):
+            line = await site.line(site.client)
+            line.writer.write(request("abandoned"))
+            await asyncio.sleep(0.004)
+            line.writer.transport.abort()
+        await asyncio.sleep(0.01)
+        sessions = site.client.agent.delegate._pool._sessions.values()
+        assert sum(len(session._unsent) for session in sessions) <= 2
+        with applied(site) as commands:
+            for server in site.site.cluster.servers:
+                server.process.resume()
+            await asyncio.sleep(3)
+        assert len(commands) <= 10
 
     example(scenario)

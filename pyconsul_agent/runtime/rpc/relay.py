@@ -47,7 +47,8 @@ class Relay:
         pool = self._pool
         if self._turn is None:
             server = self._server()
-            if server is None or (session := pool.open_session(server)) is None:
+            # A relayed call cannot be cancelled. In a backlog it would outlive its caller, and be sent much later.
+            if server is None or (session := pool.open_session(server)) is None or session.is_backlogged:
                 pool.loop.call_soon(answered, None)
                 return
             self._turn = server, session, pool.loop.time()

@@ -37,6 +37,8 @@ class ServerSession:
     def __init__(self, connection: MuxConnection, clock: Clock, idle_streams_max: int) -> None:
         self.connection = connection
         self.in_flight = 0
+        self.is_backlogged = False
+        """Whether the last attempt to send left calls in the queue, because the server accepted no more streams."""
         self.scanner = netrpc.WholeValueCheck()
         self.loop = asyncio.get_running_loop()
         self.last_used = clock.monotonic()
@@ -103,6 +105,7 @@ class ServerSession:
             elif call.askers and not self._begin(call, now):
                 break
             del unsent[key]
+        self.is_backlogged = bool(unsent)
         self.connection.flush()
         for call, reason in refused:
             self.loop.call_soon(call.tell, RPCError(netrpc.stream_failed(reason)))
@@ -138,7 +141,12 @@ class ServerSession:
 
     def failed(self, call: Call, failure: Failure | None) -> None:
         """Fail a call that will get no reply. A `failure` of None means that all its callers have left."""
-        if call.stream is None or call not in self._deadlines:
+        if call.stream is None:
+            for key in (call, (call.name, call.body)):
+                if self._unsent.get(key) is call:
+                    del self._unsent[key]
+            return
+        if call not in self._deadlines:
             return
         call.stream.tap = None
         error = self._error_of(failure)
