@@ -91,6 +91,13 @@ def rows_in(value: Any) -> int:
     return count
 
 
+def weight_of(rows: Sequence[Any]) -> int:
+    """Return `rows_in` of a list, but count the bytes of values even if the list is longer than `LARGE`."""
+    if len(rows) > LARGE and isinstance(rows[0], HoldsValue):
+        return len(rows) + sum(map(len, filter(None, map(_VALUE, rows)))) // ROW_BYTES
+    return rows_in(rows)
+
+
 def _weight(row: Any) -> int:
     return 1 + len(row.value or b"") // ROW_BYTES
 

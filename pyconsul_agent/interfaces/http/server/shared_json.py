@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.env.short_lived_cache import ShortLivedCache
-from pyconsul_agent.structs.slices import LARGE
+from pyconsul_agent.structs.slices import LARGE, weight_of
 from pyconsul_agent.wire.go import gojson
 
 ROWS_MIN = 8
@@ -21,7 +21,10 @@ ROWS_MIN = 8
 ROWS_MAX = 16_384
 """The limit on all rows that stay cached after their responses are sent."""
 TREE_ROWS_MAX = 262_144
-"""The limit on all larger responses, which are shared only while they are being sent."""
+"""The limit on all larger responses, which are shared only while they are being sent.
+
+Each KiB of values counts as another row.
+"""
 VIEWS_MAX = 4
 """How many lists of one length are cached for a query. Tokens with different rights may see different rows."""
 
@@ -98,9 +101,12 @@ class SharedJSON:
         """Return a stream of the JSON of more than ROWS_MAX rows, or None if it cannot be shared."""
         key, rows = (question, size, pretty, each), tuple(rows)
         tree = self._trees.get(key)
-        if tree is None and size + sum(other.size for other in self._trees.values()) <= TREE_ROWS_MAX:
-            tree = self._trees[key] = _Tree(gojson.pieces(rows, pretty=pretty, each=each), rows, size)
-        return self._stream(tree) if tree is not None and tree.rows == rows else None
+        if tree is None:
+            weight = weight_of(rows)
+            if weight + sum(other.size for other in self._trees.values()) > TREE_ROWS_MAX:
+                return None
+            tree = self._trees[key] = _Tree(gojson.pieces(rows, pretty=pretty, each=each), rows, weight)
+        return self._stream(tree) if tree.rows == rows else None
 
     def clear(self) -> None:
         """Empty the cache."""

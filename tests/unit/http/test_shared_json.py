@@ -1,0 +1,14 @@
+"""A shared tree stays in memory while it is being sent, so its limit must count bytes as well as rows."""
+
+import pytest
+
+from pyconsul_agent.interfaces.http.server.shared_json import ROWS_MAX, SharedJSON
+from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.structs.slices import rows_in
+
+
+@pytest.mark.parametrize(("value_bytes", "is_shared"), [(100, True), (64 * 1024, False)])
+def test_a_tree_is_shared_only_if_its_values_fit_the_limit(value_bytes, is_shared):
+    rows = [DirEntry(key=b"a", value=bytes(value_bytes))] * (ROWS_MAX + 1)
+    stream = SharedJSON().render_tree("tree", rows, rows_in(rows), False, None)
+    assert (stream is not None) == is_shared
