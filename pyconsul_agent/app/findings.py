@@ -237,7 +237,7 @@ class Findings:
         node = self._node
         servers = node.servers_to_call()
         doubted = self._doubted_servers()
-        in_use = (*servers[:1], node.hinted_leader() if isinstance(node, ClientNode) else None)
+        in_use = node.servers_in_use() if isinstance(node, ClientNode) else servers[:1]
         at_once = [server for server in servers if server in in_use or server.name in doubted]
         leaders: dict[str, str] = {}
         errors: dict[str, str] = {}

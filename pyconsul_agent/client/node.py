@@ -283,9 +283,14 @@ class ClientNode(LanMember):
         """Return the known servers, starting with the one in use."""
         return self._router.servers
 
-    def hinted_leader(self) -> ServerAddress | None:
-        """Return the server that receives calls for the leader, if it is known."""
-        return self._router.hinted_leader
+    def servers_in_use(self) -> Sequence[ServerAddress]:
+        """Return the servers that receive new calls, and those at which calls or subscriptions are waiting."""
+        chosen = (self._router.first(), self._router.hinted_leader)
+        return [
+            server
+            for server in self._router.servers
+            if server in chosen or self._pool.has_calls(server) or self._streams.has_calls(server)
+        ]
 
     def unreachable_servers(self) -> Sequence[ServerAddress]:
         """Return the servers that were last passed to `avoid_servers`, and are still known."""
@@ -293,6 +298,9 @@ class ClientNode(LanMember):
 
     def avoid_servers(self, unreachable: Sequence[ServerAddress]) -> None:
         """Prefer other servers to these, which have just failed a probe."""
+        for server in self._router.unreachable:
+            if server in unreachable:  # its subscriptions would look current while they receive nothing
+                self._streams.forget(server)
         self._router.avoid(unreachable)
 
     async def call_server(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:

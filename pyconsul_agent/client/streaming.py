@@ -76,8 +76,12 @@ class Streams:
 
         return await at_consul(unknown, method, request, self._connections(), next(iter(self._candidates()), None))
 
+    def has_calls(self, server: ServerAddress) -> bool:
+        """Return whether a subscription or another call is open at this server."""
+        return self._pool is not None and self._pool.has_calls(server)
+
     def forget(self, server: ServerAddress) -> None:
-        """Drop the connection to a server that has left."""
+        """Drop the connection to a server that has left or is unreachable."""
         self._refused.pop(server, None)
         if self._pool is not None:
             self._pool.forget(server)

@@ -92,3 +92,20 @@ def test_an_entry_that_is_only_served_from_stored_bytes_does_not_expire(monkeypa
             assert (await line.get(HEALTH)).headers["x-cache"] == "HIT"
 
     example(scenario)
+
+
+@pytest.mark.parametrize("path", [HEALTH, "/v1/catalog/service/web?cached"])
+def test_an_entry_does_not_wait_at_a_silent_server_that_is_no_longer_the_first(path):
+    async def scenario(site):
+        router = site.client.agent.delegate._router
+        assert router._list.adopt(sorted(router.servers, key=lambda server: server.name != site.follower.name))
+        line = await site.line(site.client)
+        await line.warm(path)
+        await asyncio.sleep(2)
+        router._list.failed(router.first())  # as after any error
+        site.site.world.network.cut(site.client.ip, site.follower.ip)  # gossip still reaches it through the others
+        await site.register(3)
+        await asyncio.sleep(18)
+        assert len(json.loads((await line.get(path)).body)) == 3
+
+    example(scenario)

@@ -75,6 +75,11 @@ class GRPCPool:
         finally:
             await connection.end(call)
 
+    def has_calls(self, server: ServerAddress) -> bool:
+        """Return whether a call is open at this server."""
+        connection = self._connections.get(server)
+        return connection is not None and connection.has_calls
+
     def forget(self, server: ServerAddress) -> None:
         """Abort the connection to a server that left. Its calls fail."""
         connection = self._connections.pop(server, None)
@@ -213,9 +218,14 @@ class _Connection:
         """Whether calls may be made on it."""
         return not self.http.closed and not self._going
 
+    @property
+    def has_calls(self) -> bool:
+        """Whether a call is open on it."""
+        return bool(self._calls)
+
     async def run(self) -> None:
         try:
-            await self.http.run(lambda: bool(self._calls))
+            await self.http.run(lambda: self.has_calls)
         finally:
             self._going = True
             for call in self._calls.values():

@@ -159,6 +159,11 @@ class RPCPool:
         session = self._sessions.get(server)
         return session if session is not None and session.usable else None
 
+    def has_calls(self, server: ServerAddress) -> bool:
+        """Return whether a call is waiting for a response from this server."""
+        session = self._sessions.get(server)
+        return session is not None and session.in_flight > 0
+
     def forget(self, server: ServerAddress) -> None:
         """Drop the session to a server that left."""
         session = self._sessions.pop(server, None)
