@@ -159,7 +159,7 @@ def test_a_body_is_refused_by_its_declared_length_before_it_is_read(agent, targe
 def test_every_body_in_chunks_is_bounded_and_held_by_nobody(agent):
     rss = agent.rss()
     chunk = b"10000\r\n" + b" " * 65536 + b"\r\n"
-    for target in (REGISTER, "/v1/txn", "/v1/session/create"):
+    for target in (REGISTER, "/v1/txn", "/v1/session/create", "/v1/kv/chunked", "/v1/event/fire/x"):
         with dial(IP, 8500) as connection:
             connection.settimeout(5)
             connection.sendall(f"PUT {target} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n".encode())
