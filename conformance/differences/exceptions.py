@@ -338,7 +338,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "Rights follow the name that the catalog has for an instance",
+        "Permissions follow the name that the catalog has for an instance",
         Case(r"^status: 200 for 409 Permission denied", r"^PUT /v1/txn .*\(token ", _refuses_only_unnamed_checks),
         Case(r"^answer: @catalog/node \.Services\.\*$", holds=_is_judged_by_name),
     ),
@@ -364,7 +364,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "Both refuse the request, but we may report another of its faults, or use other words.",
+        "Both refuse the request, but pyconsul may report a different fault, or use different wording.",
         Case(r"^status: 403 for 500 .*Cannot (delete|modify) non"),
         Case(r"^status: 403 for 500 ", r"^PUT /v1/config.*\(token "),
         Case(r"^text: ", r"^PUT /v1/txn ", _refuses_a_kept_field),
@@ -388,7 +388,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "A transaction aborts when a `cas` of a node or check fails for another cause than its index.",
+        "A transaction aborts when a `cas` of a node or check fails for a reason other than its index.",
         Case(
             r"^status: 409 for 200 |^answer: \.Errors rows$|^state: ",
             r'"(Node|Check)": \{"Verb": "cas"',
