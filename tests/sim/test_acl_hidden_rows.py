@@ -327,7 +327,7 @@ def test_hidden_rows_change_no_answer_but_the_documented_ones(seed):
 
 def test_the_manual_names_exactly_the_exceptions_that_occur():
     manual = (Path(__file__).parents[2] / "docs/guides/access-control.md").read_text()
-    section = manual.partition("### What shows of hidden data")[2].partition("\n## ")[0]
+    section = manual.partition("### What hidden data can reveal")[2].partition("\n## ")[0]
     items = [" ".join(item.split()) for item in section.split("\n* ")[1:]]
     assert [[words for words in EXCEPTIONS if words in item] for item in items] == [[words] for words in EXCEPTIONS]
     assert set().union(*map(differences_of, SEEDS)) == set().union(*EXCEPTIONS.values())
