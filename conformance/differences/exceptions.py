@@ -453,7 +453,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "Every instance with `DialedDirectly` can be dialed, also if its service is redirected.",
+        "Every instance with `DialedDirectly` can be dialed, even if its service is redirected.",
         Case(
             r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*\.Dialed\.\*)$",
             holds=_dials_beside_a_redirect,
