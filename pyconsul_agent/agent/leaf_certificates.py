@@ -2,6 +2,9 @@
 
 The key is made here and only a CSR travels. As in Consul, a leaf is renewed while somebody asks for it: between 60 and
 90 % of its life, and when the root has changed.
+
+A leader whose clock is ahead signs leaves that are not valid yet, and every peer refuses them. Such a leaf does not
+replace a better one, and is requested again until the clocks agree.
 """
 
 from __future__ import annotations
@@ -33,6 +36,8 @@ RENEW_FROM, RENEW_UNTIL = 0.6, 0.9
 SPREAD_S = 30.0
 """Renewals after a rotation, or after a failure, are spread over so long."""
 RETRY_S = 1.0
+KEEP_MARGIN_S = 180.0
+"""An old leaf is preferred to one from the future only while it has this long left by the CA's clock."""
 RATE_ATTEMPTS_MAX = 10
 WAIT_MIN_S = 0.001
 ROOTS_WAIT_S = 30.0
@@ -50,6 +55,8 @@ class _Entry(MutableRecord):
     root_id: str = ""
     roots_index: int = 0
     renew_at: float = 0.0
+    due_at: float = 0.0
+    """The point in the leaf's life at which to renew it. Unlike `renew_at`, it does not depend on this clock."""
     fetched_at: float = 0.0
     outdated: bool = False
     """Whether another root is active, and no renewal has been tried since."""
@@ -115,6 +122,7 @@ class LeafCertificates:
             spread_s = SPREAD_S if is_trusted else RETRY_S
             entry.renew_at = min(entry.renew_at, self._now() + self._draw.uniform(0, spread_s))
         entry.roots_index = roots.index
+        entry.renew_at = min(entry.renew_at, self._latest_renewal(entry))  # the clock may have been set back
         old = entry.leaf
         if old is not None and self._now() < entry.renew_at and (asked.min_query_index or not entry.outdated):
             return old
@@ -142,16 +150,33 @@ class LeafCertificates:
         request = CASignRequest(datacenter=identity.datacenter, token=token, csr=csr)
         leaf = await self._signed(request, attempts=RATE_ATTEMPTS_MAX if entry.leaf is None else 1)
         try:
-            entry.signed_by = issuing.authority_key_id(leaf.cert_pem).hex(":")
+            signed_by = issuing.authority_key_id(leaf.cert_pem).hex(":")
         except ValueError as error:
             raise RPCError(f"invalid answer of the CA: {error}") from None
+        if entry.leaf is not None and signed_by == entry.signed_by and self._is_better(entry.leaf, leaf):
+            entry.renew_at = self._now() + SPREAD_S
+            return entry.leaf
         begin, end = leaf.valid_after.unix_seconds, leaf.valid_before.unix_seconds
-        due = begin + (end - begin) * self._draw.uniform(RENEW_FROM, RENEW_UNTIL)
-        entry.renew_at = max(due, self._now() + SPREAD_S)  # a clock that is far ahead must not renew without pause
+        entry.due_at = begin + (end - begin) * self._draw.uniform(RENEW_FROM, RENEW_UNTIL)
+        entry.signed_by = signed_by
         entry.fetched_at = self._clock.monotonic()
         entry.leaf = replace(leaf, private_key_pem=issuing.key_pem(key))
+        entry.renew_at = self._latest_renewal(entry)
         entry.renewals.notify()
         return entry.leaf
+
+    def _latest_renewal(self, entry: _Entry) -> float:
+        """Return when to renew the leaf at the latest. A wrong clock must not cause renewals without a pause."""
+        now = self._now()
+        if entry.leaf is not None and entry.leaf.valid_after.unix_seconds > now:
+            return now + SPREAD_S
+        return max(entry.due_at, now + SPREAD_S)
+
+    def _is_better(self, old: IssuedCert, new: IssuedCert) -> bool:
+        """Return whether the new leaf is from the future, and the old one is usable whichever clock is right."""
+        now, begin = self._now(), new.valid_after.unix_seconds
+        is_from_future = begin > now and begin >= old.valid_after.unix_seconds
+        return is_from_future and old.valid_before.unix_seconds > begin + KEEP_MARGIN_S
 
     async def _signed(self, request: CASignRequest, attempts: int) -> IssuedCert:
         for _ in range(attempts - 1):

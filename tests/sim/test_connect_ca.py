@@ -81,6 +81,59 @@ def test_a_leaf_outlasts_the_servers_until_it_expires():
     simulate(scenario)
 
 
+def is_valid_at(site, leaf):
+    now = datetime.fromtimestamp(site.env.clock.wall_ns() / 1e9, UTC)
+    return chain(leaf)[0].not_valid_before_utc <= now < chain(leaf)[0].not_valid_after_utc
+
+
+@pytest.mark.parametrize("is_client_ahead_too", [False, True])
+def test_a_leaf_from_the_future_is_replaced_once_the_clocks_are_right(is_client_ahead_too):
+    async def scenario(site):
+        server = await site.server(connect=ON)
+        client = await site.client(server)
+        wrong = [server, client] if is_client_ahead_too else [server]
+        for each in wrong:
+            each.node.host.wall_offset_s += 7200
+        leaf = await client.ok(LEAF)
+        assert await client.ok(f"{LEAF}?index={leaf['ModifyIndex']}&wait=40s") == leaf
+        for each in wrong:
+            each.node.host.wall_offset_s -= 7200
+        assert not is_valid_at(site, leaf)
+        assert is_valid_at(site, await client.ok(f"{LEAF}?index={leaf['ModifyIndex']}&wait=35s"))
+
+    simulate(scenario)
+
+
+def test_a_leaf_from_the_future_replaces_a_valid_one_only_when_that_ends_by_the_clock_of_the_ca():
+    async def scenario(site):
+        server = await site.server(connect=ON)
+        client = await site.client(server)
+        leaf = await client.ok(LEAF)
+        client.node.host.wall_offset_s += 66 * 3600
+        server.node.host.wall_offset_s += 68 * 3600
+        assert await client.ok(LEAF) == leaf
+        server.node.host.wall_offset_s += 4 * 3600
+        await asyncio.sleep(31)
+        assert await client.ok(LEAF) != leaf
+
+    simulate(scenario)
+
+
+def test_a_leaf_that_was_fetched_while_the_clock_was_ahead_is_renewed_in_time():
+    async def scenario(site):
+        server = await site.server(connect=HOURLY)
+        client = await site.client(server)
+        client.node.host.wall_offset_s += 86400
+        leaf = await client.ok(LEAF)
+        client.node.host.wall_offset_s -= 86400
+        assert await client.ok(LEAF) == leaf
+        for each in (server, client):
+            each.node.host.wall_offset_s += 3300
+        assert await client.ok(LEAF) != leaf
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize(("kind", "bits"), [("ec", 384), ("rsa", 2048)])
 def test_another_kind_of_key_rotates_the_root_and_new_leaves_are_valid_under_both(kind, bits):
     async def scenario(site):
