@@ -33,6 +33,8 @@ def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> A
     own, bound = read(API_GATEWAY, name).value, read(BOUND_API_GATEWAY, name).value
     if own is None or bound is None:
         return None
+    if own.entry is None:
+        report(f"the gateway has no listeners, because the config entry {API_GATEWAY}/{name} does not exist")
     entry = own.entry if isinstance(own.entry, APIGatewayConfigEntry) else APIGatewayConfigEntry()
     binding = bound.entry if isinstance(bound.entry, BoundAPIGatewayConfigEntry) else BoundAPIGatewayConfigEntry()
     references = {each.name: each.routes or () for each in binding.listeners or ()}

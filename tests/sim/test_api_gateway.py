@@ -96,6 +96,16 @@ def test_a_status_names_a_rule_whose_rewrite_the_router_cannot_follow():
     simulate(scenario)
 
 
+def test_a_gateway_without_a_config_entry_is_reported():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await api.ok(REGISTER, EDGE)
+        async with subscribed(site, api, proxy="edge"):
+            assert "the config entry api-gateway/edge does not exist" in "".join(site.log)
+
+    simulate(scenario)
+
+
 def test_a_route_binds_only_to_listeners_of_its_protocol_and_host():
     async def scenario(site):
         api = await site.server(**ON)
