@@ -336,12 +336,14 @@ WITH_REASON = {
     }
 }
 """Steps at which `kv get` adds the reason to the recorded status, as docs/reference/differences.md says."""
+HASHICORP_NAME = ",O=HashiCorp Inc.,postalCode=94105,street=101 Second Street,L=San Francisco,ST=CA,C=US"
+"""The part of the recorded CA's subject that `tls ca create` omits, as docs/reference/differences.md says."""
 
 
 def replay(name: str, address: str, command: str, peer_command: str) -> list[str]:
     """Run one scenario; what differs from its transcript."""
     scenario = json.loads((FOLDER / "scenarios" / f"{name}.json").read_text())
-    recorded = json.loads((FOLDER / "transcripts" / f"{name}.json").read_text())
+    recorded = json.loads((FOLDER / "transcripts" / f"{name}.json").read_text().replace(HASHICORP_NAME, ""))
     try:
         seen = Run(scenario, address, command, peer_command).observe()
     except NotReady as error:

@@ -112,20 +112,11 @@ def _names(kind: str, name: str, own: Sequence[str], dns: Sequence[str], address
 
 
 def _subject(common_name: str) -> Any:
-    """An authority's name, as Consul's own ones have it."""
+    """Return the subject of a CA. It names no organization, because the CA belongs to the user who creates it."""
     from cryptography import x509
     from cryptography.x509.oid import NameOID
 
-    parts = (
-        (NameOID.COUNTRY_NAME, "US"),
-        (NameOID.STATE_OR_PROVINCE_NAME, "CA"),
-        (NameOID.LOCALITY_NAME, "San Francisco"),
-        (NameOID.STREET_ADDRESS, "101 Second Street"),
-        (NameOID.POSTAL_CODE, "94105"),
-        (NameOID.ORGANIZATION_NAME, "HashiCorp Inc."),
-        (NameOID.COMMON_NAME, common_name),
-    )
-    return x509.Name([x509.NameAttribute(oid, text) for oid, text in parts])
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
 def _validity(days: int) -> tuple[datetime.datetime, datetime.datetime]:
