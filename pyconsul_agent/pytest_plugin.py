@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 OPTIONS: dict[str, dict[str, Any]] = {
     "url": {"metavar": "URL", "help": "run the tests against this Consul; its token is $CONSUL_HTTP_TOKEN"},
-    "seed": {"metavar": "N", "type": int, "help": "the seed of all agents, as a failed test has printed it"},
+    "seed": {"metavar": "N", "type": int, "help": "the seed for all agents, as printed by a failed test"},
     "version": {
         "metavar": "VERSION",
         "help": f"the version of Consul that the agents present: {', '.join(PRESENTABLE)}",
@@ -250,7 +250,7 @@ def _marked(request: pytest.FixtureRequest, name: str) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for marker in reversed(list(request.node.iter_markers(name))):
         if marker.args:
-            raise pytest.UsageError(f"@pytest.mark.{name} takes configuration by key")
+            raise pytest.UsageError(f"@pytest.mark.{name} accepts only keyword arguments")
         found.update(marker.kwargs)
     return found
 

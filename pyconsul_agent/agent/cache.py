@@ -412,7 +412,7 @@ class Cache:
             reply = await self._caller.call(kind.method, _question(request, entry.index if blocking else 0, wait_s))
         except ConsulError as error:
             if entry.valid and entry.lost_contact_at is None and not isinstance(error, UnknownToken):
-                self._log.warn("Cannot refresh a cached answer", kind=kind.name, error=str(error))
+                self._log.warn("Cannot refresh a cached response", kind=kind.name, error=str(error))
             self._table.failed(entry, error, self._clock.monotonic())
         else:
             index = reply.index if isinstance(reply, QueryMeta) else 1

@@ -152,7 +152,7 @@ class LeafCertificates:
         try:
             signed_by = issuing.authority_key_id(leaf.cert_pem).hex(":")
         except ValueError as error:
-            raise RPCError(f"invalid answer of the CA: {error}") from None
+            raise RPCError(f"invalid response from the CA: {error}") from None
         if entry.leaf is not None and signed_by == entry.signed_by and self._is_better(entry.leaf, leaf):
             entry.renew_at = self._now() + SPREAD_S
             return entry.leaf

@@ -191,7 +191,7 @@ class Persistence:
             self._states.clear()
         for path, error in failed.items():
             error.filename = error.filename or path
-            self._log.error("Definition cannot be kept on disk", path=path, error=str(error))
+            self._log.error("Cannot save a definition to disk", path=path, error=str(error))
             self._failures.append((batch[path], error))
 
     def save_service(self, service: NodeService, token: str) -> None:
@@ -257,7 +257,7 @@ class Persistence:
         try:
             await self._worker(lambda: _write_status(self._files, path, data))
         except OSError as error:
-            self._log.warn("Statuses of checks cannot be kept on disk", path=path, error=str(error))
+            self._log.warn("Cannot save check statuses to disk", path=path, error=str(error))
 
     def load_statuses(self) -> tuple[int, dict[str, str]]:
         """What `save_statuses` was given last; nothing if that cannot be read, as after a power failure."""
@@ -341,7 +341,7 @@ class Persistence:
     def _rename(self, file: str, wanted: str) -> None:
         """Give a file of an older release, whose name is an MD5, the name under which it will be looked for."""
         if file != wanted:
-            self._log.info("renaming a definition to its present name", path=file, to=wanted)
+            self._log.info("renaming a definition to its current name", path=file, to=wanted)
             self._files.rename(file, wanted)
 
     def _set_aside(self, file: str, error: Exception) -> None:
@@ -437,7 +437,7 @@ def _saved_check(body: Any) -> SavedCheck:
 
 def _block(value: Any) -> Any:
     if not isinstance(value, dict):
-        raise ValueError("a definition is no object")
+        raise ValueError("a definition is not an object")
     return value
 
 

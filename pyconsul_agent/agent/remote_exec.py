@@ -73,13 +73,13 @@ def read_job(value: bytes | None) -> Job:
     command, arguments, script, wait = (spec.get(key) for key in ("Command", "Args", "Script", "Wait"))
     words = arguments if isinstance(arguments, list) else []
     if not all(isinstance(word, str) and "\0" not in word for word in words):
-        raise DecodeError("arguments of a remote exec job are no texts")
+        raise DecodeError("arguments of a remote exec job are not strings")
     try:
         decoded = base64.b64decode(script, validate=True) if isinstance(script, str) else b""
     except (binascii.Error, ValueError):
-        raise DecodeError("the script of a remote exec job is no base64") from None
+        raise DecodeError("the script of a remote exec job is not base64") from None
     if isinstance(command, str) and "\0" in command:
-        raise DecodeError("the command of a remote exec job holds a NUL")
+        raise DecodeError("the command of a remote exec job contains a NUL character")
     wait_s = wait / 1e9 if isinstance(wait, int | float) and not isinstance(wait, bool) else 0.0
     text = command if isinstance(command, str) else ""
     return Job(text, tuple(words), decoded, min(max(wait_s, WAIT_S_MIN), WAIT_S_MAX))
@@ -89,9 +89,9 @@ def _object(data: bytes) -> dict[str, object]:
     try:
         value = json.loads(data)
     except (ValueError, RecursionError) as error:
-        raise DecodeError(f"a remote exec message is no JSON: {error}") from None
+        raise DecodeError(f"a remote exec message is not JSON: {error}") from None
     if not isinstance(value, dict):
-        raise DecodeError("a remote exec message is no object")
+        raise DecodeError("a remote exec message is not an object")
     return value
 
 

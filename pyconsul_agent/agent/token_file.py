@@ -37,7 +37,7 @@ def kept_tokens(files: Files, data_dir: str) -> dict[str, str]:
     try:
         body = json.loads(files.read(path, bytes_max=BYTES_MAX).strip() or b"{}")
         if not isinstance(body, dict) or not all(isinstance(secret, str) for secret in body.values()):
-            raise ValueError("no object of texts")
+            raise ValueError("not an object of strings")
     except (OSError, ValueError, RecursionError) as error:
         # Without its tokens the agent would lose its rights, and say so much later. The text has none of them.
         reason = error.strerror if isinstance(error, OSError) else type(error).__name__

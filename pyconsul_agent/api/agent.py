@@ -191,12 +191,12 @@ def service_definition(
     """The fields that every registration has. Raises TypeError and ValueError."""
     port = 0 if port is None else port  # None has always stood for Go's zero value, here and in `meta`
     if not isinstance(port, int) or isinstance(port, bool):
-        raise TypeError(f"port is an int, not {type(port).__name__}: {port!r}")
+        raise TypeError(f"port must be an int, not {type(port).__name__}: {port!r}")
     if not 0 <= port <= PORT_MAX:
-        raise ValueError(f"port is between 0 and {PORT_MAX}: {port}")
+        raise ValueError(f"port must be between 0 and {PORT_MAX}: {port}")
     for key, value in (meta or {}).items():
         if not isinstance(value, str | None):
-            raise TypeError(f"meta[{key!r}] is a str, not {type(value).__name__}")
+            raise TypeError(f"meta[{key!r}] must be a str, not {type(value).__name__}")
     return {
         "ID": id or name,
         "Name": name,
@@ -210,13 +210,15 @@ def service_definition(
 def check_definitions(checks: Sequence[Check]) -> Mapping[str, Any]:
     """The field of a registration that has its checks, if there are any. Raises TypeError."""
     if isinstance(checks, Check | Mapping):
-        raise TypeError("checks are a list of Check: [Check.http(url)]")
+        raise TypeError("checks must be a list of Check, such as [Check.http(url)]")
     return given(Checks=[_definition(check) for check in checks])
 
 
 def _definition(check: Check) -> Document:
     if not isinstance(check, Check):
-        raise TypeError(f"a check is Check.http(url), Check({{...}}) or the like, not {type(check).__name__}")
+        raise TypeError(
+            f"a check must be a Check, such as Check.http(url) or Check({{...}}), not {type(check).__name__}"
+        )
     return check.definition
 
 

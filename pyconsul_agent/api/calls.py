@@ -132,9 +132,9 @@ def reading(
     if not options:
         return Call("GET", path, read, query or {}, accepted=accepted, is_raw=is_raw)
     if options.get("stale") and options.get("consistent"):
-        raise ValueError("a read is stale or consistent, not both")
+        raise ValueError("a read can be stale or consistent, but not both")
     if options.get("filter") and not filters:
-        raise ValueError(f"Consul applies no filter to {path}")
+        raise ValueError(f"Consul does not support filter on {path}")
     if options.get("peer"):
         read = peer_reader(path, options["peer"], read)
     shared, timeout_s, token = _shared(path, options, ReadOptions.__optional_keys__)
@@ -160,9 +160,9 @@ def _shared(path: str, options: Mapping[str, Any], known: Collection[str]) -> tu
     """The query, the time-out and the token."""
     check_names(options, known)
     if options.get("dc") and path.startswith(LOCAL) and not path.startswith("/v1/agent/connect/ca/leaf/"):
-        raise ValueError(f"{path} is answered by the agent itself, not by another datacenter")
+        raise ValueError(f"{path} is served by the agent itself, and cannot be sent to another datacenter")
     if options.get("dc") and path in WITHOUT_DC:
-        raise ValueError(f"Consul applies no dc to {path}")
+        raise ValueError(f"Consul does not support dc on {path}")
     query = dict(options)
     timeout, token = query.pop("timeout", None), query.pop("token", None)
     return query, None if timeout is None else seconds_of(timeout), checked_token(token)
@@ -228,25 +228,25 @@ def escaped(name: str) -> str:
     if isinstance(name, Unchecked):
         return quote(name, safe="")
     if not isinstance(name, str):
-        raise TypeError(f"a name is str, not {type(name).__name__}")
+        raise TypeError(f"a name must be a str, not {type(name).__name__}")
     if not name:
         raise ValueError("a name is missing")
     if "." in name and not {".", ".."}.isdisjoint(name.split("/")):
-        raise BadName(f"Consul takes no name with . or .. between its slashes: {name!r}")
+        raise BadName(f"Consul does not accept a name with . or .. between slashes: {name!r}")
     return quote(name, safe="")
 
 
 def encoded(value: str | bytes) -> bytes:
     """The value of a key. Raises TypeError."""
     if not isinstance(value, str | bytes):
-        raise TypeError(f"a value is str or bytes, not {type(value).__name__}")
+        raise TypeError(f"a value must be str or bytes, not {type(value).__name__}")
     return value.encode() if isinstance(value, str) else value
 
 
 def listed(what: str, names: Sequence[str]) -> list[str]:
     """Raises TypeError for one string, which would be an item for each letter."""
     if isinstance(names, str):
-        raise TypeError(f"{what} are a list: [{names!r}]")
+        raise TypeError(f"{what} must be a list: [{names!r}]")
     return list(names)
 
 
@@ -262,5 +262,5 @@ def unsigned(name: str, number: int | str) -> int:
     if isinstance(number, bool) or not isinstance(number, SupportsIndex):
         raise TypeError(f"{name} is {'an int' if name == 'flags' else 'an index, as `entry.index` is'}: {number!r}")
     if not 0 <= number < 2**64:
-        raise ValueError(f"{name} is between 0 and 2**64 - 1: {number}")
+        raise ValueError(f"{name} must be between 0 and 2**64 - 1: {number}")
     return int(number)

@@ -146,11 +146,11 @@ def _external(check: Check, number: int, service_id: str) -> Document:
     """A check as a row of the catalog with its definition. Raises ValueError for what nobody would run."""
     definition = dict(check.definition)
     if not any(definition.get(kind) for kind in ("HTTP", "TCP", "UDP", "GRPC", "H2PING")):
-        raise ValueError("a node without an agent takes only HTTP, TCP, UDP, gRPC and H2PING checks")
+        raise ValueError("a node without an agent supports only HTTP, TCP, UDP, gRPC and H2PING checks")
     if definition.get("H2PING"):
         definition.setdefault("H2PingUseTLS", True)  # an agent's default, but not the catalog's
     if counted := [name for name in THRESHOLDS if name in definition]:
-        raise ValueError(f"the catalog has no place for {', '.join(counted)}")
+        raise ValueError(f"the catalog cannot store {', '.join(counted)}")
     row: dict[str, Any] = {
         name: definition.pop(name) for name in ("CheckID", "Name", "Notes", "Status") if name in definition
     }

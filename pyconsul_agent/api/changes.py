@@ -224,7 +224,7 @@ def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
 
     def read(answer: Any) -> Changes:
         if narrowing and "Unattributed" not in answer:
-            raise APIError(f"the agent is of an earlier release, which cannot select changes by {narrowing[0]}")
+            raise APIError(f"the agent runs an older release, which cannot select changes by {narrowing[0]}")
         return _changes(answer)
 
     call = reading(PATH, read, cast("ReadOptions", shared), {**cast("Query", selectors), **query})
@@ -337,7 +337,7 @@ class Follower:
                 if not is_passing(error) or caller.now() >= end:
                     raise
                 if not failures:
-                    LOG.warning("the watch of changes waits for Consul: %s", error)
+                    LOG.warning("the change watch is waiting for Consul: %s", error)
                 await caller.pause(min(backoff_s(failures, PAUSE_S, PAUSE_S_MAX), end - caller.now()))
                 failures += 1
                 continue
@@ -356,7 +356,7 @@ class Follower:
         found = await self._caller.perform(replace(call, query=query, timeout_s=limit_s))
         self._index, self._history = found.index, found.history
         if found.unattributed:
-            LOG.warning("the watch of changes passes over some whose actor is not known, up to index %d", found.index)
+            LOG.warning("the change watch is skipping changes whose actor is not known, up to index %d", found.index)
         self._waiting += found.changes
 
 

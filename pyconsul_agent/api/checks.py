@@ -70,7 +70,7 @@ class Check:
     def ttl(cls, ttl: Duration, **options: Unpack[CheckOptions]) -> Self:
         """Critical unless `agent.update_check` is called within every `ttl`."""
         if not seconds_of(ttl):
-            raise ValueError(f"ttl is a number of seconds above 0: {ttl!r}")
+            raise ValueError(f"ttl must be a number of seconds above 0: {ttl!r}")
         return cls({"TTL": ttl, **_common(options, CheckOptions.__optional_keys__)})
 
     @classmethod

@@ -421,7 +421,8 @@ def _interrupt(given: bool | None) -> bool:
     if given is None:
         text = (
             "pass interrupt=False and check `lock.held` in the block, or pass interrupt=True: the default, an "
-            "interrupt when the lock is lost, can break the code that it hits, and does not work from Python 3.13 on"
+            "interrupt when the lock is lost, can break the code that it interrupts, and does not work on Python "
+            "3.13 or later"
         )
         warnings.warn(text, DeprecationWarning, stacklevel=3)
         return True

@@ -19,8 +19,8 @@ FALSE = {"", "0", "f", "false"}
 TLS_FILES = ("CONSUL_CACERT", "CONSUL_CAPATH", "CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY")
 UUID_CHARACTERS = 36
 TOKEN_CHARACTERS_MAX = 64 * 1024
-NO_TOKEN = "the token is not one short line of text: give only its SecretID"  # noqa: S105
-NO_FILE = "a token is given in place of the name of its file: use CONSUL_HTTP_TOKEN"
+NO_TOKEN = "the token must be one short line of text: pass only its SecretID"  # noqa: S105
+NO_FILE = "a token was given instead of a file name: use CONSUL_HTTP_TOKEN"
 
 
 class BadVariable(ConfigError):
@@ -80,9 +80,9 @@ def checked_token(token: str | None) -> str | None:
     if token is None:
         return None
     if not isinstance(token, str):
-        raise TypeError(f"a token is str, not {type(token).__name__}: give only its SecretID")
+        raise TypeError(f"a token must be a str, not {type(token).__name__}: pass only its SecretID")
     if not (token := token.strip()):  # somebody who has no token must not get the client's rights
-        raise ValueError("the token is empty; None stands for the client's")
+        raise ValueError("the token is empty; pass None to use the client's token")
     if not _fits_a_header(token):
         raise ValueError(NO_TOKEN)
     return token
@@ -155,9 +155,9 @@ def _scheme(url: str) -> str:
         (parts.hostname or "").encode("idna")
         is_good = url.startswith(("http://", "https://")) and parts.netloc and parts.port != 0
     except ValueError as error:
-        raise ConfigError(f"no URL of an HTTP API: {url}: {error}") from None
+        raise ConfigError(f"invalid HTTP API URL: {url}: {error}") from None
     if not is_good or " " in url or not url.isprintable():
-        raise ConfigError(f"no URL of an HTTP API: {url}")
+        raise ConfigError(f"invalid HTTP API URL: {url}")
     return parts.scheme
 
 
@@ -169,9 +169,9 @@ def _without_credentials(url: str) -> tuple[str, str]:
     authority, slash, path = rest.partition("/")
     credentials, _, host = authority.rpartition("@")
     if "@" in path and ":" in authority and not host.rpartition(":")[2].isdecimal() and not host.endswith("]"):
-        raise ConfigError("no URL of an HTTP API: write a / in its password as %2F")
+        raise ConfigError("invalid HTTP API URL: write a / in its password as %2F")
     if "token=" in f"{host}/{path}".partition("?")[2]:
-        raise ConfigError("no URL of an HTTP API: give the token by itself or in CONSUL_HTTP_TOKEN, not as ?token=")
+        raise ConfigError("invalid HTTP API URL: pass the token separately or in CONSUL_HTTP_TOKEN, not as ?token=")
     return f"{scheme}://{host}{slash}{path}", unquote(credentials)
 
 
@@ -202,7 +202,7 @@ def _token(environ: Mapping[str, str]) -> str:
     if not token.isprintable() or any(word in token for word in ("SecretID", "CONSUL_HTTP_TOKEN=")):
         raise BadVariable("CONSUL_HTTP_TOKEN_FILE", f"{path}: {NO_TOKEN}")
     if len(token) == UUID_CHARACTERS + 2 and token[0] == token[-1] in "\"'":
-        raise BadVariable("CONSUL_HTTP_TOKEN_FILE", f"{path} has quotes around the token: take them away")
+        raise BadVariable("CONSUL_HTTP_TOKEN_FILE", f"{path} has quotes around the token: remove them")
     return token
 
 

@@ -77,7 +77,7 @@ class Consul(Client):
 
     async def __aenter__(self) -> Self:
         if self._is_entered:
-            raise ConsulError("this Consul is open already")
+            raise ConsulError("this Consul is already open")
         self._is_entered, self._is_closed = True, False
         return self
 

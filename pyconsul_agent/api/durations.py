@@ -19,13 +19,15 @@ def seconds_of(time: Duration) -> float:
         try:
             time_s = parse_duration(time) / 1e9
         except ValueError:
-            raise ValueError(f'a duration as text is a number with a unit, as "30s" or "1h15m": {time!r}') from None
+            raise ValueError(
+                f'a duration string must be a number with a unit, such as "30s" or "1h15m": {time!r}'
+            ) from None
     elif isinstance(time, int | float) and not isinstance(time, bool):
         time_s = time
     else:
-        raise TypeError(f'a duration is seconds, a timedelta or text such as "30s", not {type(time).__name__}')
+        raise TypeError(f'a duration must be seconds, a timedelta or a string such as "30s", not {type(time).__name__}')
     if not 0 <= time_s < math.inf:
-        raise ValueError(f"a duration is finite and not negative: {time}")
+        raise ValueError(f"a duration must be finite and not negative: {time}")
     return time_s
 
 

@@ -116,7 +116,7 @@ class _Election:
         async def keep(own: Caller) -> None:
             await hold.keep(own)
             if is_starting:
-                LOG.error("the leadership of %s was lost, but on_elected still runs: %s", self.key, hold.lost)
+                LOG.error("the leadership of %s was lost, but on_elected is still running: %s", self.key, hold.lost)
 
         is_starting = True
         keeper = Job(f"election {self.key}: renewal", self._caller, keep)

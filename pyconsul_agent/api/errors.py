@@ -131,7 +131,7 @@ def no_answer(url: str, method: str, target: str, cause: Exception, *, was_sent:
     if "\0" in reason or "\\x00" in reason:  # http.client and aiohttp quote what came, as from the gRPC port
         reason = "that port does not speak HTTP/1"
     is_unknown = was_sent and _is_write(method)
-    doubt = "; the write may have been done" if is_unknown else ""
+    doubt = "; the write may have been applied" if is_unknown else ""
     error = (RequestTimeout if is_late else NoAnswer)(f"{url} does not answer: {reason}{doubt}")
     error.method, error.target, error.outcome_unknown = method, target, is_unknown
     return error
@@ -238,7 +238,7 @@ def refusal(method: str, target: str, status: int, body: bytes) -> APIError:
 
 def _gone(status: int, body: bytes) -> ChangesGone | None:
     if status == HTTPStatus.NOT_FOUND:
-        return ChangesGone("this agent has no journal of changes: it is HashiCorp's, or an earlier release", status)
+        return ChangesGone("this agent has no journal of changes: it runs Consul or an older pyconsul", status)
     try:
         told = json.loads(body) if status == HTTPStatus.GONE else {}
         error = ChangesGone(str(told["Reason"])[:TEXT_CHARACTERS_MAX], HTTPStatus.GONE)
@@ -251,13 +251,13 @@ def _gone(status: int, body: bytes) -> ChangesGone | None:
 def _explained(method: str, path: str, status: int, body: bytes) -> str:
     text = body[: 4 * TEXT_CHARACTERS_MAX].decode("utf-8", "replace").strip()
     if status == HTTPStatus.MOVED_PERMANENTLY and "//" in path:
-        return f"this Consul takes no name that begins with a slash or has two in a row: {path!r}"
+        return f"this Consul does not accept a name that begins with a slash or has two in a row: {path!r}"
     if status == HTTPStatus.BAD_REQUEST and not text and not path.isprintable():
-        return f"this Consul takes no name with unprintable characters: {path!r}"
+        return f"this Consul does not accept a name with unprintable characters: {path!r}"
     if status == HTTPStatus.NOT_FOUND and path.startswith("/v1/kv-expiry/"):
         return NO_EXPIRY
     if text.startswith("<"):
-        return f"{method} {path}: status {status} with a web page, not an answer of Consul's API"
+        return f"{method} {path}: status {status} with a web page, not a response from Consul's API"
     mismatch = re.search(r"cannot unmarshal (\w+).*? into Go (?:struct field \S*?(\w+)|value) of type (\S+)", text)
     if mismatch:
         given, field, wanted = mismatch.groups()

@@ -35,7 +35,7 @@ def lack_of(feature: str, error: ModuleNotFoundError) -> str:
         raise error
     return (
         f"{feature} needs {error.name}, which is not installed: install pyconsul-agent without --no-deps. "
-        "Only the blocking client, pyconsul_agent.sync.Consul, does without dependencies"
+        "Only the blocking client, pyconsul_agent.sync.Consul, works without dependencies"
     )
 
 

@@ -136,7 +136,7 @@ class Health(Group[M]):
 def read_instances(service: str, query: Query, options: ReadOptions, via: str = "service") -> Call[list[Instance]]:
     """The read of a service's instances."""
     if via not in ("service", "connect", "ingress"):
-        raise ValueError(f"via is service, connect or ingress: {via!r}")
+        raise ValueError(f"via must be service, connect or ingress: {via!r}")
     return reading(f"/v1/health/{via}/{escaped(service)}", instances_of, options, query, filters=True)
 
 
@@ -174,7 +174,7 @@ def worst(statuses: Iterable[str]) -> Status:
 def checked_status(status: Status) -> Status:
     """Raises ValueError."""
     if status not in STATUSES:
-        raise ValueError(f"a status is one of {', '.join(STATUSES)}: {status!r}")
+        raise ValueError(f"a status must be one of {', '.join(STATUSES)}: {status!r}")
     return status
 
 

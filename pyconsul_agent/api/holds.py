@@ -79,7 +79,7 @@ class Terms:
 
     def __post_init__(self) -> None:
         if self.ttl_s < TTL_S_MIN:
-            raise ValueError(f"Consul takes no session with a TTL below {TTL_S_MIN:g} s: {self.ttl_s:g}")
+            raise ValueError(f"Consul does not accept a session TTL below {TTL_S_MIN:g} s: {self.ttl_s:g}")
 
 
 class LockUnanswered(LockTimeout, RequestTimeout):
@@ -161,11 +161,11 @@ class Hold(ABC):
                 if not self._is_waited_out(error, errors):
                     raise
                 if errors == 1:
-                    LOG.warning("the lock %s waits for Consul: %s", self.key, error)
+                    LOG.warning("the lock %s is waiting for Consul: %s", self.key, error)
                 wait_s, self._renew_at = 0, -math.inf  # the session may have ended
                 await caller.pause(max(min(DELAYED_S, self._end - caller.now()), 0))
             if caller.now() >= self._end:
-                text = f"the lock {self.key} could not be had within {self._terms.timeout_s:g} s"
+                text = f"the lock {self.key} could not be acquired within {self._terms.timeout_s:g} s"
                 kind = LockUnanswered if isinstance(failure, NoAnswer) else LockTimeout
                 raise kind(text if failure is None else f"{text}: {failure}") from failure
 
@@ -326,7 +326,7 @@ class Hold(ABC):
             await self._remove_all(limit_s)
         except ConsulError as error:
             if not unreleased.session:
-                LOG.info("a session for the lock %s may be left until its TTL ends: %r", self.key, error)
+                LOG.info("a session for the lock %s may remain until its TTL expires: %r", self.key, error)
                 return
             LOG.warning("the lock %s could not be released: %r", self.key, error)
             if self._terms.retries_release:
@@ -388,7 +388,7 @@ class Hold(ABC):
         """Raises LockConflict: taking it would overwrite the value."""
         entry = next((entry for entry in entries if entry.key == self.key), None)
         if entry is not None and not self._is_own_kind(entry):
-            raise LockConflict(f"{self.key} is a key of another use: its flags are {entry.flags}")
+            raise LockConflict(f"the key {self.key} already exists for another use: its flags are {entry.flags}")
         return entry
 
     def _is_own_kind(self, entry: Entry) -> bool:
@@ -441,7 +441,7 @@ class LockHold(Hold):
         return entry.index if entry is not None and entry.session and entry.session == self.session else 0
 
     def _why_not(self, entries: list[Entry]) -> str:
-        return "another holds it" if any(entry.session for entry in entries) else "it was released or deleted"
+        return "another session holds it" if any(entry.session for entry in entries) else "it was released or deleted"
 
     def _is_unused(self, entry: Entry) -> bool:
         return not entry.session

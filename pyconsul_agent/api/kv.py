@@ -99,7 +99,7 @@ class KV(Group[M]):
         if index and index == present:
             return True
         if entry is not None and entry.session:
-            raise LockConflict(f"{key!r} is a lock that the session {entry.session} holds")
+            raise LockConflict(f"{key!r} is a lock held by the session {entry.session}")
         version = await version_at(self._caller, key, index, reads) if 0 < index < 2**63 else None
         if version is None:
             raise NotFound(f"the journal has no version {index} of {key!r}")
@@ -212,7 +212,7 @@ class BlockingKV(_BlockingKV, blocking=True):
 
 def _count(limit: int) -> int:
     if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
-        raise ValueError(f"limit is a number above 0: {limit!r}")
+        raise ValueError(f"limit must be a number above 0: {limit!r}")
     return limit
 
 

@@ -202,7 +202,7 @@ class LiveSettings(_LiveSettings[S]):
 
     async def __aenter__(self) -> Self:
         if self._job is not None:
-            raise RuntimeError(f"the settings {self._keys.folder} are in use already")
+            raise RuntimeError(f"the settings {self._keys.folder} are already in use")
         self._is_closed, self._unreported = False, Newest()
         await self._load()
         self._start(self._follow)

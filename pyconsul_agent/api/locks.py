@@ -32,7 +32,7 @@ class _Lock:
 
     def __init__(self, caller: Caller, hold: Hold, *, interrupt: bool = True, on_lost: OnLost | None = None) -> None:
         if on_lost is not None and (not callable(on_lost) or inspect.iscoroutinefunction(on_lost)):
-            raise TypeError(f"on_lost is a plain function without arguments, such as `event.set`: {on_lost!r}")
+            raise TypeError(f"on_lost must be a plain function without arguments, such as `event.set`: {on_lost!r}")
         self.key = hold.key
         self._caller = caller
         self._hold = self._unused = hold

@@ -156,7 +156,7 @@ def call_of(method: Callable[..., Any], /, *arguments: Any, **named: Any) -> Cal
     """The call that a bound operation would perform. Raises TypeError for anything else."""
     build, group = getattr(method, "_build", None), getattr(method, "__self__", None)
     if build is None or group is None:
-        raise TypeError(f"a read is given without parentheses, as in watch(consul.kv.get, key): {method!r}")
+        raise TypeError(f"pass the read method without calling it, as in watch(consul.kv.get, key): {method!r}")
     call: Call[Any] = build(group, *arguments, **named)
     return call
 

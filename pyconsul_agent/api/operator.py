@@ -147,5 +147,5 @@ class Snapshots(Group[M]):
     def restore(self, archive: bytes, **options: Unpack[Options]) -> Call[None]:
         """Replace the whole state by that of an archive."""
         if not isinstance(archive, bytes):
-            raise TypeError(f"an archive is bytes, not {type(archive).__name__}")
+            raise TypeError(f"an archive must be bytes, not {type(archive).__name__}")
         return command("PUT", "/v1/snapshot", options, archive)

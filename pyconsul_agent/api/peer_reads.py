@@ -23,11 +23,13 @@ _WITH_ROWS = ("/v1/health/", NODES, "/v1/catalog/service/", "/v1/catalog/connect
 def peer_reader(path: str, peer: str, read: Callable[[Any], T]) -> Callable[[Any], T]:
     """Return a reader that refuses local rows. Raises ValueError for a path that has no rows of peers."""
     if not isinstance(peer, str):
-        raise TypeError(f"peer is the name of a peering, not {type(peer).__name__}")
+        raise TypeError(f"peer must be the name of a peering, not {type(peer).__name__}")
     if path == SERVICE_NAMES:
         return read
     if not path.startswith(_WITH_ROWS):
-        raise ValueError(f"Consul applies no peer to {path}: only nodes, services and checks are imported from a peer")
+        raise ValueError(
+            f"Consul does not support peer on {path}: only nodes, services and checks are imported from a peer"
+        )
 
     def read_imported(value: Any) -> T:
         if not all(map(_peer_of, _rows_in(value))):

@@ -86,7 +86,7 @@ class _Registered:
 
     async def _enter(self) -> None:
         if self._pid:
-            raise RuntimeError(f"{self.id} is registered already")
+            raise RuntimeError(f"{self.id} is already registered")
         self._pid = os.getpid()
         try:
             if self._workers is not None and await self._workers.join(self._caller):

@@ -35,7 +35,7 @@ class FrozenDict(dict[str, V]):
         return type(self), (dict(self),)
 
     def _refuse(self, *arguments: object, **named: object) -> NoReturn:
-        raise TypeError("a result is frozen: change a copy, dict(result)")
+        raise TypeError("results are read-only: change a copy, such as dict(result)")
 
     __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
 
@@ -101,7 +101,7 @@ def _expect(kind: type[Any], value: Any) -> Any:
     if value is None:
         return kind()
     if not isinstance(value, kind):
-        raise TypeError(f"{type(value).__name__} in place of {kind.__name__}")
+        raise TypeError(f"{type(value).__name__} instead of {kind.__name__}")
     return value
 
 

@@ -32,7 +32,7 @@ class SemaphoreHold(Hold):
 
     def __init__(self, caller: Caller, prefix: str, limit: int, value: bytes, terms: Terms) -> None:
         if not isinstance(limit, int) or limit < 1:
-            raise ValueError(f"the limit of a semaphore is a number above 0: {limit!r}")
+            raise ValueError(f"the limit of a semaphore must be a number above 0: {limit!r}")
         self._prefix = f"{prefix.rstrip('/')}/".lstrip("/")
         self._limit = limit
         super().__init__(caller, self._prefix + SEMAPHORE_KEY, value, terms)
@@ -64,7 +64,7 @@ class SemaphoreHold(Hold):
         return entry.index if is_held and entry is not None else 0
 
     def _why_not(self, entries: list[Entry]) -> str:
-        return "it was taken off the list of holders" if self._contender(entries) else "its key was deleted"
+        return "it was removed from the list of holders" if self._contender(entries) else "its key was deleted"
 
     def _is_unused(self, entry: Entry) -> bool:
         return not self._holders(entry)

@@ -44,7 +44,7 @@ class Service:
     async def until(self, *accepted: Status | None) -> None:
         """Return when `status` is one of these."""
         if not accepted or not {*accepted} <= {*STATUSES, None}:
-            raise ValueError(f"a status is {', '.join(STATUSES)} or None: {accepted}")
+            raise ValueError(f"a status must be {', '.join(STATUSES)} or None: {accepted}")
         call, index = read_instances(self.name, {}, {}), 0
         while True:
             reply = await self._caller.send("GET", call.target(index=index, wait=WAIT))

@@ -57,7 +57,7 @@ class StopSignals:
                 if step is not None and self._pid == os.getpid():
                     step()
             except Exception:  # it would be raised in whatever code the signal has interrupted
-                LOG.exception("the catalog could not be left at the stop signal")
+                LOG.exception("could not deregister from the catalog after the stop signal")
             if callable(previous):
                 previous(number, frame)
             else:

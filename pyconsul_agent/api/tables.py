@@ -114,7 +114,7 @@ class Table(Generic[T]):
 
     def _error(self) -> RequestFailed:
         """A copy: an exception that is raised again and again keeps every traceback."""
-        failure = self._failure or RequestTimeout(f"Consul has not answered {self._call.path} in time")
+        failure = self._failure or RequestTimeout(f"Consul did not respond to {self._call.path} in time")
         error: RequestFailed = type(failure)(*failure.args)
         vars(error).update(vars(failure))
         error.__cause__ = failure.__cause__
@@ -210,7 +210,7 @@ class Table(Generic[T]):
     def _note_recovery(self) -> None:
         if self._is_warned:
             self._is_warned = False
-            LOG.info("the watch of %s works again", self._call.path)
+            LOG.info("the watch of %s has recovered", self._call.path)
 
     def _fail(self, error: RequestFailed) -> None:
         self._failure = error
@@ -219,5 +219,5 @@ class Table(Generic[T]):
         elif self._value and not self._is_warned:
             self._is_warned = True
             LOG.warning(
-                "the last known answer of %s serves for up to %d minutes: %s", self._call.path, OUTAGE_S // 60, error
+                "using the last known result of %s for up to %d minutes: %s", self._call.path, OUTAGE_S // 60, error
             )

@@ -44,7 +44,7 @@ class Reply:
             return json.loads(self.body)
         except (ValueError, RecursionError):
             shown = "it is a web page" if self.body.lstrip().startswith(b"<") else repr(self.body[:200])
-            raise APIError(f"no JSON in an answer with status {self.status}: {shown}", self.status) from None
+            raise APIError(f"no JSON in a response with status {self.status}: {shown}", self.status) from None
 
 
 class Transport(Protocol):
@@ -81,11 +81,11 @@ def reply_of(status: int, header: Callable[[str], str | None], body: bytes) -> R
 def sendable(target: str, body: bytes) -> str:
     """The target with blanks and other characters escaped that no request line takes. Raises ValueError, TypeError."""
     if not target.startswith("/"):
-        raise ValueError(f"a target begins with a slash, as /v1/kv/ does: {target}")
+        raise ValueError(f"a target must begin with a slash, as in /v1/kv/: {target}")
     if target.startswith(ENDLESS):
-        raise ValueError(f"{target} answers without end: read it with an HTTP client")
+        raise ValueError(f"{target} is an endless stream: read it with an HTTP client")
     if not isinstance(body, bytes):
-        raise TypeError(f"a body is bytes, not {type(body).__name__}")
+        raise TypeError(f"a body must be bytes, not {type(body).__name__}")
     return _UNSAFE.sub(lambda found: quote(found[0]), target)
 
 

@@ -81,7 +81,7 @@ class Txn:
     @classmethod
     def _kv(cls, verb: str, key: str, value: str | bytes = b"", *, flags: int = 0, **fields: Any) -> Self:
         if not isinstance(key, str):  # as null it would be the prefix of every key
-            raise TypeError(f"a key is str, not {type(key).__name__}")
+            raise TypeError(f"a key must be a str, not {type(key).__name__}")
         stored = given(Value=base64.b64encode(encoded(value)).decode(), Flags=unsigned("flags", flags or 0), **fields)
         return cls({"KV": {"Verb": verb, "Key": key, **stored}})
 
@@ -100,7 +100,7 @@ def transaction(operations: Iterable[Txn], options: Options) -> Call[TxnResult]:
     """The call that applies them."""
     steps = [operations] if isinstance(operations, Txn) else list(operations)
     if not all(isinstance(step, Txn) for step in steps):
-        raise TypeError("a transaction is a list of Txn: [Txn.put(key, value)]")
+        raise TypeError("a transaction must be a list of Txn, such as [Txn.put(key, value)]")
     call = writing("PUT", TXN, _result, options, [step.operation for step in steps])
     call.accepted, call.is_raw = (HTTPStatus.CONFLICT,), True
     return call

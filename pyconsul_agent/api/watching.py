@@ -61,7 +61,7 @@ class Watch(Generic[T]):
                 if not failures:
                     from pyconsul_agent.api.log import LOG  # commands do without `logging`
 
-                    LOG.warning("the watch of %s waits for Consul: %s", call.path, error)
+                    LOG.warning("the watch of %s is waiting for Consul: %s", call.path, error)
                 index, pause_s, failures = 0, backoff_s(failures, PAUSE_S, PAUSE_S_MAX), failures + 1
             else:
                 essence = value if call.essence is None else call.essence(value)

@@ -116,7 +116,7 @@ class WebService(Generic[C, R]):
         registration: Any
         if started is None:
             registration = self._client_without_start().registered(self.name, **self._definition)
-            LOG.warning("%s has not been started: it has no entry in the catalog that could take a status", self.name)
+            LOG.warning("%s has not been started: it has no catalog entry whose status could be set", self.name)
         else:
             registration = started[1]
         found: R = registration
@@ -155,7 +155,7 @@ class WebService(Generic[C, R]):
         from pyconsul_agent.api.consul import Consul  # WSGI does without aiohttp
 
         if self._running is not None:
-            raise ConsulError(f"{self.name} has been started already")
+            raise ConsulError(f"{self.name} has already been started")
         connection = self._connection()
         async with Consul.of(connection, timeout=self._timeout, limits=self._limits) as consul:
             registration = consul.registered(self.name, **self._definition)
@@ -210,7 +210,7 @@ class WebService(Generic[C, R]):
     def running(self) -> Iterator[None]:
         """`lifespan` without asyncio, for tests with Django's or Flask's client: `with service.running()`."""
         if self._running is not None:
-            raise ConsulError(f"{self.name} has been started already")
+            raise ConsulError(f"{self.name} has already been started")
         with self._registered() as (consul, registration, _):
             self._running = (consul, registration)
             try:

@@ -74,7 +74,7 @@ class Workers:
             raise TimeoutError(f"{self._path} stays locked")
         except OSError as error:
             self._path = ""
-            LOG.warning("%s cannot know of other workers, and is deregistered when this one stops: %s", self._id, error)
+            LOG.warning("%s cannot detect other workers, and is deregistered when this one stops: %s", self._id, error)
             return False
 
     def _clear_if_unused(self) -> None:
@@ -103,7 +103,7 @@ class Workers:
             if held is not None:
                 os.pwrite(held, data, 0)
         except OSError as error:
-            LOG.warning("%s cannot tell other workers its status, and they may undo it: %s", self._id, error)
+            LOG.warning("%s cannot share its status with other workers, and they may undo it: %s", self._id, error)
 
     def _checked(self) -> int | None:
         """Its descriptor. Raises OSError in a forked child that has closed it, where the number may be another file."""
@@ -128,7 +128,9 @@ class Workers:
         try:
             alone = self._locked(fcntl.LOCK_EX)
         except OSError as error:
-            LOG.warning("%s is left to its TTL, since other workers may have it: %s", self._id, error)
+            LOG.warning(
+                "%s is left to expire with its TTL, because other workers may still serve it: %s", self._id, error
+            )
             alone = None
         try:
             yield alone is not None

@@ -219,7 +219,7 @@ class AutoEncrypt:
             verify_server_hostname=signed.verify_server_hostname,
         )
         if not issued.chain:
-            raise ValueError("the answer has no certificate")
+            raise ValueError("the response has no certificate")
         self._take(issued)
         self._signed_by = _signing_key(signed.connect_ca_roots)
         self._root_id = signed.connect_ca_roots.active_root_id

@@ -95,14 +95,14 @@ def enrolled(
         raise ConfigError("-init and -join-token need -data-dir: the machine's key is kept there")
     if (identity := stored_identity(files, data_dir)) is not None:
         if init and identity.grant.role != SERVER:
-            raise ConfigError(f"-init: {data_dir} is that of an enrolled client; leave the flag out")
+            raise ConfigError(f"-init: {data_dir} belongs to an enrolled client; remove the flag")
         if restore and restore != identity.restored_from:
             raise ConfigError(
-                f"-restore: {data_dir} is that of an enrolled server: use an empty data directory, or "
-                "`snapshot restore` to replace the data of a running cluster"
+                f"-restore: {data_dir} belongs to an enrolled server: "
+                "use an empty data directory, or `snapshot restore` to replace the data of a running cluster"
             )
         if trial and not identity.is_trial:
-            raise ConfigError(f"-trial: {data_dir} is that of an enrolled machine: use an empty data directory")
+            raise ConfigError(f"-trial: {data_dir} belongs to an enrolled machine: use an empty data directory")
         found = Enrolled(
             role=identity.grant.role,
             is_trial=identity.is_trial,
@@ -120,13 +120,15 @@ def enrolled(
     text = _token_text(files, environ, token, token_file)
     if init:
         if text is not None:
-            raise ConfigError("-init founds a cluster and a join token joins one: give only one of them")
+            raise ConfigError("-init creates a cluster and a join token joins one: use only one of them")
         return Enrolled(role=SERVER, restore=restore or "", is_trial=trial)
     try:
         return Enrolled(role=parse_join_token(text or "").role, join_token=text or "")
     except DecodeError as error:
         reason = error.reason if text and text.strip() else "it is empty"
-        raise ConfigError(f"the join token is not valid, {reason}: copy all that `cluster token` prints") from None
+        raise ConfigError(
+            f"the join token is not valid, {reason}: copy everything that `cluster token` prints"
+        ) from None
 
 
 def role_of_token(text: str | None) -> str:
@@ -154,9 +156,9 @@ def _token_text(files: Files, environ: Mapping[str, str], token: str | None, pat
     if path is None:
         return token
     if token is not None:
-        raise ConfigError("a join token and a file with one are given: give only one of them")
+        raise ConfigError("both a join token and a join token file were given: use only one of them")
     if path.lstrip().startswith("PYC1-"):
-        raise ConfigError("a join token is given in place of the name of its file: use -join-token")
+        raise ConfigError("a join token was given instead of a file name: use -join-token")
     try:
         return plain_text(files.read(path, bytes_max=TOKEN_FILE_BYTES_MAX))
     except OSError as error:
@@ -166,7 +168,7 @@ def _token_text(files: Files, environ: Mapping[str, str], token: str | None, pat
 def refuse_conflicts(options: Options, role: str) -> None:
     """Raises ConfigError for options, not yet validated, that enrollment cannot honor."""
     if options.server != (role == SERVER):
-        raise ConfigError(f"this machine is enrolled as a {role}, as its join token says: leave `server` out")
+        raise ConfigError(f"this machine is enrolled as a {role} by its join token: remove the `server` setting")
     if not CERTIFICATE_TTL_MIN_S <= options.enrollment.certificate_ttl <= CERTIFICATE_TTL_MAX_S:
         raise ConfigError("enrollment.certificate_ttl must be between 30s and 8760h")
     check_https_names(options.enrollment.https_names, options.datacenter, options.domain)
@@ -174,7 +176,9 @@ def refuse_conflicts(options: Options, role: str) -> None:
     if (retain is not None and retain < 1) or not (interval_s == 0 or interval_s >= BACKUP_S_MIN):
         raise ConfigError("backup.retain must be at least 1, and backup.interval at least 10s, or 0 for no backups")
     if options.backup.path and posixpath.normpath(options.backup.path) == posixpath.normpath(options.data_dir):
-        raise ConfigError("backup.path cannot be the data directory, which holds the backups' key: name another folder")
+        raise ConfigError(
+            "backup.path cannot be the data directory, which holds the backup key: choose another directory"
+        )
     rpc = (options, options.tls.defaults, options.tls.internal_rpc)
     taken = {
         "-dev": options.dev_mode,
@@ -190,4 +194,4 @@ def refuse_conflicts(options: Options, role: str) -> None:
     }
     for what, is_set in taken.items():
         if is_set:
-            raise ConfigError(f"{what} cannot be combined with enrollment (-init, -join-token): leave it out")
+            raise ConfigError(f"{what} cannot be combined with enrollment (-init, -join-token): remove it")

@@ -196,7 +196,7 @@ def _files(sources: Sources, files: Files, warnings: list[str]) -> Iterable[tupl
             # A folder that is missing is an error; what a folder holds besides files is not ours.
             chosen = [inner for inner in paths if not files.is_dir(inner)]
             for odd in [inner for inner in chosen if files.exists(inner) and not files.is_file(inner)]:
-                warnings.append(f"{SKIPPED} {odd}, it is no regular file")  # a pipe would be waited for
+                warnings.append(f"{SKIPPED} {odd}, it is not a regular file")  # a pipe would be waited for
                 chosen.remove(odd)
         else:
             if not files.exists(path):  # a typing error in the name must not start an agent without its configuration

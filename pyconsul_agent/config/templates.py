@@ -104,7 +104,7 @@ def _evaluate(expression: str, addresses: list[Candidate]) -> str:
             elif isinstance(value, list) and name in _STEPS:
                 value = _STEPS[name](value, *arguments)
             else:
-                raise Refused(f"{name} cannot stand here")
+                raise Refused(f"{name} is not allowed here")
         except TypeError:
             raise Refused(f"wrong number of args for {name}") from None
     if value is None:

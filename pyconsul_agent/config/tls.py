@@ -54,7 +54,9 @@ def settled(options: Options) -> Options:
             raise ConfigError(f"auto_encrypt.ip_san: invalid ip address: {address}")
     if options.auto_encrypt.allow_tls and options.server:
         if not (rpc.cert_file and rpc.key_file):
-            raise ConfigError("auto_encrypt.allow_tls needs cert_file and key_file: agents ask over TLS")
+            raise ConfigError(
+                "auto_encrypt.allow_tls needs cert_file and key_file: agents request their certificates over TLS"
+            )
         options = replace(options, connect=replace(options.connect, enabled=True))
     with_own_files = (https,) if https.cert_file else ()  # the other ports get their CA by enrollment
     for port in with_own_files if options.enrolled else (rpc, https):
@@ -115,7 +117,7 @@ def _judged(port: Port) -> Port:
 def _judge_first_contact(options: Options, rpc: PortTLS) -> None:
     """Consul trusts whoever answers first when there is no CA, and asks for ever under a name that is refused."""
     if not (rpc.ca_file or rpc.ca_path):
-        raise ConfigError("auto_encrypt.tls needs ca_file: without it whoever answers first would be trusted")
+        raise ConfigError("auto_encrypt.tls needs ca_file: without it, any server that responds would be trusted")
     if "/" in options.node_name:
         raise ConfigError("node_name cannot contain '/' with auto_encrypt.tls: it is a segment of a certificate's URI")
 
@@ -139,12 +141,12 @@ def _doubts(tls: TLS, options: Options) -> list[str]:
     rpc, https = tls.internal_rpc, tls.https
     for given, missing in (("cert_file", "key_file"), ("key_file", "cert_file")):
         if any(getattr(port, given) and not getattr(port, missing) for port in (rpc, https)):
-            return [f"{given} is set without {missing}: there is no certificate to show"]
+            return [f"{given} is set without {missing}: there is no certificate to present"]
     if not (rpc.verify_outgoing or options.auto_encrypt.tls):
         has_any = rpc.ca_file or rpc.ca_path or rpc.cert_file
         return ["TLS is configured, but calls to servers are not encrypted: set verify_outgoing"] if has_any else []
     if not rpc.verify_server_hostname:
-        return ["every certificate of the CA can pass for a server's: set verify_server_hostname"]
+        return ["any certificate from the CA can be used to impersonate a server: set verify_server_hostname"]
     if options.server and not rpc.verify_incoming:
-        return ["this server takes calls without TLS and without a certificate: set verify_incoming"]
+        return ["this server accepts calls without TLS and without a certificate: set verify_incoming"]
     return []

@@ -10,7 +10,7 @@ from pyconsul_agent.record import replace
 LOOPBACK = "127.0.0.1"
 TRIAL_NOTICE = (
     "This is a trial of a restore: it listens on loopback, contacts and admits no machine, and runs no checks. "
-    "To restore in earnest, use an empty data directory and leave -trial out"
+    "For a real restore, use an empty data directory and omit -trial"
 )
 
 

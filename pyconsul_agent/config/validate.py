@@ -41,7 +41,7 @@ GOSSIP_S_MIN = 0.001
 BOOTSTRAP_EXPECT_1 = "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
 DOCUMENTATION = "See https://www.consul.io/docs/internals/consensus.html#deployment-table"
 
-NO_START = "no agent starts without it"
+NO_START = "an agent cannot start without it"
 """The end of a warning about a file or folder that this machine lacks."""
 CHOICES = {
     "present_version": ("", *PRESENTABLE),
@@ -355,11 +355,11 @@ def _numbers(options: Options) -> None:
         if not (given := getattr(options.cache, name)) > 0:
             raise ConfigError(f"cache.{name} must be strictly positive, was: {given:g}")
     if options.history.max_age < 1:
-        raise ConfigError("history.max_age must be at least 1s; history.enabled = false switches the journal off")
+        raise ConfigError("history.max_age must be at least 1s; history.enabled = false disables the journal")
     if options.history.max_value_bytes and options.history.max_value_bytes < 65536:
-        raise ConfigError("history.max_value_bytes must be at least 65536, or 0 for as much as history.max_bytes")
+        raise ConfigError("history.max_value_bytes must be at least 65536, or 0 to use history.max_bytes")
     if options.history.max_bytes < 65536:
-        raise ConfigError("history.max_bytes must be at least 65536; history.enabled = false switches the journal off")
+        raise ConfigError("history.max_bytes must be at least 65536; history.enabled = false disables the journal")
     if options.dns_config.udp_answer_limit < 0:
         raise ConfigError(
             f"dns_config.udp_answer_limit cannot be {options.dns_config.udp_answer_limit}. "
@@ -378,7 +378,8 @@ def _numbers(options: Options) -> None:
         raise ConfigError(f"Invalid log level: {options.log_level}. Valid log levels are: [{' '.join(LOG_LEVELS)}]")
     if options.register_containers not in ("", *PORTS_OF_CONTAINERS):
         raise ConfigError(
-            f"register_containers cannot be {options.register_containers!r}: it is {' or '.join(PORTS_OF_CONTAINERS)}"
+            f"register_containers cannot be {options.register_containers!r}: "
+            f"it must be {' or '.join(PORTS_OF_CONTAINERS)}"
         )
     if options.log_format not in LOG_FORMATS:
         raise ConfigError(f"Invalid log format: {options.log_format}. Valid log formats are: [{' '.join(LOG_FORMATS)}]")

@@ -77,7 +77,7 @@ class Agent(AgentProperties):
     async def start(self) -> None:
         """Start it, and return when it is in the catalog of a leader. Raises ConsulError, with nothing left behind."""
         if self._thread is not None:
-            raise ConsulError(f"{self.name} has been started already")
+            raise ConsulError(f"{self.name} has already been started")
         check_descriptors(self.name)
         self._thread = LoopThread(self.name)
         try:
@@ -158,7 +158,7 @@ class Agent(AgentProperties):
     async def fill_disk(self) -> None:
         """Leave a server no room: at its next write it ends, as a real one does. `heal`, then `restart` it."""
         if self._member.config.get("server") is False:
-            raise ConsulError(f"{self.name} is no server: it has no raft log whose disk could be full")
+            raise ConsulError(f"{self.name} is not a server: it has no raft log whose disk could be full")
         await self._inject(
             f"fill the disk of {self.name}", partial(setattr, self._member.machine, "is_disk_full", True)
         )

@@ -64,9 +64,9 @@ class Cluster:
     def __init__(self, servers: int = 3, clients: int = 0, *, seed: int | None = None, **config: Any) -> None:
         """Configuration by key, for each of them. Nothing is read or started yet."""
         if servers < 1 or clients < 0:
-            raise ValueError(f"a cluster has at least one server: servers={servers}, clients={clients}")
+            raise ValueError(f"a cluster needs at least one server: servers={servers}, clients={clients}")
         if given := sorted(OWN_KEYS & config.keys()):
-            raise ConfigError(f"a cluster decides this for each of its agents: {', '.join(given)}")
+            raise ConfigError(f"the cluster sets these options for each of its agents: {', '.join(given)}")
         self._faults = Faults(seed)
         names = [("server", number) for number in range(1, servers + 1)]
         names += [("client", number) for number in range(1, clients + 1)]
@@ -105,7 +105,7 @@ class Cluster:
     async def start(self) -> None:
         """Start all, and return when each is in the leader's catalog. Raises ConsulError, with nothing left behind."""
         if self._thread is not None:
-            raise ConsulError("the cluster has been started already")
+            raise ConsulError("the cluster has already been started")
         check_descriptors("the cluster")
         self._thread = LoopThread("cluster")
         self.agents = [ClusterAgent(member, self._thread, self._can_be_led) for member in self._members]
@@ -175,9 +175,9 @@ class Cluster:
         """Add `delay` to each round trip between two agents, and lose this share of their datagrams, until `heal`."""
         names, delay_s = self._names((one, other)), seconds_of(delay)
         if one is other:
-            raise ValueError(f"a link is between two agents: both are {one.name}")
+            raise ValueError(f"a link needs two different agents: both are {one.name}")
         if not 0 <= loss <= 1:
-            raise ValueError(f"loss is a share from 0 to 1: {loss}")
+            raise ValueError(f"loss must be a fraction from 0 to 1: {loss}")
 
         def slow() -> None:
             link = self._faults.network.link(*names)

@@ -22,7 +22,7 @@ class Faults:
 
     def __init__(self, seed: int | None = None) -> None:
         if not isinstance(seed, int | None):
-            raise TypeError(f"a seed is a whole number: {seed!r}")
+            raise TypeError(f"a seed must be a whole number: {seed!r}")
         self.seed = new_seed() if seed is None else seed
         self.network = Network()
         self.history: deque[str] = deque(maxlen=HISTORY_MAX)

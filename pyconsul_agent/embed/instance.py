@@ -209,7 +209,7 @@ class Instance:
             asked.cancel()
         if asked.cancelled():
             why = f": {self.failure}" if self.failure else ""
-            raise ConsulError(f"{self.options.node_name} ended before it had answered {method} {target}{why}")
+            raise ConsulError(f"{self.options.node_name} stopped before it responded to {method} {target}{why}")
         return asked.result()
 
     @property

@@ -125,7 +125,7 @@ class Member:
     async def advance(self, time_s: float) -> None:
         """Let so much time pass at once for all on this loop. Raises ConsulError."""
         if OUTSIDE & self.config.keys():
-            raise ConsulError(f"the clock of {self.name} cannot be turned: it has joined agents outside")
+            raise ConsulError(f"the clock of {self.name} cannot be changed: it has joined agents outside this process")
         await _loop().turn(time_s)
 
     async def end(self, why: str) -> None:
@@ -157,7 +157,9 @@ class Member:
     async def _until_it_ends(self, instance: Instance) -> None:
         """Somebody may tell it to leave, or its disk may fail."""
         await instance.finished()
-        self._why = f"ended by itself: {instance.failure}" if instance.failure else "was told to leave, and ended"
+        self._why = (
+            f"stopped unexpectedly: {instance.failure}" if instance.failure else "was asked to leave, and has stopped"
+        )
         await instance.stop()
         self.instance = self._guard = None
 

@@ -61,7 +61,7 @@ def region_of(session: Any) -> str:
         return of_instance[0]
     if region := os.environ.get("AWS_REGION") or session.get_config_variable("region"):
         return str(region)
-    raise LookupError("no instance metadata tells the region: add region=, or set AWS_REGION")
+    raise LookupError("the instance metadata does not provide the region: add region=, or set AWS_REGION")
 
 
 def instances(client: Any, settings: Settings) -> Iterator[str]:

@@ -160,7 +160,7 @@ def pair(certificate_path: str, key_path: str, read: Read) -> tuple[list[bytes],
     if not keys:
         raise _lacking(key_path, "private key", key_text)
     if is_encrypted(keys[0]):
-        raise ValueError(f"the private key in {key_path} is encrypted, and nobody is there to type its passphrase")
+        raise ValueError(f"the private key in {key_path} is encrypted, and the agent cannot prompt for its passphrase")
     if "BEGIN OPENSSH" in keys[0]:
         raise ValueError(f"{key_path} holds a key in OpenSSH's format, not one for TLS")
     with contextlib.suppress(binascii.Error):
@@ -185,7 +185,7 @@ def load_pair(context: ssl.SSLContext, chain: list[bytes], key: str) -> None:
             with contextlib.suppress(ssl.SSLError):
                 _load(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), [certificate], key)
                 raise ValueError(
-                    f"tls: the private key belongs to certificate {place} of the file, which must stand first"
+                    f"tls: the private key belongs to certificate {place} of the file, which must come first"
                 ) from None
         raise ValueError("tls: private key does not match public key") from None
 

@@ -37,7 +37,7 @@ class RealResolver:
     def _begin(self, host: str) -> asyncio.Future[tuple[list[str], str]]:
         """Raises NetError when no further look-up can begin."""
         if len(self._running) >= self._max:
-            raise NetError(f"lookup {host}: {self._max} other names still wait for an answer")
+            raise NetError(f"lookup {host}: {self._max} other names are still waiting to be resolved")
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[tuple[list[str], str]] = loop.create_future()
 

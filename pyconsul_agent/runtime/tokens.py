@@ -157,7 +157,7 @@ class RemoteTokens:
         if self._opens_with_servers and isinstance(error, ACLsDisabled):
             self._off_until = self._clock.monotonic() + ACLS_OFF_S
             return UNRESTRICTED
-        text = "cannot resolve a token, the down policy counts"
+        text = "cannot resolve a token, applying the down policy"
         self._throttled.say(self._log.error, text, policy=self._down_policy, error=str(error))
         known = self._known.get(secret)
         if known is None or self._down_policy not in KEEPING:

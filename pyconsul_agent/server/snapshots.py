@@ -159,7 +159,7 @@ class Snapshots:
 
     async def _restore(self, archive: Archive, request: SnapshotRequest) -> SnapshotAnswer:
         if self._restoring:
-            raise RPCError("a snapshot is being restored already")
+            raise RPCError("a snapshot is already being restored")
         self._restoring = True
         try:
             scratch = self._raft.scratch()

@@ -31,7 +31,7 @@ REFUSED, HELD, NOT_RUNNABLE = "refused", "held", "kind"
 PROBLEMS = {
     REFUSED: "the servers refuse its results; the token of external_checks needs write for the node and the service",
     HELD: "a server is Consul, and would drop a field of its definition, such as Expect",
-    NOT_RUNNABLE: "a node without an agent takes only HTTP, TCP, UDP, gRPC and H2PING checks",
+    NOT_RUNNABLE: "a node without an agent supports only HTTP, TCP, UDP, gRPC and H2PING checks",
 }
 
 

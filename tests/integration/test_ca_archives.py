@@ -100,7 +100,7 @@ def test_set_config_sends_a_pair_of_files_and_a_root_of_another_key_is_refused(a
     (tmp_path / "ca.json").write_text('{"Provider": "consul"}', "utf-8-sig")
     (tmp_path / "root.pem").write_text(other.pem, "utf-16", newline="\r\n")
     line = "connect ca set-config -config-file=ca.json -root-cert-file=root.pem -private-key-file=key.pem"
-    assert "key is not that of the root" in run(agent, line)[1]
+    assert "key does not match the root" in run(agent, line)[1]
     (tmp_path / "key.pem").write_text(private(other.key))
     assert (run(agent, line), active(agent)[1]) == ((0, ""), other.pem)
 

@@ -185,15 +185,15 @@ async def test_what_is_wrong_is_told():
             await consul.kv.get("a")
     with pytest.raises(ConsulError, match="outside of `async with`"):
         await consul.kv.get("a")
-    with pytest.raises(ConsulError, match="no URL of an HTTP API: ftp://x"):
+    with pytest.raises(ConsulError, match="invalid HTTP API URL: ftp://x"):
         Consul("ftp://x")
     with pytest.raises(ValueError, match="TTL below 10 s"):
         consul.lock("a", ttl=5)
-    with pytest.raises(ConsulError, match="no URL of an HTTP API: http://x:y"):
+    with pytest.raises(ConsulError, match="invalid HTTP API URL: http://x:y"):
         Consul("x:y")
     with pytest.raises(TypeError, match="str or bytes, not int"):
         await consul.kv.put("a", 5)
-    with pytest.raises(TypeError, match="tags are a list"):
+    with pytest.raises(TypeError, match="tags must be a list"):
         consul.registered("web", tags="v2")
     with pytest.raises(ValueError, match="seconds above 0: 0"):
         consul.registered("web", ttl=0)
@@ -201,7 +201,7 @@ async def test_what_is_wrong_is_told():
 
 async def test_a_server_that_is_no_consul_is_told(web):
     async with Consul(f"{HOST}:{web}") as consul:
-        with pytest.raises(APIError, match="no JSON in an answer with status 200"):
+        with pytest.raises(APIError, match="no JSON in a response with status 200"):
             await consul.kv.get("a")
 
 
@@ -211,7 +211,7 @@ async def test_a_leader_is_elected_and_no_other_key_is_overwritten(running):
             assert await consul.leader("jobs") == "host-1"
         assert await consul.leader("jobs") is None
         await consul.kv.put("settings", "precious")
-        with pytest.raises(ConsulError, match="a key of another use"):
+        with pytest.raises(ConsulError, match="already exists for another use"):
             await consul.lock("settings").__aenter__()
         assert await consul.kv.get("settings") == "precious"
 

@@ -398,7 +398,7 @@ def test_errors_are_classes_in_pythons_words(client):
         client.kv.get("a", dc="nowhere")
     with pytest.raises(TypeError, match="Did you mean 'dc'"):
         client.kv.get("a", datacentre="dc1")
-    with pytest.raises(ValueError, match="applies no filter"):
+    with pytest.raises(ValueError, match="does not support filter"):
         client.kv.entries(filter="Key == a")
     with pytest.raises(api.BadRequest, match=r"^Invalid Session TTL of 1 s, must be between 10s and 24h0m0s$"):
         client.sessions.create(ttl=1)

@@ -120,7 +120,7 @@ def test_other_reads_and_writes_refuse_a_peer(consul):
         lambda: shop.catalog.gateway_services("edge", peer="office"),
         lambda: shop.queries.execute("db", peer="office"),
     ):
-        with pytest.raises(ValueError, match="applies no peer"):
+        with pytest.raises(ValueError, match="does not support peer"):
             read()
     with pytest.raises(TypeError, match="peer"):
         shop.catalog.deregister("host", peer="office")

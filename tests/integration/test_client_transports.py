@@ -97,7 +97,7 @@ async def test_a_write_whose_answer_is_lost_is_sent_once(connect, server, method
     client = connect()
     await client.ask("GET", "/first")
     server.answers = [answer]
-    with pytest.raises(NoAnswer, match="the write may have been done") as raised:
+    with pytest.raises(NoAnswer, match="the write may have been applied") as raised:
         await client.ask(method, "/write")
     assert raised.value.outcome_unknown and is_passing(raised.value)
     assert server.seen == ["/first", "/write"]

@@ -228,8 +228,8 @@ def test_a_refused_configuration_changes_nothing():
         before, leaf = await api.ok(ROOTS), await api.ok(LEAF)
         key = leaf["PrivateKeyPEM"]
         for body, reason in (
-            (builtin(PrivateKey=key, RootCert=before["Roots"][0]["RootCert"]), "key is not that of the root"),
-            (builtin(PrivateKey=key, RootCert=leaf["CertPEM"]), "not that of a CA"),
+            (builtin(PrivateKey=key, RootCert=before["Roots"][0]["RootCert"]), "key does not match the root"),
+            (builtin(PrivateKey=key, RootCert=leaf["CertPEM"]), "not a CA certificate"),
             (builtin(PrivateKey=key[:80]), "malformed"),
             (builtin(PrivateKeyBits=7), "key length"),
             (builtin(LeafCertTTL=[1, 2]), "LeafCertTTL"),

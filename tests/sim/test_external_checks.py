@@ -75,7 +75,7 @@ def test_checks_of_the_network_run_on_external_nodes_and_other_kinds_fail():
             "plain": "passing", "expects": "critical", "both": "passing", "open": "passing", "shut": "critical",
             "script": "critical", "by hand": "warning", "grpc": "critical", "h2ping": "critical", "udp": "passing",
         }  # fmt: skip
-        assert (await rows(run))["script"]["Output"].startswith("Not run: a node without an agent takes only HTTP")
+        assert (await rows(run))["script"]["Output"].startswith("Not run: a node without an agent supports only HTTP")
         assert "connection refused" in (await rows(run))["grpc"]["Output"]
         assert (await rows(run))["expects"]["Output"].startswith("Expect.Status: wanted 204, got 200\n")
         assert (await rows(run))["expects"]["Definition"] == checks[1]["Definition"]
@@ -335,7 +335,7 @@ def test_thresholds_hold_for_all_checks_and_those_of_a_definition_are_refused():
         assert await runs_until("passing") == 2
         counted = {"Address": TARGET, "Check": http("b", FailuresBeforeCritical=3)}
         status, text = await send(run, "/v1/catalog/register", {"Node": "ext", **counted})
-        assert status == 500 and "no place for thresholds" in text
+        assert status == 500 and "cannot store thresholds" in text
         assert await send(run, "/v1/catalog/register", {"Node": "unmarked", **counted}) == (200, "true")
         assert (await rows(run, "unmarked"))["b"]["Definition"] == http("b")["Definition"]
 

@@ -82,7 +82,7 @@ class Docker:
             nonlocal begun
             try:
                 if begun and (await self._inspect(begun)).get("Running"):
-                    return Result(CRITICAL, "the command of an earlier run has not ended yet")
+                    return Result(CRITICAL, "the command from a previous run has not finished yet")
                 begun = await self._create(check)
                 output = await self._run(begun, check, output_bytes_max)
                 code = (await self._inspect(begun)).get("ExitCode")
@@ -159,5 +159,5 @@ def _document(data: bytes) -> dict[str, Any]:
     except ValueError:
         value = None
     if not isinstance(value, dict):
-        raise DockerFailed("the Docker Engine gave an answer that cannot be read")
+        raise DockerFailed("the Docker Engine sent a response that cannot be read")
     return value

@@ -31,7 +31,7 @@ def called(target: str) -> object:
     for part in name.split("."):
         function = getattr(function, part)
     if not callable(function):
-        raise TypeError(f"{target} is no function")
+        raise TypeError(f"{target} is not a function")
     result: object = function()
     if inspect.isawaitable(result):
         import asyncio
@@ -53,7 +53,7 @@ def judged(result: object) -> tuple[str, str]:
         return "passing", result
     if isinstance(result, tuple) and len(result) == 2 and result[0] in CODES:
         return str(result[0]), str(result[1])
-    raise TypeError(f"a check returns nothing, a bool, a text or (status, text), not {result!r:.200}")
+    raise TypeError(f"a check must return None, a bool, a string or (status, text), not {result!r:.200}")
 
 
 def main(arguments: Sequence[str]) -> int:

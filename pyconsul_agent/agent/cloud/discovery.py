@@ -71,5 +71,5 @@ async def aws_addresses(process: Process, environ: Mapping[str, str], settings: 
         raise NetError(f"{sys.executable}: {error.strerror or error}") from None
     last = result.output.decode(errors="replace").strip().rpartition("\n")[2]  # warnings come before it
     if result.exit_code != 0:
-        raise NetError(last or f"the look-up ended with code {result.exit_code}")
+        raise NetError(last or f"the lookup ended with code {result.exit_code}")
     return list(json.loads(last))

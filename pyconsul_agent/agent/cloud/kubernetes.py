@@ -93,7 +93,7 @@ def _read_page(body: bytes, *, on_host: bool) -> tuple[list[str], str]:
         addresses = [address_of(pod, on_host=on_host) for pod in page["items"] or ()]
         return list(filter(None, addresses)), str(page["metadata"].get("continue") or "")
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-        raise NetError("error listing pods: the answer is no list of pods") from None
+        raise NetError("error listing pods: the response is not a list of pods") from None
 
 
 def address_of(pod: Mapping[str, Any], *, on_host: bool) -> str:

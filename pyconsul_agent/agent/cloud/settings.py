@@ -24,11 +24,11 @@ def parse(text: str) -> dict[str, str]:
     for number, at in enumerate(range(0, len(found), 3), 1):
         key, equals, value = [*found[at : at + 3], "", ""][:3]
         if key == "=" and not found[at - 1].startswith('"') and len(found[at - 1].split()) > 1:
-            raise ValueError(f"pair {number - 1} is followed by a line end or a tab: only blanks part pairs")
+            raise ValueError(f"pair {number - 1} is followed by a line break or a tab: separate pairs with spaces")
         if key == "=":
             raise ValueError(f'the value of pair {number - 1} has an equals sign and needs quotes: key="a=b"')
         if equals != "=":
-            raise ValueError(f"pair {number} has no '='; a value with a blank needs quotes: key=\"a b\"")
+            raise ValueError(f"pair {number} has no '='; a value with a space needs quotes: key=\"a b\"")
         if value in ("", "="):
             raise ValueError(f"pair {number} has no value")
         try:
@@ -141,6 +141,6 @@ def ignored_settings(settings: Settings) -> Iterator[str]:
         yield "provider=aws has no tag_value, so it finds only tags whose value is empty"
     for key in CHOICES if provider == "aws" else ():
         if settings.get(key) and settings[key] != (used := choice(settings, key)):
-            yield f"{key}={settings[key]} is none of {', '.join(CHOICES[key])}, so {used} is used"
+            yield f"{key}={settings[key]} is not one of {', '.join(CHOICES[key])}, so {used} is used"
     if provider == "aws" and settings.get("service") == "ecs" and choice(settings, "addr_type") != "private_v4":
         yield "service=ecs has only addr_type=private_v4, which is used"

@@ -130,9 +130,9 @@ class Containers:
                     self._log.info("registering containers", which=self._which, services=len(self._known))
                     failures, was_there = 0, True
                     await self._follow(events)
-                self._log.warn("the Docker engine ended its events")
+                self._log.warn("the Docker engine closed its event stream")
             except NetError as error:
-                self._log.warn("containers cannot be seen, their services stay as they are", error=str(error))
+                self._log.warn("cannot list containers, leaving their services unchanged", error=str(error))
                 if not was_there:
                     await self._keep({})
             await sleep(backoff_s(failures, RETRY_MIN_S, RETRY_MAX_S))

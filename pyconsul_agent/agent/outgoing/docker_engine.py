@@ -115,7 +115,7 @@ class DockerEngine:
         except TimeoutError:
             raise self._failure("no answer") from None
         if len(data) >= BODY_BYTES_MAX:
-            raise self._failure("answer too long")
+            raise self._failure("response too long")
         return data
 
     async def _values(self, pieces: AsyncIterator[bytes]) -> AsyncIterator[Any]:
@@ -145,7 +145,7 @@ class DockerEngine:
         try:
             return json.loads(data)
         except ValueError:
-            raise self._failure("the answer is no JSON") from None
+            raise self._failure("the response is not JSON") from None
 
     def _failure(self, text: str) -> NetError:
         return NetError(f"Docker engine at {self._host}: {text}")

@@ -56,7 +56,7 @@ class Providers:
             raise NetError(_CREDENTIALS.sub("", str(error))) from None
         problem = answer.problem
         if found.total > REPLY_BYTES_MAX:
-            problem = f"the answer is larger than {REPLY_BYTES_MAX} bytes"
+            problem = f"the response is larger than {REPLY_BYTES_MAX} bytes"
         if problem and answer.status < 300:
             raise NetError(f"{_CREDENTIALS.sub('', url)}: {problem}")
         return answer.status, found.data

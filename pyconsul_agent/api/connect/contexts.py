@@ -96,12 +96,12 @@ class ServiceContext(ssl.SSLContext):
 
     def _peer(self, server_side: bool, host: str | bytes | None) -> Identity | None:
         if server_side != self._server_side:
-            raise ValueError("servers take `server_context()`, clients `client_context()`")
+            raise ValueError("use `server_context()` for servers and `client_context()` for clients")
         if server_side or self._expected is not None:
             return self._expected
         named = NAME.fullmatch(host.decode() if isinstance(host, bytes) else host or "")
         if named is None:
-            raise PeerRefused(f"the host {host!r} names no service, as db.service.consul does")
+            raise PeerRefused(f"the host {host!r} is not a service name such as db.service.consul")
         own = self._credentials.leaf.value.identity
         return Identity(own.trust_domain, named["dc"] or own.datacenter, named["service"])
 

@@ -63,7 +63,7 @@ class Credentials:
     async def start(self) -> None:
         """Raises ConsulError."""
         if self._tasks:
-            raise ConsulError(f"the TLS of {self._service} is open already")
+            raise ConsulError(f"the TLS of {self._service} is already open")
         watches = (self.roots, self.leaf, self._decisions)
         try:
             for watch in watches:
@@ -91,13 +91,13 @@ class Credentials:
         if failure := (self.roots.failure if self._tasks else "stopped"):
             raise PeerRefused(f"the roots are unknown: {failure}")
         if time.monotonic() - self.roots.answered_at > SILENCE_S_MAX:
-            raise PeerRefused(f"the roots are unknown: no answer of the agent for {SILENCE_S_MAX:g} s")
+            raise PeerRefused(f"the roots are unknown: no answer from the agent for {SILENCE_S_MAX:g} s")
         roots = self.roots.value
         if not verified_by.certificates <= roots.certificates:
             raise PeerRefused("a root was removed during the handshake")
         peer = identity_of(certificate)
         if peer.trust_domain != roots.trust_domain:
-            raise PeerRefused(f"{peer.uri} is of another trust domain")
+            raise PeerRefused(f"{peer.uri} belongs to another trust domain")
         return peer
 
     def authorize(self, peer: Identity) -> None:
@@ -128,7 +128,7 @@ def identity_of(certificate: Any) -> Identity:
     except ValueError as error:
         raise PeerRefused(str(error)) from None
     if identity.is_agent:
-        raise PeerRefused(f"{identity.uri} is no service")
+        raise PeerRefused(f"{identity.uri} is not a service")
     return identity
 
 

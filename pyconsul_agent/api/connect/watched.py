@@ -69,7 +69,7 @@ class Watched(Generic[T]):
                     else:
                         self.failure = str(error)
                     if str(error) != logged:
-                        LOG.warning("the watch of %s waits for Consul: %s", self._path, error)
+                        LOG.warning("the watch of %s is waiting for Consul: %s", self._path, error)
                     failures, logged = failures + 1, str(error)
                     await sleep(backoff_s(failures, PAUSE_S, PAUSE_S_MAX))
         finally:

@@ -114,7 +114,7 @@ class _Link(http.client.HTTPConnection):
         answer = super().getresponse()
         if self._reader.has_ended:
             answer.close()
-            raise http.client.RemoteDisconnected("the connection was closed within the answer's headers")
+            raise http.client.RemoteDisconnected("the connection was closed in the middle of the response headers")
         return answer
 
     def interrupt(self) -> None:

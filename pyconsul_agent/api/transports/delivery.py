@@ -84,7 +84,8 @@ class Delivery:
         if lanes.warned_at is None or self._began >= lanes.warned_at + WARNING_S:
             lanes.warned_at = self._began
             _warn(
-                "more than %d watches and locks wait at %s: the others ask every second; see Limits(watches=...)",
+                "more than %d watches and locks are waiting at %s: the others poll every second; "
+                "see Limits(watches=...)",
                 most,
                 self._url,
             )
@@ -122,7 +123,7 @@ class Delivery:
         """Several processes, each within its limits, can fill an agent with their watches, which never end."""
         if self._lanes.halve_watches(now := boot_clock.now()):
             _warn(
-                "%s takes no more connections from this host: for %d minutes this process keeps %d watches there",
+                "%s accepts no more connections from this host: for %d minutes this process keeps %d watches there",
                 self._url,
                 HALVED_S // 60,
                 self._lanes.watches_max(now),

@@ -85,7 +85,7 @@ class AgentEndpoints(Handlers):
         ]
 
     async def version(self, request: Request) -> Response:
-        """The presented version of Consul, and our own."""
+        """Return the presented Consul version and the pyconsul version."""
         presented = self._defaults.presented.version
         shown = Ordered(
             SHA=CONSUL_REVISION, BuildDate=NO_BUILD_DATE, HumanVersion=presented, FIPS="", PyconsulVersion=VERSION
@@ -95,11 +95,11 @@ class AgentEndpoints(Handlers):
         return self._json(shown, request)
 
     async def host(self, request: Request) -> Response:
-        """The machine that the agent runs on: memory, processors, system, disk."""
+        """Describe the agent's host: memory, processors, system, disk."""
         return self._json(self._actions.host(), request)
 
     async def self_(self, request: Request) -> Response:
-        """Configuration, coordinate, member, statistics."""
+        """Return the agent's configuration, coordinate, member record and statistics."""
         who = self._identity
         value = Ordered(
             Config=Ordered(
@@ -127,7 +127,7 @@ class AgentEndpoints(Handlers):
         return self._json(value, request)
 
     async def members(self, request: Request) -> Response:
-        """The members of the LAN or (`wan`) WAN pool."""
+        """List the members of the LAN or (`wan`) WAN pool."""
         wan = bool(request.query.get("wan"))
         segment = request.query.get("segment")
         if wan and segment and segment != "_all":
@@ -163,26 +163,26 @@ class AgentEndpoints(Handlers):
         return Response()
 
     async def leave(self, request: Request) -> Response:
-        """Leave in order; the process ends after the answer."""
+        """Leave the cluster gracefully; the process exits after the response."""
         await self._actions.leave()
         return Response()
 
     async def reload(self, request: Request) -> Response:
-        """Read the configuration again; an error is the answer."""
+        """Reload the configuration, and return the error if that fails."""
         if self._actions.reload is None:
-            raise HTTPError(500, "this agent has no configuration to read again")
+            raise HTTPError(500, "this agent has no configuration to reload")
         await self._actions.reload()
         return Response()
 
     async def force_leave(self, request: Request) -> Response:
-        """Turn a failed member into a left one."""
+        """Mark a failed member as left."""
         node = request.path.removeprefix("/v1/agent/force-leave/")
         wan = "wan" in request.query and self._defaults.presented.force_leave_wan
         await self._delegate.force_leave(node, prune="prune" in request.query, wan=wan)
         return Response()
 
     async def monitor(self, request: Request) -> Response:
-        """The log as it is written."""
+        """Stream the agent's log."""
         level = (request.query.get("loglevel") or "INFO").upper()
         if level not in LOG_LEVELS:
             raise bad_request(f"Unknown log level: {request.query.get('loglevel')}")

@@ -121,7 +121,7 @@ class AgentServices(Handlers):
     # --- services ---------------------------------------------------------------------------------------------
 
     async def services(self, request: Request) -> Response:
-        """Every local service by id."""
+        """List the local services by ID."""
         refuse_namespaces(request)
         rights, state = request.rights, self._registry.state
         if rights.services.highest < READ:
@@ -134,7 +134,7 @@ class AgentServices(Handlers):
         return self._json(shown, request, headers=filtered_headers(request, self._defaults, len(live), len(every)))
 
     async def service(self, request: Request) -> Response:
-        """One local service; with `hash`, as soon as its hash is another one."""
+        """Read a local service; with `hash`, block until its hash changes."""
         refuse_namespaces(request)
         identity = request.path.removeprefix("/v1/agent/service/")
         fields = read_fields(request, self._defaults)
@@ -208,7 +208,7 @@ class AgentServices(Handlers):
             require_registration(sidecar_rights, state, sidecar.service, sidecar.checks, parent=service.id)
 
     async def deregister(self, request: Request) -> Response:
-        """Remove a service; in 1.10 unknown ones too succeed."""
+        """Remove a service; as in Consul 1.10, an unknown ID also succeeds."""
         refuse_namespaces(request)
         identity = request.path.removeprefix("/v1/agent/service/deregister/")
         if not identity and not self._defaults.presented.unknown_id_is_404:
@@ -241,7 +241,7 @@ class AgentServices(Handlers):
     # --- checks -----------------------------------------------------------------------------------------------
 
     async def checks(self, request: Request) -> Response:
-        """Every local check by id."""
+        """List the local checks by ID."""
         refuse_namespaces(request)
         rights, state = request.rights, self._registry.state
         if max(rights.services.highest, rights.nodes.highest) < READ:
@@ -271,7 +271,7 @@ class AgentServices(Handlers):
         return Response()
 
     async def deregister_check(self, request: Request) -> Response:
-        """Remove a check; in 1.10 unknown ones too succeed."""
+        """Remove a check; as in Consul 1.10, an unknown ID also succeeds."""
         refuse_namespaces(request)
         identity = request.path.removeprefix("/v1/agent/check/deregister/")
         if not identity and not self._defaults.presented.unknown_id_is_404:
@@ -281,15 +281,15 @@ class AgentServices(Handlers):
         return Response()
 
     async def check_pass(self, request: Request) -> Response:
-        """Speak well for a TTL check."""
+        """Mark a TTL check as passing."""
         return await self._ttl(request, "/v1/agent/check/pass/", "passing")
 
     async def check_warn(self, request: Request) -> Response:
-        """Warn for a TTL check."""
+        """Mark a TTL check as warning."""
         return await self._ttl(request, "/v1/agent/check/warn/", "warning")
 
     async def check_fail(self, request: Request) -> Response:
-        """Fail a TTL check."""
+        """Mark a TTL check as critical."""
         return await self._ttl(request, "/v1/agent/check/fail/", "critical")
 
     async def _ttl(self, request: Request, prefix: str, status: str) -> Response:
@@ -328,7 +328,7 @@ class AgentServices(Handlers):
     # --- health -----------------------------------------------------------------------------------------------
 
     async def health_by_id(self, request: Request) -> Response:
-        """The state of one local service, as status code and body."""
+        """Return the health of one local service, as status code and body."""
         identity = name_in_path(request, "/v1/agent/health/service/id/", "Missing serviceID", 500, prefixed=True)
         service = self._registry.state.service(identity)
         if service is None:
@@ -345,7 +345,7 @@ class AgentServices(Handlers):
         return self._health(request, status, shown)
 
     async def health_by_name(self, request: Request) -> Response:
-        """The state of all local instances of a service; the worst is the status code."""
+        """Return the health of all local instances of a service; the worst sets the status code."""
         name = name_in_path(request, "/v1/agent/health/service/name/", "Missing service Name", 500, prefixed=True)
         allow(request.rights.service_read(name), "service:read", name)
         found = [
@@ -405,7 +405,7 @@ class AgentServices(Handlers):
         try:
             await self._registry.durably(work)
         except OSError as error:
-            raise HTTPError(500, f"cannot keep the change on disk: {reason_of(error)}") from None
+            raise HTTPError(500, f"cannot save the change to disk: {reason_of(error)}") from None
 
     async def _run(self, work: Callable[[], None]) -> None:
         try:

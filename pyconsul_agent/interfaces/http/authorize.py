@@ -42,7 +42,7 @@ class Authorization:
         return [Route("/v1/agent/connect/authorize", (("POST", self.authorize),), access)]
 
     async def authorize(self, request: Request) -> Response:
-        """Whether the holder of an identity may connect to a service of this agent."""
+        """Check whether the holder of an identity may connect to a service of this agent."""
         body = decoded(request, ConnectAuthorizeRequest, prefixed=True)
         if not body.target:
             raise bad_request("Target service must be specified")

@@ -129,7 +129,10 @@ class Catalog(CachingHandlers):
         return self._json(True, request)
 
     async def deregister(self, request: Request) -> Response:
-        """Remove a check, a service, or a node with everything. An `Address` is accepted and ignored."""
+        """Remove a check, a service, or a node with all its services and checks.
+
+        An `Address` is accepted and ignored.
+        """
         body = self._body(DeregisterRequest, request, ignored="address")
         await self._caller.call(CATALOG_DEREGISTER, body)
         return self._json(True, request)
@@ -151,7 +154,9 @@ class Catalog(CachingHandlers):
         )
 
     async def datacenters(self, request: Request) -> Response:
-        """The known datacenters, nearest first. compat: an error in the parameters precedes the list, as in Consul."""
+        """List the known datacenters, nearest first. compat: an error in the parameters precedes the list, as in
+        Consul.
+        """
         complaint = b""
         asked = DatacentersRequest()
         try:
@@ -169,13 +174,13 @@ class Catalog(CachingHandlers):
         return response
 
     async def nodes(self, request: Request) -> Response:
-        """Every node."""
+        """List all nodes."""
         asked = self._datacenter_request(request)
         reply = translated(await read(self._caller, CATALOG_LIST_NODES, asked), place_of(asked), self._defaults)
         return self._answer(request, reply.nodes or (), reply, asked)
 
     async def services(self, request: Request) -> Response:
-        """Service names with the tags in use."""
+        """List the service names with their tags."""
         asked = self._datacenter_request(request)
         if asked.filter and self._defaults.presented.filters_service_names:
             require_of_servers("filters_service_names", "filter", self._defaults)
@@ -186,11 +191,11 @@ class Catalog(CachingHandlers):
         return response
 
     async def service(self, request: Request) -> Response:
-        """The instances of a service."""
+        """List the instances of a service."""
         return await self._instances(request, "/v1/catalog/service/", connect=False)
 
     async def connect(self, request: Request) -> Response:
-        """The instances that offer Connect for a service."""
+        """List the Connect-capable instances of a service."""
         return await self._instances(request, "/v1/catalog/connect/", connect=True)
 
     async def _instances(self, request: Request, prefix: str, *, connect: bool) -> Response:
@@ -210,7 +215,7 @@ class Catalog(CachingHandlers):
         return response
 
     async def node(self, request: Request) -> Response:
-        """A node with its services by id; null for an unknown one."""
+        """Read a node with its services by ID; null if the node is unknown."""
         asked = self._node_request(request, "/v1/catalog/node/")
         reply = translated(await read(self._caller, CATALOG_NODE_SERVICES, asked), place_of(asked), self._defaults)
         found = reply.node_services
@@ -220,7 +225,7 @@ class Catalog(CachingHandlers):
         return self._answer(request, Ordered(Node=found.node, Services=services), reply, asked)
 
     async def node_services(self, request: Request) -> Response:
-        """A node with its services as a list."""
+        """Read a node with its services as a list."""
         asked = self._node_request(request, "/v1/catalog/node-services/")
         reply = translated(await read(self._caller, CATALOG_NODE_SERVICE_LIST, asked), place_of(asked), self._defaults)
         found = reply.node_services
@@ -230,7 +235,7 @@ class Catalog(CachingHandlers):
         return self._answer(request, Ordered(Node=found.node, Services=services), reply, asked)
 
     async def gateway_services(self, request: Request) -> Response:
-        """The services that a gateway serves."""
+        """List the services that a gateway serves."""
         fields = read_fields(request, self._defaults, discovery=True)
         name = name_in_path(request, "/v1/catalog/gateway-services/", "Missing gateway name")
         asked = ServiceSpecificRequest(service_name=name, **fields)

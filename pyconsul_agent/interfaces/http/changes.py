@@ -53,13 +53,13 @@ REST_ROWS = 1000
 """How many rows of a large commit are in memory for one reader."""
 FEW_ROWS = 16
 """Up to this many rows are rendered without yielding to the event loop."""
-NO_JOURNAL = "the server that answers keeps no journal: it is one of Consul, or of an earlier release"
+NO_JOURNAL = "the server that responded keeps no journal: it runs Consul or an older pyconsul"
 OLD_LEADER = "the leader runs Consul or an older pyconsul"
 NO_SUCH_EVENT = "the change that Last-Event-ID names is not among those that this token and query select"
 STREAM_HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 MARK_BYTES = 8
 
-EARLIER_SERVER = "the server that answers is of an earlier release, whose journal cannot select by that"
+EARLIER_SERVER = "the server that responded runs an older release, whose journal does not support this filter"
 SELECTORS = ("key", "prefix", "service", "node", "type", "name", "op", "actor", "since", "until", "before", "history")
 SECONDS_MAX = 2**33
 
@@ -84,7 +84,7 @@ class Changes(ServerHandlers):
         self._last: dict[tuple[Form, bool, bool], tuple[IndexedChanges, bytes]] = {}
 
     def routes(self) -> list[Route]:
-        access = by_servers("of each row the right to read its subject; acl:read for actors")
+        access = by_servers("for each row, permission to read its subject; acl:read for actors")
         return [
             Route("/v1/changes", (("GET", self.get),), access, blocking=True),
             Route("/v1/changes/forget", (("PUT", self.forget),), by_servers("key:write")),
@@ -101,10 +101,10 @@ class Changes(ServerHandlers):
         _refuse_others(request, "prefix", "index", "history", "dry-run", "cas", "values")
         query = request.query
         if "prefix" not in query or "index" not in query:
-            raise bad_request("a rollback takes prefix, which is empty for all keys, and index")
+            raise bad_request("a rollback needs index and prefix, which is empty for all keys")
         planned_at = _number(query.get("cas"), "cas") if "cas" in query else 0
         if "cas" in query and not planned_at:
-            raise bad_request("cas is the Index of a dry run")
+            raise bad_request("cas must be the Index of a dry run")
         asked = RollbackRequest(
             prefix=_raw(query.get("prefix")),
             index=_number(query.get("index"), "index"),
@@ -134,7 +134,7 @@ class Changes(ServerHandlers):
         try:
             reply = await self._caller.call(method, ForgetRequest(key=key, **self._write_fields(request)))
         except UnknownMethod:
-            raise HTTPError(501, "nothing was erased: the leader is a Consul, or of an earlier release") from None
+            raise HTTPError(501, "nothing was erased: the leader runs Consul or an older pyconsul") from None
         return self._json(Ordered(Index=reply.index, Pending=reply.pending or ()), request)
 
     async def kept(self, request: Request) -> Response:
@@ -212,14 +212,16 @@ class Changes(ServerHandlers):
         if "key" in query and not key:
             raise bad_request("key is empty")
         if (key or prefix) and (query.get("service") or query.get("node")):
-            raise bad_request("key and prefix select keys, service and node the catalog: no change is both")
+            raise bad_request(
+                "key and prefix select keys, while service and node select the catalog: they cannot be combined"
+            )
         if kinds and (key or prefix) and not {"kv", "forget"} & {*kinds}:
             raise bad_request("key and prefix select changes of the kind kv, which is not asked for")
         if kinds and not {"node", "service", "check"} & {*kinds} and (query.get("service") or query.get("node")):
             raise bad_request("service and node select the catalog: no change of these kinds has them")
         before = _number(query.get("before"), "before") if "before" in query else 0
         if "before" in query and (streams or not before):
-            raise bad_request("before is an index above 0, and a stream has none")
+            raise bad_request("before must be an index above 0, and cannot be used with a stream")
         return ChangesRequest(
             follows=follows,
             after=after,
@@ -355,7 +357,7 @@ def _narrowing(request: Request, kinds: tuple[str, ...]) -> dict[str, Any]:
     query = request.query
     texts = {name: query.get(name) for name in ("history", "type", "name", "op", "actor")}
     if texts["op"] not in ("", "set", "delete"):
-        raise bad_request("op is set or delete")
+        raise bad_request("op must be set or delete")
     if "actor" in query and not texts["actor"]:
         raise bad_request("actor is empty")
     if texts["type"] or texts["name"]:
@@ -379,7 +381,7 @@ def _time_ns(text: str, name: str) -> int:
     try:
         time = parse_time(text.replace(" ", "+"))  # the plus of a zone that was not escaped
     except ValueError:
-        raise bad_request(f"{name} is a time like 2026-01-31T03:10:00Z, not {quote(text)}") from None
+        raise bad_request(f"{name} must be a time such as 2026-01-31T03:10:00Z, not {quote(text)}") from None
     return max(min(time.unix_seconds, SECONDS_MAX) * NANOSECONDS_PER_SECOND + time.nanoseconds, 1)
 
 

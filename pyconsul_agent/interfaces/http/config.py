@@ -187,7 +187,7 @@ class ConfigEntries(ServerHandlers):
             require_of_servers(*needed, self._defaults)
 
     async def read(self, request: Request) -> Response:
-        """One entry, or the list of a kind (of all kinds if none is named)."""
+        """Read an entry, or list the entries of one kind or of all kinds."""
         kind, slash, name = request.path[len(PREFIX) :].partition("/")
         fields = self._read_fields(request)
         asked = ConfigEntryQuery(kind=kind, name=name, **fields)

@@ -51,7 +51,7 @@ class Connect(ServerHandlers):
     # --- chains ---------------------------------------------------------------------------------------------------
 
     async def chain(self, request: Request) -> Response:
-        """The compiled discovery chain of a service, with overrides in the body of a POST."""
+        """Return the compiled discovery chain of a service, with overrides in the body of a POST."""
         fields = self._read_fields(request)
         name = name_in_path(request, CHAIN, "Missing chain name", prefixed=True)
         asked = DiscoveryChainRequest(
@@ -71,17 +71,17 @@ class Connect(ServerHandlers):
     # --- federation -----------------------------------------------------------------------------------------------
 
     async def federation_states(self, request: Request) -> Response:
-        """The federation state of every datacenter."""
+        """List the federation state of every datacenter."""
         reply = await read(self._caller, FEDERATION_STATE_LIST, datacenter_read(request, self._defaults))
         return self._json(reply.states or (), request, meta_headers(reply))
 
     async def mesh_gateways(self, request: Request) -> Response:
-        """The mesh gateways of every datacenter."""
+        """List the mesh gateways of every datacenter."""
         reply = await read(self._caller, FEDERATION_STATE_LIST_MESH_GATEWAYS, datacenter_read(request, self._defaults))
         return self._json(reply.datacenter_nodes or {}, request, meta_headers(reply))
 
     async def federation_state(self, request: Request) -> Response:
-        """The federation state of one datacenter."""
+        """Read the federation state of one datacenter."""
         fields: ReadFields = read_fields(request, self._defaults)
         name = name_in_path(request, FEDERATION, "Missing datacenter name", prefixed=True)
         asked = FederationStateQuery(target_datacenter=name, **fields)

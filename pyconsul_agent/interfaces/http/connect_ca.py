@@ -55,7 +55,7 @@ class CAEndpoints(CachingHandlers):
         ]
 
     async def roots(self, request: Request) -> Response:
-        """The roots of the CA, with `pem` as certificates one after another."""
+        """List the CA roots; with `pem`, as concatenated PEM certificates."""
         try:
             as_pem = "pem" in request.query and parse_bool(request.query.get("pem") or "true")
         except ValueError:
@@ -70,19 +70,19 @@ class CAEndpoints(CachingHandlers):
         )
 
     async def agent_roots(self, request: Request) -> Response:
-        """The roots of the CA, from the agent's cache."""
+        """List the CA roots, from the agent's cache."""
         found = await self._cache.get(
             CA_ROOTS, replace(datacenter_read(request, self._defaults), token="")
         )  # the same for everybody
         return self._json(_roots_json(found.value), request, meta_headers(found.value) | found.headers)
 
     async def configuration(self, request: Request) -> Response:
-        """The configuration of the CA."""
+        """Read the CA configuration."""
         config = await self._caller.call(CONNECT_CA_CONFIGURATION_GET, datacenter_read(request, self._defaults))
         return self._json(config, request)
 
     async def set_configuration(self, request: Request) -> Response:
-        """Replace the configuration of the CA; another key rotates the root."""
+        """Replace the configuration of the CA; a new key rotates the root."""
         config = decoded(request, CAConfiguration, prefixed=True)
         datacenter, token = datacenter_of(request, self._defaults), token_of(request, self._defaults)
         await self._caller.call(
@@ -91,7 +91,7 @@ class CAEndpoints(CachingHandlers):
         return Response()
 
     async def leaf(self, request: Request) -> Response:
-        """A service's certificate and its key."""
+        """Return a service's certificate and private key."""
         name, asked = request.path.removeprefix(LEAF), datacenter_read(request, self._defaults)
         if not name:
             raise HTTPError(500, "URI must be either service or agent")

@@ -43,14 +43,14 @@ class Coordinates(ServerHandlers):
             raise HTTPError(401, "Coordinate support disabled")
 
     async def datacenters(self, request: Request) -> Response:
-        """The WAN coordinates of the servers of each datacenter."""
+        """List the WAN coordinates of the servers of each datacenter."""
         self._refuse_if_disabled()
         reply = await self._caller.call(COORDINATE_LIST_DATACENTERS, Empty())
         shown = [replace(area, coordinates=area.coordinates or ()) for area in reply or ()]
         return self._json(shown, request)
 
     async def nodes(self, request: Request) -> Response:
-        """The coordinates of every node, or of those in a segment."""
+        """List the coordinates of every node, or of those in a segment."""
         self._refuse_if_disabled()
         asked = datacenter_read(request, self._defaults)
         reply = await read(self._caller, COORDINATE_LIST_NODES, asked)
@@ -58,7 +58,7 @@ class Coordinates(ServerHandlers):
         return self._json(rows, request, meta_headers(reply))
 
     async def node(self, request: Request) -> Response:
-        """The coordinates of a node; 404 when it has none."""
+        """Read the coordinates of a node; 404 when it has none."""
         self._refuse_if_disabled()
         fields = read_fields(request, self._defaults)
         node = request.path.removeprefix("/v1/coordinate/node/")
@@ -77,7 +77,7 @@ class Coordinates(ServerHandlers):
         return [row for row in rows if row.segment == wanted]
 
     async def update(self, request: Request) -> Response:
-        """Take a node's coordinate; it shows after the leader's next batch."""
+        """Update a node's coordinate; it becomes visible after the leader's next batch."""
         self._refuse_if_disabled()
         body = decoded(request, CoordinateUpdateRequest)
         if body.coord is None:

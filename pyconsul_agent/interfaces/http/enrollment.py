@@ -42,7 +42,7 @@ class EnrollmentEndpoints:
         ]
 
     async def backup_key(self, request: Request) -> Response:
-        """On an enrolled agent: the key of the backups, with the private keys while the servers hold them."""
+        """On an enrolled agent: return the backup key, with the private keys while the servers hold them."""
         return await self._answer(request, BACKUP_KEY, OperatorRequest())
 
     async def set_backup_key(self, request: Request) -> Response:
@@ -50,11 +50,11 @@ class EnrollmentEndpoints:
         return await self._answer(request, SET_BACKUP_KEY, _body(request))
 
     async def issue(self, request: Request) -> Response:
-        """On an enrolled agent: credentials for the name `Subject`, with `Role`, `CSR` and `TTL` in seconds."""
+        """On an enrolled agent: issue credentials for the name `Subject`, with `Role`, `CSR` and `TTL` in seconds."""
         return await self._answer(request, enrollment.ISSUE, _body(request))
 
     async def machines(self, request: Request) -> Response:
-        """On an enrolled agent: the machines, and how far a rotation is."""
+        """On an enrolled agent: list the machines and the progress of any rotation."""
         return await self._answer(request, enrollment.PROGRESS, OperatorRequest())
 
     async def remove(self, request: Request) -> Response:
@@ -67,7 +67,7 @@ class EnrollmentEndpoints:
         return await self._answer(request, enrollment.REMOVE, asked)
 
     async def plan_removal(self, request: Request) -> Response:
-        """On an enrolled agent: what the removal of the machine `Subject` would do. It changes nothing."""
+        """On an enrolled agent: show what the removal of the machine `Subject` would do. It changes nothing."""
         return await self._answer(request, enrollment.PLAN_REMOVAL, self._of_another_machine(request))
 
     async def retire(self, request: Request) -> Response:
@@ -83,11 +83,11 @@ class EnrollmentEndpoints:
         return await self._answer(request, enrollment.TAKE_OVER, OperatorRequest())
 
     async def tokens(self, request: Request) -> Response:
-        """On an enrolled agent: the join tokens that have not expired, without their secrets."""
+        """On an enrolled agent: list the join tokens that have not expired, without their secrets."""
         return await self._answer(request, enrollment.TOKEN_LIST, OperatorRequest())
 
     async def create(self, request: Request) -> Response:
-        """On an enrolled agent: a new join token for the role `Subject`, with `Uses`, `TTL` and `RetireAfter` (s)."""
+        """On an enrolled agent: create a join token for the role `Subject`, with `Uses`, `TTL` and `RetireAfter` (s)."""
         asked = _body(request)
         method = enrollment.EPHEMERAL_TOKEN_CREATE if asked.retire_after_s else enrollment.TOKEN_CREATE
         return await self._answer(request, method, asked)
@@ -99,7 +99,7 @@ class EnrollmentEndpoints:
     def _of_another_machine(self, request: Request) -> OperatorRequest:
         asked = _body(request)
         if asked.subject.lower() == self._defaults.node_name.lower():
-            raise bad_request("an agent cannot follow its own removal: ask that of another machine")
+            raise bad_request("an agent cannot follow its own removal: run this on another machine")
         return asked
 
     async def _answer(self, request: Request, method: Method[OperatorRequest, Any], asked: OperatorRequest) -> Response:

@@ -44,7 +44,7 @@ class EventEndpoints(ServerHandlers):
         ]
 
     async def fire(self, request: Request) -> Response:
-        """Broadcast an event; the answer is the event with its id."""
+        """Broadcast an event; the response is the event with its ID."""
         name = name_in_path(request, FIRE, "Missing name")
         query = request.query
         event = Event(
@@ -67,7 +67,7 @@ class EventEndpoints(ServerHandlers):
         return self._json(event_json(event), request)
 
     async def list(self, request: Request) -> Response:
-        """The events kept, of all names or one; blocks while `index` is that of the newest."""
+        """List recent events, optionally by name; blocks while `index` is that of the newest."""
         fields = read_fields(request, self._defaults)
         name = request.query.get("name")
         known = fields["min_query_index"]

@@ -39,7 +39,9 @@ from pyconsul_agent.wire.go.gotypes import parse_bool
 
 NODE_READ = by_servers("node:read")
 SERVICE_READ = by_servers("service:read")
-NO_EXTERNAL_CHECKS = "the server that answers does not know who runs checks: it is Consul, or of an earlier release"
+NO_EXTERNAL_CHECKS = (
+    "the server that responded does not know which agents run checks: it runs Consul or an older pyconsul"
+)
 STREAMING = 1
 """Of `QueryMeta.backend`."""
 
@@ -59,7 +61,7 @@ class Health(CachingHandlers):
         ]
 
     async def external(self, request: Request) -> Response:
-        """The checks of nodes without an agent: who runs each, and when it last ran."""
+        """List the checks of nodes without an agent, which agent runs each, and when it last ran."""
         asked = NodeSpecificRequest(node=request.query.get("node"), **self._read_fields(request))
         try:
             reply = await read(self._caller, HEALTH_EXTERNAL_CHECKS, asked)
@@ -70,20 +72,20 @@ class Health(CachingHandlers):
         return json_response(reply.checks or (), request, headers=meta_headers(reply), pretty=self._defaults.pretty)
 
     async def node(self, request: Request) -> Response:
-        """The checks of a node."""
+        """List the checks of a node."""
         fields = self._read_fields(request, discovery=True)
         node = name_in_path(request, "/v1/health/node/", "Missing node name")
         asked = NodeSpecificRequest(node=node, peer_name=known_peer(request, self._defaults), **fields)
         return self._checks(request, await read(self._caller, HEALTH_NODE_CHECKS, asked), asked)
 
     async def checks(self, request: Request) -> Response:
-        """The checks of a service."""
+        """List the checks of a service."""
         asked = service_request(request, self._defaults, "/v1/health/checks/", with_tags=False)
         asked = replace(asked, peer_name=known_peer(request, self._defaults))
         return self._checks(request, await read(self._caller, HEALTH_SERVICE_CHECKS, asked), asked)
 
     async def state(self, request: Request) -> Response:
-        """The checks in a state, or in `any`."""
+        """List the checks in a state, or in `any`."""
         fields = self._read_fields(request, discovery=True)
         state = name_in_path(request, "/v1/health/state/", "Missing check state")
         asked = ChecksInStateRequest(
@@ -96,16 +98,16 @@ class Health(CachingHandlers):
         return self._checks(request, await read(self._caller, HEALTH_CHECKS_IN_STATE, asked), asked)
 
     async def service(self, request: Request) -> Response:
-        """The instances of a service with their checks."""
+        """List the instances of a service with their checks."""
         return await self._instances(request, service_request(request, self._defaults, "/v1/health/service/"))
 
     async def connect(self, request: Request) -> Response:
-        """The instances that offer Connect for a service."""
+        """List the Connect-capable instances of a service."""
         asked = service_request(request, self._defaults, "/v1/health/connect/", connect=True)
         return await self._instances(request, asked)
 
     async def ingress(self, request: Request) -> Response:
-        """The ingress gateways of a service."""
+        """List the ingress gateways of a service."""
         asked = service_request(request, self._defaults, "/v1/health/ingress/")
         return await self._instances(request, replace(asked, ingress=True))
 

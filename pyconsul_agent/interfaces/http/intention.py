@@ -56,14 +56,14 @@ class Intentions(ServerHandlers):
     # --- reads ----------------------------------------------------------------------------------------------------
 
     async def list(self, request: Request) -> Response:
-        """Every intention, those of higher precedence first."""
+        """List all intentions, highest precedence first."""
         fields = self._read_fields(request)
         asked = IntentionListRequest(**fields)
         reply = await read(self._caller, INTENTION_LIST, asked)
         return self._json(reply.intentions or (), request, meta_headers(reply))
 
     async def match(self, request: Request) -> Response:
-        """What applies to each of the names given."""
+        """List the intentions that apply to each given name."""
         fields = self._read_fields(request)
         by = _required(request, "by")
         if by not in ("source", "destination"):
@@ -86,7 +86,7 @@ class Intentions(ServerHandlers):
         return self._json(rows, request, headers)
 
     async def check(self, request: Request) -> Response:
-        """Whether a source may connect to a destination."""
+        """Check whether a source may connect to a destination."""
         fields = self._read_fields(request)
         source, destination = _pair(request, self._defaults, is_check=True)
         asked = IntentionQueryRequest(
@@ -103,7 +103,7 @@ class Intentions(ServerHandlers):
         return self._json(reply, request)
 
     async def exact(self, request: Request) -> Response:
-        """The intention between two names."""
+        """Read the intention between two names."""
         fields = self._read_fields(request)
         source, destination = _pair(request, self._defaults)
         asked = IntentionQueryRequest(
@@ -115,7 +115,7 @@ class Intentions(ServerHandlers):
         return self._one(request, await self._get(asked))
 
     async def single(self, request: Request) -> Response:
-        """The intention with an ID."""
+        """Read an intention by ID."""
         fields = self._read_fields(request)
         identity = name_in_path(request, PREFIX, NOT_FOUND, 404)
         asked = IntentionQueryRequest(intention_id=identity, **fields)
@@ -144,7 +144,7 @@ class Intentions(ServerHandlers):
     # --- writes ---------------------------------------------------------------------------------------------------
 
     async def create(self, request: Request) -> Response:
-        """Make an intention with a new ID."""
+        """Create an intention with a new ID."""
         try:
             row = _body(request)
         except ValueError as error:
@@ -155,20 +155,20 @@ class Intentions(ServerHandlers):
         return self._json(Ordered(ID=identity), request)
 
     async def put(self, request: Request) -> Response:
-        """Change the intention with an ID."""
+        """Update an intention by ID."""
         row = replace(self._decoded(request), id=request.path[len(PREFIX) :])
         await self._apply(request, "update", _plain_names(row))
         return self._json(Ordered(ID=row.id), request)
 
     async def put_exact(self, request: Request) -> Response:
-        """Make or change the intention between two names; names in the body mean nothing."""
+        """Create or update the intention between two names; names in the body are ignored."""
         source, destination = _pair(request, self._defaults)
         row = replace(self._decoded(request), source_name=source, destination_name=destination, precedence=0)
         await self._apply(request, "upsert", replace(row, source_ns=NAMESPACE, destination_ns=NAMESPACE))
         return self._json(True, request)
 
     async def delete(self, request: Request) -> Response:
-        """Delete the intention with an ID."""
+        """Delete an intention by ID."""
         await self._apply(request, "delete", Intention(id=request.path[len(PREFIX) :]))
         return self._json(True, request)
 

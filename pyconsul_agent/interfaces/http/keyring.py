@@ -39,22 +39,22 @@ class Keyring:
         return [Route("/v1/operator/keyring", handlers, by_servers("keyring:read, keyring:write"))]
 
     async def list(self, request: Request) -> Response:
-        """The keys of every pool, with the number of members that have each."""
+        """List the keys of every pool, with the number of members that have each."""
         answers = await self._operate(request, "list")
         return json_response([_shown(each) for each in answers], request, pretty=self._defaults.pretty)
 
     async def install(self, request: Request) -> Response:
-        """Give every member one more key."""
+        """Install a key on every member."""
         await self._operate(request, "install")
         return Response()
 
     async def use(self, request: Request) -> Response:
-        """Make an installed key the one that encrypts."""
+        """Make an installed key the primary key."""
         await self._operate(request, "use")
         return Response()
 
     async def remove(self, request: Request) -> Response:
-        """Take a key that does not encrypt from every member."""
+        """Remove a key that is not the primary key from every member."""
         await self._operate(request, "remove")
         return Response()
 

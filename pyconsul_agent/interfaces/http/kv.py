@@ -89,7 +89,7 @@ class KV:
         ]
 
     async def expiries(self, request: Request) -> Response:
-        """When a key expires, or the keys under a prefix (`recurse`). Permanent keys are not listed."""
+        """Return the expiry time of a key, or of the keys under a prefix (`recurse`). Permanent keys are not listed."""
         fields = read_fields(request, self._defaults)
         refuse_namespaces(request)
         asked = KeyExpiryRequest(key=_key(request, self._defaults), recurse="recurse" in request.query, **fields)
@@ -102,13 +102,13 @@ class KV:
         return json_response(rows, request, pretty=self._defaults.pretty)
 
     async def put_expiring(self, request: Request) -> Response:
-        """As `PUT /v1/kv/`, but `expire-after` is required."""
+        """Like `PUT /v1/kv/`, but `expire-after` is required."""
         if "expire-after" not in request.query:
             raise HTTPError(400, "Missing expire-after")
         return await self.put(request)
 
     async def get(self, request: Request) -> Response:
-        """One key, all under a prefix (`recurse`), or names only (`keys`)."""
+        """Read one key, all keys under a prefix (`recurse`), or names only (`keys`)."""
         fields = read_fields(request, self._defaults)
         refuse_namespaces(request)
         key = _key(request, self._defaults)

@@ -64,7 +64,7 @@ class MetricsEndpoints:
         ]
 
     async def metrics(self, request: Request) -> Response:
-        """The last complete interval of 10 s, or everything since the start in Prometheus's form."""
+        """Return the metrics of the last complete 10 s interval, or all since startup in Prometheus format."""
         registry = self._metrics.registry
         if not wants_prometheus(request):
             return json_response(in_order(registry.display()), request, pretty=self._defaults.pretty)
@@ -75,11 +75,11 @@ class MetricsEndpoints:
         return Response(200, registry.prometheus().encode("utf-8", "replace"), PROMETHEUS_TEXT)
 
     async def history(self, request: Request) -> Response:
-        """This agent's last hour: commit time, leader and loop lag for each 10 s."""
+        """Return this agent's last hour: commit time, leader and loop lag for each 10 s."""
         return json_response(self._metrics.history(), request, pretty=self._defaults.pretty)
 
     async def stream(self, request: Request) -> Response:
-        """Each interval as it ends, one JSON object a line, until the reader goes away."""
+        """Stream the metrics of each interval, one JSON object per line, until the client disconnects."""
         return Response(stream=self._lines())
 
     async def _lines(self) -> AsyncIterator[bytes]:

@@ -62,7 +62,7 @@ class Operator(ServerHandlers):
         ]
 
     async def raft(self, request: Request) -> Response:
-        """The servers of the raft configuration."""
+        """List the servers in the Raft configuration."""
         reply = await self._caller.call(OPERATOR_RAFT_GET_CONFIGURATION, datacenter_read(request, self._defaults))
         return self._json(reply, request)
 
@@ -81,13 +81,13 @@ class Operator(ServerHandlers):
         return Response()
 
     async def transfer_leader(self, request: Request) -> Response:
-        """Hand leadership to the server with `id`, or to any voter."""
+        """Transfer leadership to the server with `id`, or to any voter."""
         asked = TransferLeaderRequest(id=request.query.get("id"), **self._write_fields(request))
         await self._delegate.transfer_leader(asked)
         return self._json(Ordered(Success=True), request)
 
     async def usage(self, request: Request) -> Response:
-        """Counts of nodes, services and instances; with `global` of every datacenter."""
+        """Count nodes, services and instances; with `global`, in every datacenter."""
         asked = OperatorUsageRequest(all_datacenters="global" in request.query, **read_fields(request, self._defaults))
         reply = replace(
             await read(self._caller, OPERATOR_USAGE, asked, error_headers=False),
@@ -97,7 +97,7 @@ class Operator(ServerHandlers):
         return self._json(shown, request, meta_headers(reply, asked))
 
     async def autopilot(self, request: Request) -> Response:
-        """Autopilot's configuration."""
+        """Read autopilot's configuration."""
         reply = await self._caller.call(OPERATOR_AUTOPILOT_GET_CONFIGURATION, datacenter_read(request, self._defaults))
         return self._json(autopilot_json(reply), request)
 
@@ -121,13 +121,13 @@ class Operator(ServerHandlers):
         return self._json(stored if conditional else True, request)
 
     async def health(self, request: Request) -> Response:
-        """The servers' health; 429 unless all are healthy."""
+        """Return the servers' health; 429 unless all are healthy."""
         reply = await self._caller.call(OPERATOR_SERVER_HEALTH, datacenter_read(request, self._defaults))
         answer = self._json(health_json(reply), request)
         return answer if reply.healthy else replace(answer, status=TOO_MANY_REQUESTS)
 
     async def state(self, request: Request) -> Response:
-        """All that autopilot knows of the servers."""
+        """Return autopilot's full view of the servers."""
         reply = await self._caller.call(OPERATOR_AUTOPILOT_STATE, datacenter_read(request, self._defaults))
         return self._json(state_json(reply), request)
 

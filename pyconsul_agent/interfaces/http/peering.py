@@ -34,7 +34,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 T = TypeVar("T")
 
 READ, WRITE = by_servers("peering:read"), by_servers("peering:write")
-OLD_SERVERS = "Cluster peering needs servers of Consul 1.14 or later, or of a later pyconsul than 0.3.0."
+OLD_SERVERS = "Cluster peering needs servers that run Consul 1.14 or later, or a pyconsul newer than 0.3.0."
 
 
 class PeeringArguments(GoStruct):
@@ -94,7 +94,7 @@ class PeeringEndpoints(ServerHandlers):
         return Response()
 
     async def read(self, request: Request) -> Response:
-        """A peering with its state."""
+        """Read a peering with its state."""
         name = name_in_path(request, "/v1/peering/", "Must specify a name to fetch.")
         reply = await self._peerings(request)
         for peering in reply.peerings:
@@ -103,12 +103,12 @@ class PeeringEndpoints(ServerHandlers):
         raise HTTPError(404, f"Peering not found for {quote(name)}", headers=meta_headers(reply))
 
     async def every(self, request: Request) -> Response:
-        """Every peering with its state."""
+        """List all peerings with their state."""
         reply = await self._peerings(request)
         return self._json([_shown(peering) for peering in reply.peerings], request, meta_headers(reply))
 
     async def exports(self, request: Request) -> Response:
-        """The exported services with their peers."""
+        """List the exported services with their peers."""
         try:
             reply = await read(
                 self._caller,

@@ -60,13 +60,13 @@ class PreparedQueries(CachingHandlers):
         ]
 
     async def list(self, request: Request) -> Response:
-        """Every prepared query of the datacenter."""
+        """List the prepared queries of the datacenter."""
         asked = datacenter_read(request, self._defaults)
         reply = await read(self._caller, PREPARED_QUERY_LIST, asked)
         return self._shown(request, [self._query(each) for each in reply.queries or ()], reply, asked)
 
     async def create(self, request: Request) -> Response:
-        """Store a query; the answer is its id."""
+        """Store a query; the response is its ID."""
         reply = await self._apply(request, "create", decoded(request, PreparedQuery))
         return self._json(Ordered(ID=reply), request)
 
@@ -88,7 +88,7 @@ class PreparedQueries(CachingHandlers):
         return await handlers[request.method](request)
 
     async def get(self, request: Request) -> Response:
-        """A list of the one query; with `/execute` its instances, with `/explain` the query that a template gives."""
+        """Read a query, as a list; `/execute` returns its instances, and `/explain` the rendered template."""
         fields = read_fields(request, self._defaults)
         asked = PreparedQuerySpecificRequest(query_id=_identity(request), **fields)
         reply = await self._found(PREPARED_QUERY_GET, asked)

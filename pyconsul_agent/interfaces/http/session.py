@@ -48,7 +48,7 @@ class Sessions(ServerHandlers):
         ]
 
     async def create(self, request: Request) -> Response:
-        """Make a session; without a body, one of this node bound to its serfHealth."""
+        """Create a session; without a body, it belongs to this node and depends on its serfHealth check."""
         session = Session(
             node=self._defaults.node_name,
             node_checks=("serfHealth",),
@@ -64,13 +64,13 @@ class Sessions(ServerHandlers):
         return self._json(Ordered(ID=reply), request)
 
     async def destroy(self, request: Request) -> Response:
-        """End a session; true even if there is none."""
+        """Destroy a session; returns true even if it does not exist."""
         identity = name_in_path(request, "/v1/session/destroy/", "Missing session")
         await self._apply(request, "destroy", Session(id=self._looked_up(identity)))
         return self._json(True, request)
 
     async def renew(self, request: Request) -> Response:
-        """Restart the TTL."""
+        """Renew a session, which resets its TTL."""
         identity = name_in_path(request, "/v1/session/renew/", "Missing session")
         reply = await self._caller.call(
             SESSION_RENEW,
@@ -83,7 +83,7 @@ class Sessions(ServerHandlers):
         return self._json(reply.sessions, request)
 
     async def info(self, request: Request) -> Response:
-        """A list of the one session, empty if there is none."""
+        """Read a session, as a list that is empty if the session does not exist."""
         fields = read_fields(request, self._defaults)
         identity = name_in_path(request, "/v1/session/info/", "Missing session")
         identity = self._looked_up(identity)
@@ -91,13 +91,13 @@ class Sessions(ServerHandlers):
         return self._listed(request, await read(self._caller, SESSION_GET, asked))
 
     async def list(self, request: Request) -> Response:
-        """Every session of the datacenter."""
+        """List all sessions in the datacenter."""
         fields = read_fields(request, self._defaults)
         asked = SessionSpecificRequest(**fields)
         return self._listed(request, await read(self._caller, SESSION_LIST, asked))
 
     async def node(self, request: Request) -> Response:
-        """The sessions of a node."""
+        """List the sessions of a node."""
         fields = read_fields(request, self._defaults)
         node = name_in_path(request, "/v1/session/node/", "Missing node name")
         asked = NodeSpecificRequest(node=node, **fields)

@@ -33,13 +33,13 @@ class Snapshot:
         )
 
     async def save(self, request: Request) -> Response:
-        """An archive of the whole state, with `stale` that of any server."""
+        """Return a snapshot of the whole state; with `stale`, from any server."""
         answer = await self._snapshotter.snapshot(self._asked(request, SAVE), nothing())
         headers = meta_headers(answer.response)
         return Response(200, content_type="application/x-gzip", headers=headers, stream=answer.archive, finite=True)
 
     async def restore(self, request: Request) -> Response:
-        """Replace the whole state by that of an archive. `X-Pyconsul-Backup` names the backup of the replaced state."""
+        """Replace the whole state with a snapshot. `X-Pyconsul-Backup` names the backup of the replaced state."""
         assert request.body_stream is not None, "the route asks for it"
         answer = await self._snapshotter.snapshot(self._asked(request, RESTORE), request.body_stream)
         await answer.archive.aclose()

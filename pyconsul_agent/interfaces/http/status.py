@@ -42,17 +42,17 @@ class Status:
         ]
 
     async def leader(self, request: Request) -> Response:
-        """The raft leader's `ip:port`, empty if there is none."""
+        """Return the Raft leader's `ip:port`, empty if there is none."""
         reply = await self._caller.call(STATUS_LEADER, datacenter_read(request, self._defaults))
         return json_response(reply, request, pretty=self._defaults.pretty)
 
     async def peers(self, request: Request) -> Response:
-        """The addresses of the raft configuration."""
+        """List the addresses in the Raft configuration."""
         reply = await self._caller.call(STATUS_PEERS, datacenter_read(request, self._defaults))
         return json_response(reply or [], request, pretty=self._defaults.pretty)
 
     async def diagnosis(self, request: Request) -> Response:
-        """What is wrong with this agent and its cluster, and why there is no leader. Our own route."""
+        """Report what is wrong with this agent and its cluster, and why there is no leader. Our own route."""
         findings = await self._findings(lambda node: request.who is None or request.rights.node_read(node))
         known = replace(self._caller.diagnosis(), release=VERSION, findings=findings)
         return json_response(known, request, pretty=self._defaults.pretty)

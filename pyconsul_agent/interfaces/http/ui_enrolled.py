@@ -61,11 +61,11 @@ class EnrolledUI(ServerHandlers):
         ]
 
     async def certificates(self, request: Request) -> Response:
-        """On an enrolled agent: when the certificate of each machine that answers ends, in Unix seconds."""
+        """On an enrolled agent: list when each responding machine's certificate expires, in Unix seconds."""
         return self._json(await self._certificate_ends(), request)
 
     async def make_code(self, request: Request) -> Response:
-        """On an enrolled agent: a `Code` for one login at this agent, good for `TTL` seconds."""
+        """On an enrolled agent: create a `Code` for one login at this agent, valid for `TTL` seconds."""
         person = request.query.get("user")
         if len(person) > PERSON_CHARACTERS_MAX or not person.isprintable():
             raise HTTPError(400, f"user must be at most {PERSON_CHARACTERS_MAX} printable characters")

@@ -86,12 +86,12 @@ class InternalUI(ServerHandlers):
         ]
 
     async def nodes(self, request: Request) -> Response:
-        """Every node with its services and checks."""
+        """List all nodes with their services and checks."""
         reply = await self._ask(methods.INTERNAL_NODE_DUMP, DCSpecificRequest(**self._fields(request)))
         return self._answer([self._node(row) for row in reply.dump or ()], request, reply)
 
     async def node(self, request: Request) -> Response:
-        """One node with its services and checks; 404 when there is none."""
+        """Read a node with its services and checks; 404 if it does not exist."""
         fields = self._fields(request)
         name = name_in_path(request, PREFIX + "node/", "Missing node name")
         reply = await self._ask(methods.INTERNAL_NODE_INFO, NodeSpecificRequest(**fields, node=name))
@@ -100,7 +100,7 @@ class InternalUI(ServerHandlers):
         return self._answer(self._node(reply.dump[0]), request, reply)
 
     async def services(self, request: Request) -> Response:
-        """Every service, its instances and checks counted."""
+        """List all services, with counts of their instances and checks."""
         fields = self._fields(request)
         reply = await self._ask(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**fields))
         found = await paced(summaries(reply.nodes or (), presented=self._defaults.presented))
@@ -108,7 +108,7 @@ class InternalUI(ServerHandlers):
         return self._answer(found, request, reply)
 
     async def health_summary(self, request: Request) -> Response:
-        """Every service with its failing instances, the failing checks of nodes, and whether the token sees all."""
+        """List all services with their failing instances, failing node checks, and whether ACLs hide any."""
         from pyconsul_agent.interfaces.http.ui_health import check_json, rights_hash, rights_json, service_health
 
         # The index comes from the servers, and this agent may learn of changed rights later. The hash covers those.
@@ -132,13 +132,13 @@ class InternalUI(ServerHandlers):
         return self._json(shown, request, {**meta_headers(reply), "X-Pyconsul-Rights": current})
 
     async def leader_history(self, request: Request) -> Response:
-        """The leader's last hour: commit time, leader and loop lag for each 10 s."""
+        """Return the leader's last hour: commit time, leader and loop lag for each 10 s."""
         asked = DCSpecificRequest(**self._fields(request))
         reply = await self._delegate.call(methods.INTERNAL_METRICS_HISTORY, asked)
         return self._json(reply, request)
 
     async def gateway_services(self, request: Request) -> Response:
-        """Every service behind a gateway, its instances and checks counted."""
+        """List the services behind a gateway, with counts of their instances and checks."""
         fields = self._fields(request)
         name = name_in_path(request, PREFIX + "gateway-services-nodes/", "Missing gateway name")
         asked = ServiceSpecificRequest(**fields, service_name=name)
@@ -159,7 +159,7 @@ class InternalUI(ServerHandlers):
         return self._answer(found, request, reply)
 
     async def gateway_intentions(self, request: Request) -> Response:
-        """The intentions whose destination is a service behind a gateway."""
+        """List the intentions whose destination is a service behind a gateway."""
         fields = self._fields(request)
         name = name_in_path(request, PREFIX + "gateway-intentions/", "Missing gateway name")
         match = IntentionQueryMatch(type="destination", entries=(IntentionMatchEntry(name=name),))
@@ -168,7 +168,7 @@ class InternalUI(ServerHandlers):
         return self._answer(list(reply.intentions or ()), request, reply)
 
     async def service_topology(self, request: Request) -> Response:
-        """What a service of the mesh talks to."""
+        """Return the upstreams and downstreams of a mesh service."""
         fields = self._fields(request)
         name = name_in_path(request, PREFIX + "service-topology/", "Missing service name")
         if "kind" not in request.query:
@@ -189,13 +189,13 @@ class InternalUI(ServerHandlers):
         return self._answer(shown, request, reply)
 
     async def catalog_overview(self, request: Request) -> Response:
-        """How many nodes, instances and checks have each status."""
+        """Count the nodes, instances and checks in each status."""
         asked = DCSpecificRequest(**self._fields(request))
         reply = await self._delegate.call(methods.INTERNAL_CATALOG_OVERVIEW, asked)
         return self._json(reply, request)
 
     async def metrics_proxy(self, request: Request) -> Response:
-        """Consul can pass requests on to a metrics server; this agent does not."""
+        """Not supported: Consul can proxy requests to a metrics server, but this agent does not."""
         raise HTTPError(404, "Metrics proxy is not enabled" if self._ui_enabled else "UI is not enabled")
 
     def _node(self, row: NodeInfo) -> object:
@@ -315,7 +315,7 @@ def _neighbors(
 def _summary(
     name: str, rows: Sequence[CheckServiceNode], proxies: Sequence[CheckServiceNode], presented: Presented
 ) -> Ordered:
-    """The checks of a service's proxies count for it, and a node's only once."""
+    """List the checks of a service's proxies count for it, and a node's only once."""
     services = [row.service for row in rows if row.service is not None]
     nodes = [row.node for row in rows if row.node is not None]
     names = [node.node for node in nodes]

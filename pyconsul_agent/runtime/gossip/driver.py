@@ -201,7 +201,7 @@ class GossipDriver:
         try:
             return isinstance(await self.streams.exchange(order), Ack)
         except (NetError, DecodeError) as error:
-            self._log.debug("nobody of that name answers", node=name, address=endpoint(*to), error=str(error))
+            self._log.debug("no member with that name responds", node=name, address=endpoint(*to), error=str(error))
             return False
 
     async def _members_at(self, to: Address) -> Sequence[PushNodeState]:
@@ -236,7 +236,7 @@ class GossipDriver:
         fresh = self._env.clock.lag(due) - self._lag_told
         if fresh > 0 and self.swim.note_lag(fresh, now):
             self._lag_told += fresh
-            self._log.debug("gossip: the event loop stood still", seconds=round(fresh, 3))
+            self._log.debug("gossip: the event loop stalled", seconds=round(fresh, 3))
 
     # --- effects --------------------------------------------------------------------------------------------------
 

@@ -111,7 +111,7 @@ class SimRaftStorage:
             added: dict[int, LogEntry] = {}
             for entry in entries:
                 if entry.index in log or entry.index in added:
-                    raise StorageError(f"raft storage: commit: entry {entry.index} is there already")
+                    raise StorageError(f"raft storage: commit: entry {entry.index} already exists")
                 added[entry.index] = entry
             log.update(added)  # often the disk's own log, which may be long: from here on nothing fails
             if compact_to is not None:

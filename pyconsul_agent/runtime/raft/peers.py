@@ -272,7 +272,7 @@ class Peers:
                 self.dial_errors.pop(server.id, None)
             return True
         self._strangers.add(server.id)
-        error = AnotherServer(f"another server answers at {host}:{port}")
+        error = AnotherServer(f"a different server responds at {host}:{port}")
         self.dial_errors[server.id] = str(error)
         raise error
 

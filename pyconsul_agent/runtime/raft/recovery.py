@@ -65,7 +65,7 @@ def parse_peers(data: bytes) -> Configuration:
     servers = tuple(_server(row) for row in rows)
     for names in ([server.id for server in servers], [server.address for server in servers]):
         if not all(names) or len(set(names)) != len(names):
-            raise ConfigError("peers.json: IDs and addresses must be there and differ")
+            raise ConfigError("peers.json: each server needs an ID and an address, and they must be unique")
     if not any(server.suffrage == Suffrage.VOTER for server in servers):
         raise ConfigError("peers.json: at least one voter is needed")
     return Configuration(servers=servers)
@@ -75,10 +75,10 @@ def _server(row: Any) -> Server:
     if isinstance(row, str):
         return Server(id=row, address=row)
     if not isinstance(row, dict) or not isinstance(row.get("non_voter", False), bool):
-        raise ConfigError("peers.json: each server is an object with id, address and non_voter, or an address")
+        raise ConfigError("peers.json: each server must be an object with id, address and non_voter, or an address")
     id_, address = row.get("id", ""), row.get("address", "")
     if not isinstance(id_, str) or not isinstance(address, str):
-        raise ConfigError("peers.json: id and address are texts")
+        raise ConfigError("peers.json: id and address must be strings")
     suffrage = Suffrage.NONVOTER if row.get("non_voter") else Suffrage.VOTER
     return Server(suffrage=suffrage, id=id_, address=address)
 

@@ -147,7 +147,7 @@ class SnapshotFiles:
             with _storage_errors(f"open {snapshot_id or 'newest'}"):
                 names = self._names()
                 if snapshot_id and snapshot_id not in names:
-                    raise StorageError(f"raft snapshots: {snapshot_id} is not there")
+                    raise StorageError(f"raft snapshots: {snapshot_id} does not exist")
                 for name in [snapshot_id] if snapshot_id else names[:1]:
                     meta = self._check(name)
                     return FileSource(os.path.join(self._directory, name, "state.bin"), meta, self._blocking)

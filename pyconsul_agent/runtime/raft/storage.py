@@ -426,7 +426,9 @@ class SqliteRaftStorage:
             if snapshot is not None and snapshot.index > index:
                 writer.execute("DELETE FROM log")  # a leader's snapshot was installed over it
             else:
-                self._log.warn("raft snapshot of a restore is not there, going back before it", id=name, index=index)
+                self._log.warn(
+                    "the raft snapshot of a restore is missing, reverting to the state before it", id=name, index=index
+                )
                 writer.execute("DELETE FROM log WHERE idx >= ?", (index,))
             writer.execute("DELETE FROM restored")
         return False
@@ -460,9 +462,9 @@ class SqliteRaftStorage:
         here = _reached(max(last, snapshot.index if snapshot else 0), hard_state)
         if not here.covers(mark.reached):
             raise StorageDamaged(
-                f"raft storage: {self._path} has come to {here}, but had been at {mark.reached}: this server has lost "
-                f"what it had acknowledged. If it is the only server, restore a backup, or remove {MARK_FILE} from "
-                f"{self._directory} to continue with what is left"
+                f"raft storage: {self._path} is at {here}, but had already reached {mark.reached}: this server has "
+                f"lost what it had acknowledged. If it is the only server, restore a backup, or remove {MARK_FILE} "
+                f"from {self._directory} to continue with what is left"
             )
 
     def _drop_superseded(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> None:

@@ -175,7 +175,7 @@ class Acceptor:
         settings = self._tls.now.rpc_settings
         shown = writer.get_extra_info("ssl_object").getpeercert()
         if any(map(is_of_connect, alternative_names(shown, "URI"))):
-            self._refused("raft is refused to a certificate of Connect's CA", peer=peer)
+            self._refused("refusing a raft connection with a certificate from Connect's CA", peer=peer)
             return False
         if not (settings.verify_incoming and settings.verify_server_hostname):
             return True

@@ -305,7 +305,7 @@ class _Connection:
                 self._data(number, data, size)
             case StreamEnded(stream_id=number):
                 if (call := self._calls.get(number)) is not None:
-                    call.fail(GRPCError(Status.INTERNAL, "the answer ended without a status"))
+                    call.fail(GRPCError(Status.INTERNAL, "the response ended without a status"))
             case StreamReset(stream_id=number, error_code=code):
                 if (call := self._calls.get(number)) is not None:
                     call.fail(GRPCError(Status.INTERNAL, f"stream terminated by RST_STREAM with error code: {code}"))

@@ -249,7 +249,7 @@ class RPCPool:
             async with timeout(SILENT_AFTER_S):
                 await self.call(server, STATUS_PING, Empty())
         except TimeoutError:
-            self._log.warn("ending calls to a server that is silent", server=str(server), calls=session.in_flight)
+            self._log.warn("aborting calls to an unresponsive server", server=str(server), calls=session.in_flight)
             session.abort()
         # Either the server responded, or the connection broke and has already failed its calls.
         except RPCError as error:

@@ -30,7 +30,9 @@ class ResetFile:
         try:
             first, *_ = text_of(self._files.read(self._path, bytes_max=BYTES_MAX)).split() or [""]
             if not first.isdecimal():
-                raise ValueError("it must begin with the reset index alone, which the refusal of a bootstrap names")
+                raise ValueError(
+                    "it must contain only the reset index at its start, as reported in the bootstrap error"
+                )
             return int(first)
         except (OSError, ValueError, DecodeError) as error:
             self._log.error("bootstrap reset file cannot be used", path=self._path, error=str(error))

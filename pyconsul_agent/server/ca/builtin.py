@@ -129,5 +129,5 @@ class BuiltinProvider:
 def _fitting(key: issuing.Key, text: str, role: str) -> x509.Certificate:
     certificate = issuing.load_certificate(text)
     if key.public_key() != certificate.public_key():
-        raise ValueError(f"the private key is not that of the {role} certificate")
+        raise ValueError(f"the private key does not match the {role} certificate")
     return certificate

@@ -52,7 +52,7 @@ def check_ca(certificate: x509.Certificate, role: str, now: int) -> None:
     constraints = issuing.extension(certificate, x509.BasicConstraints)
     usage = issuing.extension(certificate, x509.KeyUsage)
     if constraints is None or not constraints.ca or (usage is not None and not usage.key_cert_sign):
-        raise ValueError(f"the {role} certificate is not that of a CA")
+        raise ValueError(f"the {role} certificate is not a CA certificate")
     if certificate.not_valid_after_utc.timestamp() <= now:
         raise ValueError(f"the {role} certificate has expired")
     if certificate.not_valid_before_utc.timestamp() > now + CLOCK_SKEW_S:

@@ -26,7 +26,7 @@ from pyconsul_agent.structs.connect_ca import (
     CARoot,
 )
 
-CHANGED = "the CA was changed meanwhile, try again"
+CHANGED = "the CA was modified concurrently, try again"
 
 
 class CATables:

@@ -66,7 +66,7 @@ class VaultAPI:
         """One field of what `write` answers."""
         found = (await self.write(path, absent=(), **fields)).get(field)
         if not isinstance(found, str) or not found:
-            raise RPCError(f"Vault: the answer of {path} has no {field}")
+            raise RPCError(f"Vault: the response from {path} has no {field}")
         return f"{found.strip()}\n"
 
     async def refresh(self) -> float:
@@ -123,7 +123,7 @@ class VaultAPI:
             status, answer = await self._send("POST", path, body, "")
             token = _part("auth", path, self._text(f"POST {path}", status, answer)).get("client_token")
             if not isinstance(token, str) or not token:
-                raise RPCError(f"Vault: the answer of {path} has no token")
+                raise RPCError(f"Vault: the response from {path} has no token")
         except RPCError as error:
             if status in REFUSED:
                 refusals.add(body, str(error), now())
@@ -166,7 +166,7 @@ def _part(name: str, path: str, text: str) -> Mapping[str, Any]:
     try:
         return dict(json.loads(text or "{}").get(name) or {})
     except (ValueError, TypeError, AttributeError, RecursionError):
-        raise RPCError(f"Vault: the answer of {path} is not the expected JSON") from None
+        raise RPCError(f"Vault: the response from {path} is not the expected JSON") from None
 
 
 def _seconds(part: Mapping[str, Any], name: str) -> float:
@@ -180,4 +180,4 @@ def _errors(answer: bytes) -> str:
     try:
         return " ".join("; ".join(json.loads(answer)["errors"]).split())
     except (ValueError, TypeError, KeyError, RecursionError):
-        return "not an answer of Vault"
+        return "not a response from Vault"

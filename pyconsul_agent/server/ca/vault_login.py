@@ -81,7 +81,7 @@ def auth_method(given: object) -> AuthMethod | None:
         raise ValueError(Unsupported.VAULT_LOGIN.refusal(kind))
     mount = str(found.get("mountpath") or kind).strip("/")
     if not re.fullmatch(r"\w[\w./-]*", mount, re.ASCII):
-        raise ValueError("the MountPath of AuthMethod is no path")
+        raise ValueError("the MountPath of AuthMethod is not a path")
     method = AuthMethod(kind, mount, _block(found.get("params") or {}, "Params of AuthMethod"))
     for name in REQUIRED[kind]:
         if not method.params.get(name) and name not in method.files:

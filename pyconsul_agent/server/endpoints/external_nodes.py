@@ -46,8 +46,8 @@ def refuse_unstored(store: Store, gate: VersionGate, node: str, meta: Meta, chec
     for check in checks:
         if any(getattr(check.definition, name) > 1 for name in THRESHOLDS):
             raise RPCError(
-                f'check "{check.check_id or check.name}": the catalog has no place for thresholds; set '
-                "success_before_passing and failures_before_critical in the agents' external_checks"
+                f'check "{check.check_id or check.name}": the catalog cannot store thresholds; '
+                "set success_before_passing and failures_before_critical in the agents' external_checks"
             )
         if problem := unavailable(check, gate, ignored=THRESHOLDS):
             raise RPCError(problem)

@@ -140,7 +140,7 @@ class History:
             return self._blocking.finish(IndexedChanges(gone=DISABLED, disabled=True))
         journal, reader = self._parts
         if request.actor not in ("", UNKNOWN) and ":" not in request.actor and not who.authorizer.acl_read():
-            raise PermissionDenied("Permission denied: a search by a token takes acl:read")
+            raise PermissionDenied("Permission denied: searching by token needs acl:read")
         selection = self._selection(journal, request, who.authorizer)
         after, deadline = request.after, self._blocking.deadline(request)
         waits = request.follows and request.min_query_index > 0 and not request.before

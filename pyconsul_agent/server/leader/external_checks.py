@@ -77,7 +77,9 @@ class UnattendedChecks:
             if node is None or row is None or not is_external(node) or (row.status, row.output) == (CRITICAL, output):
                 continue
             if not unavailable(row, self._gate, ignored=()):  # else the write would strip the definition
-                self._log.warn("nobody runs an external check", node=row.node, check=row.check_id, reason=check.reason)
+                self._log.warn(
+                    "no agent runs an external check", node=row.node, check=row.check_id, reason=check.reason
+                )
                 yield TxnOp(check=TxnCheckOp(verb="cas", check=replace(row, status=CRITICAL, output=output)))
 
     async def _write(self, operations: tuple[TxnOp, ...]) -> None:

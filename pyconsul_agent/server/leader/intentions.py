@@ -72,7 +72,7 @@ class IntentionMigration:
         if not self._connect_enabled() or in_config_entries(tables):
             return
         if not self._is_primary and len(tables.intentions):
-            self._log.warn("intentions of before Consul 1.9 are kept as they are and cannot be changed")
+            self._log.warn("intentions from before Consul 1.9 are kept as they are and cannot be changed")
             return
         while not _all_read_entries(self._servers()):
             await sleep(LOOK_INTERVAL_S)

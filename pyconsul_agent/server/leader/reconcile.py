@@ -30,7 +30,8 @@ SERF_CHECK_NAME = "Serf Health Status"
 ALIVE_OUTPUT = "Agent alive and reachable"
 FAILED_OUTPUT = "Agent not live or unreachable"
 UNKNOWN_NODE = (
-    "a node that gossip does not know keeps its sessions for a while; if it has gone, PUT /v1/catalog/deregister"
+    "a node that is not in the gossip pool keeps its sessions for a while; "
+    "if it is gone, use PUT /v1/catalog/deregister"
 )
 
 
@@ -226,7 +227,7 @@ class Reconciler:
         alive = self._living_servers() | {server.id: address_of(server)}
         addresses = moved(self._membership.configuration()[0], alive)
         if addresses:
-            self._log.info("Servers have other addresses now", addresses=addresses)
+            self._log.info("Server addresses have changed", addresses=addresses)
             await self._membership.move_servers(addresses)
         configuration, _ = self._membership.configuration()
         servers = configuration.servers or ()

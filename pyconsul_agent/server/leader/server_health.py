@@ -144,9 +144,9 @@ def judge(
 def _lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotConfig) -> str:
     last_contact = contact(stats.last_contact)
     if last_contact < 0:
-        return "it has never heard the leader"
+        return "it has never heard from the leader"
     if last_contact > config.last_contact_threshold:
-        return f"it last heard the leader {seconds(last_contact):.1f} s ago"
+        return f"it last heard from the leader {seconds(last_contact):.1f} s ago"
     if stats.last_term != leader.term:
         return f"its log ends in term {stats.last_term}, the leader's in {leader.term}"
     if not stats.last_index + config.max_trailing_logs >= leader.index > 0:

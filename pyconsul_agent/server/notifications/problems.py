@@ -76,7 +76,7 @@ def is_worse(severity: str, other: str) -> bool:
 def missing_leader(server: str) -> Problem:
     """Return the problem of a server that knows no leader."""
     summary = (
-        f"The server {server} knows no leader. Unless it is only cut off from the other servers, nothing can be "
+        f"The server {server} has no leader. Unless it is only cut off from the other servers, nothing can be "
         "written, and failing checks go unnoticed."
     )
     details = ("Run `troubleshoot` on a server.",)

@@ -153,9 +153,9 @@ class Streams:
         failures.sort(key=lambda error: (error.status == Status.FAILED_PRECONDITION, error.status is None))
         cause = str(failures[0])
         if failures[-1].status == Status.FAILED_PRECONDITION and failures[0].status is None:
-            cause = f"the peer's servers that respond do not lead; {cause}"
+            cause = f"none of the peer's servers that respond is the leader; {cause}"
         elif failures[0].status == Status.FAILED_PRECONDITION:
-            cause = "none of the peer's servers leads"
+            cause = "none of the peer's servers is the leader"
         self.link(peering).failed(cause)
 
     async def _end(self, peering_id: str) -> None:

@@ -170,7 +170,10 @@ class PeeringService:
         elif link.is_up:
             state, cause = PeeringState.ACTIVE, link.problem
         elif peering.dial_addresses and not secrets.active:
-            state, cause = PeeringState.ESTABLISHING, "the token has not been exchanged. If this lasts, establish again"
+            state, cause = (
+                PeeringState.ESTABLISHING,
+                "the token has not been exchanged. If this persists, establish the peering again",
+            )
         elif peering.dial_addresses and not link.cause:
             state, cause = PeeringState.ESTABLISHING, "connecting"
         elif secrets.active:

@@ -241,7 +241,7 @@ class Tokens:
         existing = self._rows.named(name)
         if existing is None:
             if len(self._rows.all()) >= PEERINGS_MAX:
-                raise RPCError(f"a cluster can have {PEERINGS_MAX} peerings")
+                raise RPCError(f"a cluster can have at most {PEERINGS_MAX} peerings")
         elif existing.state == PeeringState.DELETING:
             raise RPCError(f"the peering {quote(name)} is being deleted. Try again in a few seconds")
         elif existing.has_ended:

@@ -299,7 +299,7 @@ def test_modules_of_the_working_directory_are_not_found(tmp_path, monkeypatch):
         ("nothing", 0, ""),
         ("no", 2, ""),
         ("Deep.one", 0, ""),
-        ("odd", 2, "TypeError: a check returns nothing"),
+        ("odd", 2, "TypeError: a check must return None"),
         ("missing", 2, "AttributeError"),
         ("os", 2, "TypeError: mine:os is no function"),
         ("surrogate", 0, "a?"),

@@ -143,8 +143,8 @@ def test_a_command_that_timed_out_has_ended_before_the_next_begins():
     results = runs(engine, 4, timeout_s=1.0, pause_s=1.0)
     assert [result.output for result in results] == [
         "context deadline exceeded",
-        "the command of an earlier run has not ended yet",
-        "the command of an earlier run has not ended yet",
+        "the command from a previous run has not finished yet",
+        "the command from a previous run has not finished yet",
         "context deadline exceeded",
     ]
     assert {result.status for result in results} == {"critical"}

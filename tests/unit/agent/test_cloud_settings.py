@@ -53,7 +53,7 @@ def validated(tmp_path, capsys, text, key="retry_join"):
         (f'{AWS} secret_access_key="HUSH', "pair 4 has unbalanced quotes"),
         (f'{AWS} secret_access_key="HUSH\\"', "pair 4 has unbalanced quotes"),
         (f"{AWS} tag_key=other", "pair 4 repeats a key"),
-        (f"{AWS}\nsecret_access_key=HUSH", "pair 3 is followed by a line end or a tab"),
+        (f"{AWS}\nsecret_access_key=HUSH", "pair 3 is followed by a line break or a tab"),
         (f"{AWS} region=", "pair 4 has no value"),
         ("provider=k8s label_selector=app=consul", "the value of pair 2 has an equals sign and needs quotes"),
         ("provider=k8s host_network=yes", "host_network must be true or false"),

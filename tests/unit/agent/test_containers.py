@@ -72,7 +72,7 @@ def test_the_service_of_a_udp_port_has_that_tag_once():
 
 def test_a_label_about_checks_that_has_no_effect_is_named_and_never_leaves_a_service_unchecked():
     labels = {"SERVICE_CHECK_CMD": "/ready"}
-    with pytest.raises(ValueError, match="SERVICE_CHECK_CMD makes no check"):
+    with pytest.raises(ValueError, match="SERVICE_CHECK_CMD does not create a check"):
         described(ports={"80/tcp": 8000}, labels=labels)
     (found,) = described(ports={"80/tcp": 8000}, labels={**labels, "SERVICE_CHECK_HTTP": "/", "SERVICE_CHECK_TCP": "1"})
     assert found.ignored == ("SERVICE_CHECK_CMD", "SERVICE_CHECK_TCP")
@@ -177,7 +177,7 @@ def test_services_stay_while_the_engine_is_away_and_are_right_when_it_is_back(tm
     async def scenario(engine, registry, log):
         await until(lambda: registry.services)
         await engine.stop()
-        await until(lambda: any("containers cannot be seen" in str(line) or "ended its events" in str(line)
+        await until(lambda: any("cannot list containers" in str(line) or "closed its event stream" in str(line)
                                 for line in log.lines))  # fmt: skip
         assert registry.services.keys() == {"n1:web.0:80"}
         del engine.running["id-web.0"]

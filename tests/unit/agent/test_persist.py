@@ -242,7 +242,7 @@ def test_a_full_disk_is_told_to_whom_it_concerns(folder):
         worker.go.set()
         good, bad, fine = await asyncio.gather(*outcomes, return_exceptions=True)
         assert (good, type(bad), fine) == (None, OSError, None)
-        assert [line[1] for line in log.lines] == ["Definition cannot be kept on disk"]
+        assert [line[1] for line in log.lines] == ["Cannot save a definition to disk"]
         await persistence.kept(persistence.queued)
 
     asyncio.run(scenario())

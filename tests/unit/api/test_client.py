@@ -222,12 +222,12 @@ def test_a_dc_that_consul_would_ignore_is_refused():
     plain = consul.catalog.datacenters, operator.keyrings, operator.wan_coordinates, operator.usage
     keyed = operator.install_key, operator.use_key, operator.remove_key, operator.transfer_leadership
     for method, *arguments in [*zip(plain), *((method, "x") for method in keyed)]:
-        with pytest.raises(ValueError, match="applies no dc"):
+        with pytest.raises(ValueError, match="does not support dc"):
             call_of(method, *arguments, dc="dc2")
 
 
 def test_a_key_with_dots_between_its_slashes_is_a_bad_request_and_a_value_error():
-    with pytest.raises(pyconsul_agent.BadRequest, match="between its slashes") as caught:
+    with pytest.raises(pyconsul_agent.BadRequest, match="between slashes") as caught:
         call_of(Consul("localhost").kv.get, "a/../b")
     assert isinstance(caught.value, ValueError)
 
@@ -264,7 +264,7 @@ def test_checks_from_a_generator_are_registered():
 
 
 def test_a_service_that_could_not_be_deregistered_is_refused():
-    with pytest.raises(ValueError, match="takes no name"):
+    with pytest.raises(ValueError, match="does not accept a name"):
         call_of(Consul("localhost").agent.register, "web", id="..")
 
 

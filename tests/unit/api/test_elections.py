@@ -212,7 +212,7 @@ def test_an_on_elected_that_does_not_return_is_logged(client, caplog, monkeypatc
     with client.election("jobs", on_elected=lambda: may_return.wait(PATIENCE_S)):
         wait_for(lambda: "has not returned after" in caplog.text, "the warning")
         client.sessions.destroy(client.kv.entry(KEY).session)
-        wait_for(lambda: "was lost, but on_elected still runs" in caplog.text, "the error")
+        wait_for(lambda: "was lost, but on_elected is still running" in caplog.text, "the error")
         may_return.set()
 
 

@@ -259,7 +259,7 @@ def test_a_release_is_no_loss_and_a_failing_callback_is_only_logged(consul, capl
 
 
 def test_a_callback_that_would_never_be_awaited_is_refused(consul):
-    with pytest.raises(TypeError, match="on_lost is a plain function"):
+    with pytest.raises(TypeError, match="on_lost must be a plain function"):
         consul.client.lock("job", on_lost=asyncio.sleep, interrupt=True)
 
 

@@ -97,7 +97,7 @@ async def test_a_deleted_wildcard_in_the_agents_cache_is_not_taken_for_the_defau
         ((), "did not return a certificate"),
         ((uri_of("web"), uri_of("admin")), "2 URIs"),
         ((uri_of("web", trust_domain="other.consul"),), "another trust domain"),
-        ((f"spiffe://{TRUST_DOMAIN}/agent/client/dc/dc1/id/web",), "is no service"),
+        ((f"spiffe://{TRUST_DOMAIN}/agent/client/dc/dc1/id/web",), "is not a service"),
         (("https://web",), "'spiffe' scheme"),
     ],
 )
@@ -113,8 +113,8 @@ async def test_a_client_accepts_only_the_service_and_datacenter_that_it_expects(
     for client, host, why in [
         (db.client_context("api"), "api.service.dc2.consul", "mismatch"),
         (db.client_context(), "web.service.dc2.consul", "mismatch"),
-        (db.client_context(), "example.org", "names no service"),
-        (db.client_context(), None, "names no service"),
+        (db.client_context(), "example.org", "is not a service name"),
+        (db.client_context(), None, "is not a service name"),
     ]:
         with pytest.raises(PeerRefused, match=why):
             shake(client, server, server_hostname=host)
@@ -217,7 +217,7 @@ async def test_an_outage_is_logged_once_though_the_cache_answers_between_failure
 
 async def test_a_silent_agent_ends_handshakes(db, monkeypatch):
     monkeypatch.setattr(credentials, "SILENCE_S_MAX", 0)
-    with pytest.raises(PeerRefused, match="no answer of the agent"):
+    with pytest.raises(PeerRefused, match="no answer from the agent"):
         shake(db.client_context("db"), db.server_context())
 
 

@@ -56,7 +56,7 @@ async def test_only_the_last_worker_removes_the_entry(consul, tmp_path, monkeypa
 async def test_without_a_temporary_folder_it_runs_with_a_warning(consul, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     async with WebService("web", url=consul.url).lifespan():
-        assert "web cannot know of other workers" in caplog.text
+        assert "web cannot detect other workers" in caplog.text
     assert (await consul.send("GET", "/v1/agent/services")).json() == {}
 
 
@@ -157,7 +157,7 @@ async def test_a_status_is_not_written_into_a_file_that_has_taken_the_descriptor
             os.dup2(file.fileno(), service.registration._workers._held)
         await service.registration.set_status("critical")
         assert (await status_of(consul), other.read_bytes()) == (("critical", ""), b"")
-    assert "web cannot tell other workers its status" in caplog.text
+    assert "web cannot share its status with other workers" in caplog.text
 
 
 class Overtaken(Caller):
@@ -198,7 +198,7 @@ async def test_further_checks_are_registered_and_come_back_with_the_entry(consul
             assert set(await service.consul.agent.checks()) == {"service:web", "database"}
             await service.consul.agent.deregister("web")
             await service.registration.set_status("passing")
-    with pytest.raises(TypeError, match="checks are a list"):
+    with pytest.raises(TypeError, match="checks must be a list"):
         consul.client.registered("web", checks=checks[0])
 
 
@@ -226,7 +226,7 @@ def test_a_test_client_reaches_the_consul_of_each_test_without_a_start(consul, m
             agent.kv.put("color", color)
             assert flask_client(service).get("/").text == color
             assert service.consul is service.consul and agent.client.agent.services() == {}
-    assert "web has not been started: it has no entry" in caplog.text
+    assert "web has not been started: it has no catalog entry" in caplog.text
 
 
 def test_a_test_can_start_and_stop_it_without_asyncio(consul, consul_env):

@@ -84,7 +84,7 @@ def test_a_token_file_with_more_than_a_secret_is_refused_and_not_shown(content):
     Path("token").write_bytes(content)
     code, _, err, seen = ask(["members"], CONSUL_HTTP_TOKEN_FILE="token")
     assert (code, seen) == (1, [])
-    assert "give only its SecretID" in err
+    assert "pass only its SecretID" in err
     assert "hidden" not in err
 
 

@@ -106,7 +106,7 @@ def test_a_file_is_sent_as_it_is_understood(tmp_path):
         (None, "open {path}: no such file or directory"),
         (b"", "{path} does not contain a JSON object"),
         (b"[1]", "{path} does not contain a JSON object"),
-        (b'{"SourceName": 1}', "SourceName in {path} is no text"),
+        (b'{"SourceName": 1}', "SourceName in {path} is not a string"),
         (b"\xff{}", ""),
         (b'{"SourceName": "' + b"a" * FILE_BYTES_MAX + b'"}', ""),
         (b'{"Meta":' * 100_000, ""),

@@ -64,7 +64,7 @@ def test_an_option_without_effect_is_named(validate):
 
 def test_a_file_that_another_machine_may_have_is_a_warning_and_a_damaged_one_an_error(validate):
     certificate, key = CA.sign("a", valid=(-DAY, 90 * DAY))
-    missing = "open key.pem: no such file or directory: no agent starts without it\n"
+    missing = "open key.pem: no such file or directory: an agent cannot start without it\n"
     assert validate(TLS, ca=CA.pem, cert=certificate) == (0, missing)
     assert validate(TLS, key=key) == (0, "")
     code, said = validate(TLS, key=CA.sign("b")[1])
@@ -74,11 +74,11 @@ def test_a_file_that_another_machine_may_have_is_a_warning_and_a_damaged_one_an_
 @pytest.mark.parametrize(
     ("keys", "warning"),
     [
-        ({"log_file": "logs/"}, "log_file: there is no directory logs: no agent starts without it"),
-        ({"pid_file": "run/pid"}, "pid_file: there is no directory run: no agent starts without it"),
+        ({"log_file": "logs/"}, "log_file: there is no directory logs: an agent cannot start without it"),
+        ({"pid_file": "run/pid"}, "pid_file: there is no directory run: an agent cannot start without it"),
         (
             {"addresses": {"http": "unix://run/s"}},
-            "addresses.http: there is no directory run: no agent starts without it",
+            "addresses.http: there is no directory run: an agent cannot start without it",
         ),
         ({"log_file": "./", "pid_file": "pid", "addresses": {"https": "unix://unused/s"}}, ""),
         ({"ports": {"https": 8501}}, "ports.https refuses connections: tls.https has no certificate"),
@@ -142,9 +142,9 @@ def test_no_certificate_is_made_that_its_ca_forbids(run, tmp_path):
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("AccessorID: a\nSecretID: HUSH\n", "token.pem: the token is not one short line of text"),
-        ('{"SecretID": "HUSH"}', "token.pem: the token is not one short line of text"),
-        ("export CONSUL_HTTP_TOKEN=HUSH\n", "token.pem: the token is not one short line of text"),
+        ("AccessorID: a\nSecretID: HUSH\n", "token.pem: the token must be one short line of text"),
+        ('{"SecretID": "HUSH"}', "token.pem: the token must be one short line of text"),
+        ("export CONSUL_HTTP_TOKEN=HUSH\n", "token.pem: the token must be one short line of text"),
         (f'"{"HUSH" * 9}"\n', "token.pem has quotes around the token"),
     ],
 )

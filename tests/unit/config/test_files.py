@@ -76,7 +76,7 @@ def test_pipes_sockets_and_devices_of_a_folder_are_skipped_with_a_warning(tmp_pa
         made.bind(str(tmp_path / "s.json"))
         options = read(tmp_path)
     for name in ("pipe.json", "zero.hcl", "s.json"):
-        assert f"skipping file {tmp_path}/{name}, it is no regular file" in options.warnings
+        assert f"skipping file {tmp_path}/{name}, it is not a regular file" in options.warnings
 
 
 def test_an_endless_file_that_is_named_is_refused():

@@ -87,7 +87,7 @@ async def test_an_agent_that_is_told_to_leave_has_ended(consul):
     assert (await consul.send("PUT", "/v1/agent/leave")).status == 200
     while consul.is_running:
         await asyncio.sleep(0.01)
-    with pytest.raises(ConsulError, match="server-1 was told to leave, and ended"):
+    with pytest.raises(ConsulError, match="server-1 was asked to leave, and has stopped"):
         await consul.kv.get("a")
     await consul.restart()
     assert consul.is_leader
@@ -100,7 +100,7 @@ async def test_a_waiting_request_ends_with_the_agent(consul):
     await asyncio.sleep(0.05)
     began = time.monotonic()
     await consul.kill()
-    with pytest.raises(ConsulError, match="server-1 ended before it had answered GET /v1/kv/a"):
+    with pytest.raises(ConsulError, match="server-1 stopped before it responded to GET /v1/kv/a"):
         await waiting
     assert time.monotonic() - began < 5 * SLOWNESS
 
@@ -167,7 +167,7 @@ def test_a_killed_agent_still_tells_where_it_was(consul):
 
 
 async def test_a_cluster_takes_ports_and_refuses_what_it_decides_itself():
-    with pytest.raises(ConfigError, match="decides this for each of its agents: bind_addr, node_name"):
+    with pytest.raises(ConfigError, match="sets these options for each of its agents: bind_addr, node_name"):
         Cluster(node_name="a", bind_addr="127.0.0.1")
     async with Cluster(servers=1, clients=1, ports={"serf_lan": 9301}) as cluster:
         assert [row["Port"] for row in (await cluster.leader.send("GET", "/v1/agent/members")).json()] == [9301, 9301]
@@ -217,7 +217,7 @@ def test_streams_are_sent_and_read_whole(consul):
     consul.kv.put("a", "2")
     assert consul.send("PUT", "/v1/snapshot", archive).status == 200
     assert consul.kv.get("a") == "1"
-    with pytest.raises(ValueError, match="answers without end"):
+    with pytest.raises(ValueError, match="is an endless stream"):
         consul.send("GET", "/v1/agent/monitor")
 
 

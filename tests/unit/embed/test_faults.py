@@ -120,10 +120,10 @@ def test_a_fault_that_makes_no_sense_is_refused(consul_cluster, consul):
         "both sides": lambda: consul_cluster.partition(server, client),
         "not one of cluster.agents: 'server-1'": lambda: consul_cluster.partition("server-1"),
         "not one of cluster.agents": lambda: consul_cluster.partition(consul),
-        "between two agents": lambda: consul_cluster.slow_link(server, server, 1),
+        "two different agents": lambda: consul_cluster.slow_link(server, server, 1),
         "from 0 to 1: 5": lambda: consul_cluster.slow_link(server, client, 1, loss=5),
         "finite": lambda: server.slow_down(float("nan")),
-        "client-1 is no server": client.fill_disk,
+        "client-1 is not a server": client.fill_disk,
     }.items():
         with pytest.raises((ValueError, ConsulError), match=text):
             call()

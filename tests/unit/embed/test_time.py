@@ -103,7 +103,7 @@ async def test_time_that_cannot_be_turned_says_why(consul):
             await consul.advance(wrong)
     host, port = consul.http[0], 8301
     async with Agent(node_name="other", bootstrap=False, retry_join=[f"{host}:{port}"]) as other:
-        with pytest.raises(ConsulError, match="the clock of other cannot be turned"):
+        with pytest.raises(ConsulError, match="the clock of other cannot be changed"):
             await other.advance("1s")
 
 

@@ -96,7 +96,7 @@ REFUSED = {
         CERTIFICATE, private(p256_key(), PrivateFormat.TraditionalOpenSSL, b"x"), "the private key in key is encrypted"
     ),
     "chain in the wrong order": (
-        MIDDLE.pem + LEAF, LEAF_KEY, "belongs to certificate 2 of the file, which must stand first"
+        MIDDLE.pem + LEAF, LEAF_KEY, "belongs to certificate 2 of the file, which must come first"
     ),
 }  # fmt: skip
 

@@ -61,7 +61,7 @@ def test_look_ups_are_bounded_and_a_name_may_be_asked_again(silent):
         names = RealResolver(lookups_max=1)
         waiting = asyncio.create_task(names.resolve("silent"))
         await asyncio.sleep(0)
-        with pytest.raises(NetError, match=r"^lookup quick: 1 other names still wait for an answer$"):
+        with pytest.raises(NetError, match=r"^lookup quick: 1 other names are still waiting to be resolved$"):
             await names.resolve("quick")
         wait_for(lambda: silent, what="the thread of the look-up")
         waiting.cancel()

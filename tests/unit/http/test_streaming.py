@@ -146,7 +146,7 @@ def test_answer_that_breaks_off_is_not_taken_for_whole():
             except OSError:
                 pass
             assert not data.endswith(b"0\r\n\r\n")
-            assert bench.log.errors[0][0] == "Answer not completed"
+            assert bench.log.errors[0][0] == "Response not completed"
 
     on(scenario)
 
@@ -226,4 +226,4 @@ def test_an_answer_that_fails_in_its_rendering_closes_the_connection_at_once():
                 assert not (await asyncio.wait_for(reader.read(), 1)).endswith(b"0\r\n\r\n")
         return [message for message, _ in bench.log.errors]
 
-    assert serve(scenario, routes=[Route("/v1/rows", (("GET", get),), ANYONE)]) == ["Answer not completed"]
+    assert serve(scenario, routes=[Route("/v1/rows", (("GET", get),), ANYONE)]) == ["Response not completed"]

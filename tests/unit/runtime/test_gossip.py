@@ -604,7 +604,7 @@ def test_a_stalled_loop_blames_itself_and_not_its_peers(stall_s):
                 process.kill()
 
         world.run(scenario())
-    assert logs["a"].said("gossip: the event loop stood still")
+    assert logs["a"].said("gossip: the event loop stalled")
     assert not logs["a"].said("suspect")
     assert not logs["a"].said("marked_failed")
 

@@ -75,7 +75,7 @@ def test_a_damaged_tail_of_the_write_ahead_log_is_refused_in_one_line(tmp_path, 
     folder = killed(tmp_path, {"entries": entries(1, 5)}, {"entries": entries(6, 6)}, {"entries": entries(7, 7)})
     damage(folder / "log.sqlite-wal")
     with pytest.raises(
-        StorageError, match=r"had been at index 7, term 0, .*: this server has lost .* remove reached "
+        StorageError, match=r"had already reached index 7, term 0, .*: this server has lost .* remove reached "
     ) as refused:
         opened(folder)
     assert "\n" not in str(refused.value)
@@ -84,7 +84,7 @@ def test_a_damaged_tail_of_the_write_ahead_log_is_refused_in_one_line(tmp_path, 
 def test_a_lost_vote_is_refused(tmp_path):
     folder = killed(tmp_path, {"entries": entries(1, 2)}, {"hard_state": HardState(3, 3, b"10.0.0.1:8300")})
     truncated(folder / "log.sqlite-wal")
-    with pytest.raises(StorageError, match="had been at index 2, term 3, vote in term 3"):
+    with pytest.raises(StorageError, match="had already reached index 2, term 3, vote in term 3"):
         opened(folder)
 
 
@@ -186,7 +186,7 @@ def test_a_lost_tail_behind_a_snapshot_is_not_taken_for_a_log_that_the_snapshot_
     asyncio.run(work())
     (tmp_path / "killed" / "log.sqlite-wal").unlink()
     for _ in range(2):
-        with pytest.raises(StorageError, match=r"has come to index 5, .* had been at index 8"):
+        with pytest.raises(StorageError, match=r"is at index 5, .* had already reached index 8"):
             opened(tmp_path / "killed")
 
 

@@ -401,7 +401,7 @@ def test_damaged_archive_touches_nothing_and_one_restore_runs_at_a_time():
         both = snapshots(raft)
         first = asyncio.ensure_future(both.answer(asked(RESTORE), pieces(ARCHIVE)))
         await asyncio.sleep(1)
-        with pytest.raises(RPCError, match="a snapshot is being restored already"):
+        with pytest.raises(RPCError, match="a snapshot is already being restored"):
             await both.answer(asked(RESTORE), pieces(ARCHIVE))
         raft.hold.set()
         await first

@@ -26,7 +26,7 @@ class AgentTokens:
         return [Route(PREFIX, (("PUT", self.put),), on_node("agent:write", self._defaults.node_name))]
 
     async def put(self, request: Request) -> Response:
-        """Use another token from now on; an empty one is none."""
+        """Set one of the agent's tokens; an empty token clears it."""
         name = request.path.removeprefix(PREFIX)
         given = decoded(request, AgentToken)
         if name not in NAMES:

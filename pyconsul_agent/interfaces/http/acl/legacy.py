@@ -32,7 +32,7 @@ class LegacyTokens(ServerHandlers):
         ]
 
     async def create(self, request: Request) -> Response:
-        """Make a token with rules of its own."""
+        """Create a legacy token with its own rules."""
         return await self._set(request, _token(request))
 
     async def update(self, request: Request) -> Response:
@@ -43,7 +43,7 @@ class LegacyTokens(ServerHandlers):
         return await self._set(request, token)
 
     async def clone(self, request: Request) -> Response:
-        """Make another token with the same rules."""
+        """Clone a token with its rules."""
         reply = await self._read(request, name_in_path(request, CLONE, "Missing ACL"))
         if not reply.acls:
             raise HTTPError(404, "Target ACL not found")
@@ -57,12 +57,12 @@ class LegacyTokens(ServerHandlers):
         return self._json(True, request)
 
     async def info(self, request: Request) -> Response:
-        """One token, in a list."""
+        """Return a list that contains the token."""
         reply = await self._read(request, name_in_path(request, INFO, "Missing ACL"))
         return self._json(reply.acls or (), request, meta_headers(reply))
 
     async def all(self, request: Request) -> Response:
-        """Every token that has the old form."""
+        """List all legacy tokens."""
         asked = DCSpecificRequest(**read_fields(request, self._defaults))
         reply = await read(self._caller, methods.LIST, asked)
         return self._json(reply.acls or (), request, meta_headers(reply))

@@ -21,7 +21,7 @@ class Logins(ServerHandlers):
         ]
 
     async def login(self, request: Request) -> Response:
-        """Exchange a credential of somebody else for a token."""
+        """Exchange a credential from an identity provider for a token."""
         given = decoded(request, ACLLoginParams, "Failed to decode request body", prefixed=True)
         # No secret goes along: whoever logs in has none, or it counts for nothing.
         asked = ACLLoginRequest(datacenter=datacenter_of(request, self._defaults), auth=given)
@@ -29,7 +29,7 @@ class Logins(ServerHandlers):
         return self._json(token, request)
 
     async def logout(self, request: Request) -> Response:
-        """Give the token of a login back."""
+        """Delete the token that a login created."""
         secret = token_of(request, self._defaults)
         if not secret and self._defaults.presented.logout_without_token_401:
             raise HTTPError(401, "Supplied token does not exist")

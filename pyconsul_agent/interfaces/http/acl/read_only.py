@@ -34,7 +34,7 @@ class ReadOnlyRoutes(ServerHandlers):
     """Translates legacy rules, decides accesses, and reports on replication."""
 
     def routes(self) -> list[Route]:
-        decisions = VALID.judged("nothing: the caller's own permissions are the answer")
+        decisions = VALID.judged("nothing: the response lists the caller's own permissions")
         return [
             Route(TRANSLATE, (("POST", self.translate),), needs("acl:read")),
             Route(f"{TRANSLATE}/", (("GET", self.translate_token),), READ),
@@ -43,12 +43,12 @@ class ReadOnlyRoutes(ServerHandlers):
         ]
 
     async def translate(self, request: Request) -> Response:
-        """Rules of before 1.4 in today's words."""
+        """Translate legacy rules (before Consul 1.4) to the current syntax."""
         found = _translated(request.body.decode("utf-8", "surrogateescape"))
         return Response(200, found, TEXT if found else "")
 
     async def translate_token(self, request: Request) -> Response:
-        """The rules of a token of before 1.4 in today's words."""
+        """Translate a legacy token's rules to the current syntax."""
         accessor = accessor_in_path(request, f"{TRANSLATE}/", self._defaults)
         asked = ACLTokenGetRequest(token_id=accessor, token_id_type=BY_ACCESSOR, **read_fields(request, self._defaults))
         reply = await read(self._caller, methods.TOKEN_READ, asked)
@@ -60,7 +60,7 @@ class ReadOnlyRoutes(ServerHandlers):
         return Response(200, _translated(reply.token.rules), TEXT, headers)
 
     async def authorize(self, request: Request) -> Response:
-        """Whether the caller may do each of several things, here or in another datacenter."""
+        """Check several permissions of the caller, here or in another datacenter."""
         try:
             body = parse(request.body)
             if body is not None and not isinstance(body, list):
@@ -90,7 +90,7 @@ class ReadOnlyRoutes(ServerHandlers):
         )
 
     async def replication(self, request: Request) -> Response:
-        """How far a secondary datacenter has copied the primary's tokens, policies and roles."""
+        """Return the status of ACL replication from the primary datacenter."""
         asked = DCSpecificRequest(datacenter=datacenter_of(request, self._defaults))
         status = await self._caller.call(methods.REPLICATION_STATUS, asked)
         shown = Ordered(render(replace(status, last_error_message="")))

@@ -32,15 +32,15 @@ class TemplatedPolicies(Handlers):
         ]
 
     async def all(self, request: Request) -> Response:
-        """Every template by name."""
+        """List all templated policies by name."""
         return self._json({name: _shown(each) for name, each in TEMPLATES.items()}, request)
 
     async def get(self, request: Request) -> Response:
-        """One template."""
+        """Read a templated policy."""
         return self._json(_shown(_named(request, BY_NAME)), request)
 
     async def preview(self, request: Request) -> Response:
-        """The policy that a template gives for the variables in the body."""
+        """Render a templated policy with the variables in the body."""
         name = _named(request, PREVIEW).name
         variable = body_of(request, ACLTemplatedPolicyVariables, "Variables", may_be_empty=True).name
         try:

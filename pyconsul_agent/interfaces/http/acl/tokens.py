@@ -46,7 +46,7 @@ class Tokens(ServerHandlers):
         ]
 
     async def bootstrap(self, request: Request) -> Response:
-        """Make the first management token, with a secret of the caller's choice if there is one in the body."""
+        """Create the first management token, with the secret from the body if there is one."""
         chosen = body_of(request, ACLBootstrapParams, "Request", may_be_empty=True)
         asked = ACLInitialTokenBootstrapRequest(
             datacenter=self._defaults.datacenter, bootstrap_secret=chosen.bootstrap_secret
@@ -59,7 +59,7 @@ class Tokens(ServerHandlers):
         return self._json(Ordered(ID=token.secret_id, **render(token)), request)
 
     async def all(self, request: Request) -> Response:
-        """Every token, or those of a policy, a role, an auth method or a service."""
+        """List all tokens, or those of a policy, a role, an auth method or a service."""
         query = request.query
         if self._defaults.presented.token_list_takes_one_filter and sum(bool(query.get(name)) for name in FILTERS) > 1:
             text = "can only filter by one of policy, role, serviceName, or methodName at a time"
@@ -78,11 +78,11 @@ class Tokens(ServerHandlers):
         return self._json(tokens, request, meta_headers(reply))
 
     async def own(self, request: Request) -> Response:
-        """The caller's token."""
+        """Read the caller's token."""
         return await self._read(request, token_of(request, self._defaults), BY_SECRET)
 
     async def get(self, request: Request) -> Response:
-        """One token by its accessor; with `expanded` also the rules that count for it."""
+        """Read a token by its AccessorID; with `expanded`, also the rules that apply to it."""
         return await self._read(request, accessor_in_path(request, ONE, self._defaults), BY_ACCESSOR)
 
     async def _read(self, request: Request, key: str, kind: str) -> Response:
@@ -100,11 +100,11 @@ class Tokens(ServerHandlers):
         return self._json(_expanded(reply) if asked.expanded else reply.token, request, meta_headers(reply))
 
     async def create(self, request: Request) -> Response:
-        """Make a token."""
+        """Create a token."""
         return await self._write(methods.TOKEN_SET, request, body_of(request, ACLToken, "Token"), create=True)
 
     async def put(self, request: Request) -> Response:
-        """Replace a token's rights and description, or with `/clone` make another one with the same rights."""
+        """Replace a token's permissions and description, or clone it with `/clone`."""
         accessor = request.path.removeprefix(ONE)
         if accessor.endswith(CLONE):
             return await self._clone(request, accessor.removesuffix(CLONE))
@@ -143,7 +143,7 @@ class Tokens(ServerHandlers):
 
 def _expanded(reply: ACLTokenResponse) -> Ordered:
     if not reply.resolved_by_agent:
-        raise HTTPError(500, "the server that answered cannot expand tokens: Consul can since 1.12")
+        raise HTTPError(500, "the server that responded cannot expand tokens: that needs Consul 1.12 or later")
     return Ordered(
         ExpandedPolicies=reply.expanded_policies,
         ExpandedRoles=reply.expanded_roles,

@@ -440,11 +440,11 @@ class Connection(TimedProtocol):
             if self._refused:
                 self._linger()
         except TimeoutError:
-            self._server.log.debug("Client does not read its answer", from_=self._client)
+            self._server.log.debug("Client is not reading its response", from_=self._client)
             self.end()
         except Exception as error:
             # Aborting omits the last chunk, so the client cannot mistake the response for a complete one.
-            self._server.log.error("Answer not completed", from_=self._client, error=str(error))
+            self._server.log.error("Response not completed", from_=self._client, error=str(error))
             self.end()
         finally:
             self._busy, self._job, self._answering = False, None, None
