@@ -36,7 +36,7 @@ UUID = patterns.pattern(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNOREC
 
 
 class Grants(Options, total=False):
-    """What a token or a role is given."""
+    """The permissions granted to a token or a role."""
 
     description: str
     policies: Sequence[str]
@@ -54,25 +54,25 @@ class ACL(Group[M]):
 
     @operation
     def bootstrap(self, secret: str = "", **options: Unpack[Options]) -> Call[Token]:
-        """The first management token. Works once."""
+        """Create the first management token. This works only once."""
         return writing("PUT", f"{ACL_PATH}/bootstrap", one(Token), options, given(BootstrapSecret=secret) or None)
 
     @operation
     def login(
         self, method: str, bearer_token: str, *, meta: Mapping[str, str] | None = None, **options: Unpack[Options]
     ) -> Call[Token]:
-        """A token in exchange for a credential that an auth method accepts, such as a JWT."""
+        """Exchange a credential that an auth method accepts, such as a JWT, for a token."""
         body = {"AuthMethod": method, "BearerToken": bearer_token, **given(Meta=meta)}
         return writing("POST", f"{ACL_PATH}/login", one(Token), options, body)
 
     @operation
     def logout(self, **options: Unpack[Options]) -> Call[None]:
-        """Delete this client's token, which `login` gave."""
+        """Delete this client's token, which `login` returned."""
         return command("POST", f"{ACL_PATH}/logout", options)
 
     @operation
     def replication(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """How far a secondary datacenter has copied from the primary."""
+        """Return the status of ACL replication from the primary datacenter."""
         return reading(f"{ACL_PATH}/replication", document, options)
 
     # --- tokens ----------------------------------------------------------------------------------------------------
@@ -81,7 +81,7 @@ class ACL(Group[M]):
     def create_token(
         self, *, roles: Sequence[str] = (), local: bool = False, ttl: Duration | None = None, **options: Unpack[Grants]
     ) -> Call[Token]:
-        """A new token, which expires after `ttl`. A `local` one is valid in its datacenter only."""
+        """Create a token that expires after `ttl`. A `local` token is valid in its datacenter only."""
         if ttl is not None and not seconds_of(ttl):
             raise ValueError("a token with a ttl of 0 would never expire")
         shared, body = _granted(options, Roles=_links("roles", roles), Local=local)
@@ -92,13 +92,13 @@ class ACL(Group[M]):
     def replace_token(
         self, accessor: str, *, roles: Sequence[str] = (), local: bool = False, **options: Unpack[Grants]
     ) -> Call[Token]:
-        """Give a token other rights. Its secret and expiry stay, and `local` must be as it was."""
+        """Replace a token's permissions. Its secret and expiry are kept, and `local` must not change."""
         granted = _granted(options, Roles=_links("roles", roles), Local=local)
         return storing("token", accessor, one(Token), *granted)
 
     @operation
     def clone_token(self, accessor: str, *, description: str = "", **options: Unpack[Options]) -> Call[Token]:
-        """A new token with the rights of this one."""
+        """Create a token with the same permissions as this one."""
         path = f"{ACL_PATH}/token/{escaped(accessor)}/clone"
         return writing("PUT", path, one(Token), options, {"Description": description})
 
@@ -109,19 +109,19 @@ class ACL(Group[M]):
 
     @operation
     def token(self, accessor: str, **options: Unpack[ReadOptions]) -> Call[Token | None]:
-        """One token."""
+        """Return one token."""
         return lookup("token", accessor, optional(Token), options)
 
     @operation
     def own_token(self, **options: Unpack[ReadOptions]) -> Call[Token]:
-        """This client's token."""
+        """Return this client's token."""
         return reading(f"{ACL_PATH}/token/self", one(Token), options)
 
     @operation
     def tokens(
         self, *, policy_id: str = "", role_id: str = "", auth_method: str = "", **options: Unpack[ReadOptions]
     ) -> Call[list[Token]]:
-        """Every token, or those of a policy, a role or an auth method."""
+        """List all tokens, or those of a policy, a role or an auth method."""
         query = {"policy": policy_id, "role": role_id, "authmethod": auth_method}
         return reading(f"{ACL_PATH}/tokens", many(Token), options, query)
 
@@ -137,7 +137,7 @@ class ACL(Group[M]):
         datacenters: Sequence[str] = (),
         **options: Unpack[Options],
     ) -> Call[Policy]:
-        """A new policy; `rules` are HCL or JSON."""
+        """Create a policy; `rules` are HCL or JSON."""
         body = _policy(name, rules, description, datacenters)
         return storing("policy", None, one(Policy), options, body)
 
@@ -152,7 +152,7 @@ class ACL(Group[M]):
         datacenters: Sequence[str] = (),
         **options: Unpack[Options],
     ) -> Call[Policy]:
-        """Set a policy anew."""
+        """Replace a policy."""
         body = _policy(name, rules, description, datacenters)
         return storing("policy", id, one(Policy), options, body)
 
@@ -163,22 +163,22 @@ class ACL(Group[M]):
 
     @operation
     def policy(self, name_or_id: str, **options: Unpack[ReadOptions]) -> Call[Policy | None]:
-        """One policy."""
+        """Return one policy."""
         return lookup("policy", name_or_id, optional(Policy), options, by_name=not UUID.fullmatch(name_or_id))
 
     @operation
     def policies(self, **options: Unpack[ReadOptions]) -> Call[list[Policy]]:
-        """Every policy, without its rules."""
+        """List all policies, without their rules."""
         return reading(f"{ACL_PATH}/policies", many(Policy), options)
 
     @operation
     def templates(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """The templated policies by name."""
+        """Return the templated policies by name."""
         return reading(f"{ACL_PATH}/templated-policies", document, options)
 
     @operation
     def preview_template(self, template: str, name: str = "", **options: Unpack[Options]) -> Call[Policy]:
-        """The policy that a template gives for a name."""
+        """Return the policy that a template generates for a name."""
         path = f"{ACL_PATH}/templated-policy/preview/{escaped(template)}"
         return writing("POST", path, one(Policy), options, given(Name=name))
 
@@ -186,12 +186,12 @@ class ACL(Group[M]):
 
     @operation
     def create_role(self, name: str, **options: Unpack[Grants]) -> Call[Role]:
-        """A new role."""
+        """Create a role."""
         return storing("role", None, one(Role), *_granted(options, Name=name))
 
     @operation
     def replace_role(self, id: str, name: str, **options: Unpack[Grants]) -> Call[Role]:
-        """Set a role anew."""
+        """Replace a role."""
         return storing("role", id, one(Role), *_granted(options, Name=name))
 
     @operation
@@ -201,12 +201,12 @@ class ACL(Group[M]):
 
     @operation
     def role(self, name_or_id: str, **options: Unpack[ReadOptions]) -> Call[Role | None]:
-        """One role."""
+        """Return one role."""
         return lookup("role", name_or_id, optional(Role), options, by_name=not UUID.fullmatch(name_or_id))
 
     @operation
     def roles(self, **options: Unpack[ReadOptions]) -> Call[list[Role]]:
-        """Every role."""
+        """List all roles."""
         return reading(f"{ACL_PATH}/roles", many(Role), options)
 
     # --- logins ----------------------------------------------------------------------------------------------------
@@ -223,7 +223,7 @@ class ACL(Group[M]):
         extra: Document | None = None,
         **options: Unpack[Options],
     ) -> Call[AuthMethod]:
-        """A new auth method of a type such as "jwt" or "kubernetes"; `config` and `extra` have Consul's names."""
+        """Create an auth method of a type such as "jwt" or "kubernetes". `config` and `extra` use Consul's names."""
         body = _auth_method(name, type, config, description, max_token_ttl, extra)
         return storing("auth-method", None, one(AuthMethod), options, body)
 
@@ -239,7 +239,7 @@ class ACL(Group[M]):
         extra: Document | None = None,
         **options: Unpack[Options],
     ) -> Call[AuthMethod]:
-        """Set an auth method anew."""
+        """Replace an auth method."""
         body = _auth_method(name, type, config, description, max_token_ttl, extra)
         return storing("auth-method", name, one(AuthMethod), options, body)
 
@@ -250,12 +250,12 @@ class ACL(Group[M]):
 
     @operation
     def auth_method(self, name: str, **options: Unpack[ReadOptions]) -> Call[AuthMethod | None]:
-        """One auth method."""
+        """Return one auth method."""
         return lookup("auth-method", name, optional(AuthMethod), options)
 
     @operation
     def auth_methods(self, **options: Unpack[ReadOptions]) -> Call[list[AuthMethod]]:
-        """Every auth method, without its configuration."""
+        """List all auth methods, without their configuration."""
         return reading(f"{ACL_PATH}/auth-methods", many(AuthMethod), options)
 
     @operation
@@ -269,7 +269,7 @@ class ACL(Group[M]):
         description: str = "",
         **options: Unpack[Options],
     ) -> Call[BindingRule]:
-        """A new rule: logins by `method` that match `selector` get this identity, role or policy."""
+        """Create a binding rule: logins by `method` that match `selector` get this identity, role or policy."""
         body = _binding_rule(method, bind_type, bind_name, selector, description)
         return storing("binding-rule", None, one(BindingRule), options, body)
 
@@ -285,7 +285,7 @@ class ACL(Group[M]):
         description: str = "",
         **options: Unpack[Options],
     ) -> Call[BindingRule]:
-        """Set a binding rule anew."""
+        """Replace a binding rule."""
         body = _binding_rule(method, bind_type, bind_name, selector, description)
         return storing("binding-rule", id, one(BindingRule), options, body)
 
@@ -296,12 +296,12 @@ class ACL(Group[M]):
 
     @operation
     def binding_rule(self, id: str, **options: Unpack[ReadOptions]) -> Call[BindingRule | None]:
-        """One binding rule."""
+        """Return one binding rule."""
         return lookup("binding-rule", id, optional(BindingRule), options)
 
     @operation
     def binding_rules(self, method: str = "", **options: Unpack[ReadOptions]) -> Call[list[BindingRule]]:
-        """Every binding rule, or those of an auth method."""
+        """List all binding rules, or those of an auth method."""
         return reading(f"{ACL_PATH}/binding-rules", many(BindingRule), options, {"authmethod": method})
 
 

@@ -73,7 +73,7 @@ class AuthMethod:
 
 @dataclass(frozen=True, slots=True)
 class BindingRule:
-    """What a login by an auth method is given."""
+    """A rule that grants permissions to the logins of an auth method."""
 
     id: str
     auth_method: str

@@ -61,9 +61,9 @@ class LocalAgent(Group[M]):
         extra: Document | None = None,
         **options: Unpack[Options],
     ) -> Call[None]:
-        """Register a service until `deregister`, in place of one with the same `id` (by default the name).
+        """Register a service until `deregister`, replacing any with the same `id` (by default the name).
 
-        `extra` has further fields by Consul's names: `Weights`, `Connect`, `Kind`, `Proxy`, `TaggedAddresses`.
+        `extra` has additional fields, with Consul's names: `Weights`, `Connect`, `Kind`, `Proxy`, `TaggedAddresses`.
         """
         definition = service_definition(name, port, address, id, tags, meta)
         if definition["ID"]:
@@ -73,27 +73,27 @@ class LocalAgent(Group[M]):
 
     @operation
     def deregister(self, id: str, **options: Unpack[Options]) -> Call[None]:
-        """Remove a service with its checks; one that is not there is no error."""
+        """Remove a service with its checks; it is not an error if it does not exist."""
         return removal("service", id, options)
 
     @operation
     def services(self, **options: Unpack[ReadOptions]) -> Call[Mapping[str, ServiceInfo]]:
-        """Its services by ID."""
+        """Return the agent's services by ID."""
         return reading(f"{AGENT}/services", by_name(ServiceInfo), options, filters=True)
 
     @operation
     def service(self, id: str, **options: Unpack[ReadOptions]) -> Call[ServiceInfo | None]:
-        """One of its services."""
+        """Return one local service."""
         return reading(f"{AGENT}/service/{escaped(id)}", optional(ServiceInfo), options, accepted=MISSING)
 
     @operation
     def health(self, id: str, **options: Unpack[ReadOptions]) -> Call[LocalHealth | None]:
-        """The health of one of its services, also without servers."""
+        """Return the health of one local service. This works without servers."""
         return reading(f"{AGENT}/health/service/id/{escaped(id)}", optional(LocalHealth), options, accepted=UNHEALTHY)
 
     @operation
     def health_by_name(self, name: str, **options: Unpack[ReadOptions]) -> Call[list[LocalHealth]]:
-        """The same for all its instances of a service."""
+        """Return the health of all local instances of a service."""
         return reading(f"{AGENT}/health/service/name/{escaped(name)}", many(LocalHealth), options, accepted=UNHEALTHY)
 
     @operation
@@ -108,17 +108,17 @@ class LocalAgent(Group[M]):
 
     @operation
     def deregister_check(self, id: str, **options: Unpack[Options]) -> Call[None]:
-        """Remove a check; one that is not there is no error."""
+        """Remove a check; it is not an error if it does not exist."""
         return removal("check", id, options)
 
     @operation
     def update_check(self, id: str, status: Status, output: str = "", **options: Unpack[Options]) -> Call[None]:
-        """Set the status of a TTL check, and begin its TTL anew."""
+        """Set the status of a TTL check, and reset its TTL."""
         return check_update(id, status, output, options)
 
     @operation
     def checks(self, **options: Unpack[ReadOptions]) -> Call[Mapping[str, HealthCheck]]:
-        """Its checks by ID."""
+        """Return the agent's checks by ID."""
         return reading(f"{AGENT}/checks", by_name(HealthCheck), options, filters=True)
 
     @operation
@@ -131,27 +131,27 @@ class LocalAgent(Group[M]):
 
     @operation
     def info(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """Its configuration and statistics: `info["Config"]["NodeName"]`."""
+        """Return the agent's configuration and statistics: `info["Config"]["NodeName"]`."""
         return reading(f"{AGENT}/self", document, options)
 
     @operation
     def host(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """Memory, processors and disk of its machine."""
+        """Return the memory, processors and disk of the agent's host."""
         return reading(f"{AGENT}/host", document, options)
 
     @operation
     def version(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """Its version and build."""
+        """Return the agent's version and build."""
         return reading(f"{AGENT}/version", document, options)
 
     @operation
     def metrics(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """Its metrics of the last complete interval."""
+        """Return the agent's metrics for the last complete interval."""
         return reading(f"{AGENT}/metrics", document, options)
 
     @operation
     def members(self, *, wan: bool = False, **options: Unpack[ReadOptions]) -> Call[list[Member]]:
-        """The members of its LAN or WAN pool."""
+        """List the members of the agent's LAN or WAN pool."""
         return reading(f"{AGENT}/members", many(Member), options, {"wan": wan}, filters=True)
 
     @operation
@@ -161,7 +161,7 @@ class LocalAgent(Group[M]):
 
     @operation
     def leave(self, **options: Unpack[Options]) -> Call[None]:
-        """Let it leave its cluster and end."""
+        """Make the agent leave its cluster and stop."""
         return command("PUT", f"{AGENT}/leave", options)
 
     @operation
@@ -171,7 +171,7 @@ class LocalAgent(Group[M]):
 
     @operation
     def reload(self, **options: Unpack[Options]) -> Call[None]:
-        """Let it read its configuration again."""
+        """Reload the agent's configuration."""
         return command("PUT", f"{AGENT}/reload", options)
 
     @operation
@@ -181,7 +181,7 @@ class LocalAgent(Group[M]):
         secret: str,
         **options: Unpack[Options],
     ) -> Call[None]:
-        """Give it another of its own tokens."""
+        """Set one of the agent's own tokens."""
         return command("PUT", f"{AGENT}/token/{escaped(kind)}", options, {"Token": secret})
 
 

@@ -50,7 +50,7 @@ class Consul(BlockingClient):
         timeout: Duration | None = None,
         limits: Limits | None = None,
     ) -> None:
-        """`timeout` is that of calls without one of their own; `limits` bound its connections. Raises ConfigError."""
+        """`timeout` is the default for all calls; `limits` caps its connections. Raises ConfigError."""
         self._use(with_fallbacks(os.environ, url, token, tls), timeout, limits)
 
     @classmethod
@@ -103,7 +103,7 @@ class Consul(BlockingClient):
     def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """Any request: `target` is path and query. Returns the answer whatever its status. Raises NoAnswer."""
+        """Send any request; `target` is path and query. Returns the response regardless of status. Raises NoAnswer."""
         route = Route(self._agents, method, target, limit_of(target, timeout, self._timeout_s))
         while True:
             transport = self._transports[route.position]
@@ -149,7 +149,7 @@ class Consul(BlockingClient):
     def settings_source(
         self, settings: type[BaseSettings], prefix: str, **options: Unpack[ReadOptions]
     ) -> PydanticBaseSettingsSource:
-        """For `settings_customise_sources`: the keys in the folder `prefix`, read now. Raises ConsulError.
+        """For `settings_customise_sources`: the keys under `prefix`, read now. Raises ConsulError.
 
         Logs a warning if the token may not read some of them.
         """

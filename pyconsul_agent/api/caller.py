@@ -40,7 +40,7 @@ class Caller:
     async def send(
         self, method: str, target: str, body: bytes = b"", timeout_s: float | None = None, token: str | None = None
     ) -> Reply:
-        """An answer, whatever its status. Raises NoAnswer."""
+        """A response with any status. Raises NoAnswer."""
         return await self._transport.send(method, target, body, **_given(timeout=timeout_s, token=token))
 
     async def send_call(self, call: Call[Any], target: str, timeout_s: float | None) -> Reply:

@@ -34,7 +34,7 @@ _OTHER_WORDS = {"datacenter": "dc", "wait": "timeout"}
 
 
 class Options(TypedDict, total=False):
-    """What every call takes."""
+    """The options of every call."""
 
     dc: str
     """The datacenter; by default the agent's own."""
@@ -45,7 +45,7 @@ class Options(TypedDict, total=False):
 
 
 class ReadOptions(Options, total=False):
-    """What every read takes."""
+    """The options of every read."""
 
     stale: bool
     """Any server may answer, also without a leader."""

@@ -52,26 +52,26 @@ class Catalog(Group[M]):
 
     @operation
     def datacenters(self, **options: Unpack[ReadOptions]) -> Call[list[str]]:
-        """The known datacenters, the closest first."""
+        """List the known datacenters, nearest first."""
         return reading(f"{CATALOG}/datacenters", many(str), options)
 
     @operation
     def nodes(
         self, *, near: str = "", node_meta: Mapping[str, str] | None = None, **options: Unpack[ReadOptions]
     ) -> Call[list[Node]]:
-        """Every node."""
+        """List all nodes."""
         return reading(f"{CATALOG}/nodes", many(Node), options, nearby(near, node_meta), filters=True)
 
     @operation
     def node(self, name: str, **options: Unpack[ReadOptions]) -> Call[NodeServices | None]:
-        """A node with its services; a `filter` selects among those."""
+        """Return a node with its services; a `filter` applies to the services."""
         return reading(f"{CATALOG}/node-services/{escaped(name)}", _node_services, options, filters=True)
 
     @operation
     def services(
         self, *, node_meta: Mapping[str, str] | None = None, **options: Unpack[ReadOptions]
     ) -> Call[Mapping[str, tuple[str, ...]]]:
-        """The names of all services, each with the tags that its instances have."""
+        """Return the names of all services, each with the tags that its instances have."""
         return reading(f"{CATALOG}/services", _tags_by_name, options, nearby("", node_meta), filters=True)
 
     @operation
@@ -85,13 +85,13 @@ class Catalog(Group[M]):
         connect: bool = False,
         **options: Unpack[ReadOptions],
     ) -> Call[list[CatalogService]]:
-        """The instances of a service, healthy or not; with `connect` those that speak mutual TLS for it."""
+        """List the instances of a service, healthy or not; with `connect` those that speak mutual TLS for it."""
         path = f"{CATALOG}/{'connect' if connect else 'service'}/{escaped(name)}"
         return reading(path, many(CatalogService), options, {"tag": tag, **nearby(near, node_meta)}, filters=True)
 
     @operation
     def gateway_services(self, gateway: str, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
-        """The services that an ingress or terminating gateway serves."""
+        """List the services that an ingress or terminating gateway serves."""
         return reading(f"{CATALOG}/gateway-services/{escaped(gateway)}", documents, options)
 
     @operation
@@ -113,8 +113,8 @@ class Catalog(Group[M]):
     ) -> Call[None]:
         """Write a node that has no agent, such as a hosted database, and a service on it.
 
-        `status` adds a check that nobody runs. `checks` over the network mark the node as external, so that agents
-        with `external_checks` run them. `extra` has further fields of the request by Consul's names.
+        `status` adds a static check that no agent runs. `checks` over the network mark the node as external, so that
+        agents with `external_checks` run them. `extra` has additional request fields, with Consul's names.
         """
         body: dict[str, Any] = {"Node": node, "Address": address, **given(NodeMeta=node_meta)}
         if service:
@@ -135,7 +135,7 @@ class Catalog(Group[M]):
     def deregister(
         self, node: str, *, service_id: str | None = None, check_id: str | None = None, **options: Unpack[Options]
     ) -> Call[None]:
-        """Remove a service, a check, or with neither the node and all that it has."""
+        """Remove a service, a check, or, if neither is given, the node with all its services and checks."""
         if "" in (service_id, check_id):
             raise ValueError("an empty service_id or check_id would remove the whole node")
         body = {"Node": node, **given(ServiceID=service_id, CheckID=check_id)}

@@ -62,7 +62,7 @@ class _Selectors(TypedDict, total=False):
 
 
 class ChangeOptions(_Selectors, ReadOptions, total=False):
-    """What selects changes, and what every read takes."""
+    """The options that select changes, and those of every read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ class ConfigVersion:
 
 @dataclass(frozen=True, slots=True)
 class ChangedField:
-    """A field that an update changed. Without `has_values`, only its name is told."""
+    """A field that an update changed. Without `has_values`, only its name is reported."""
 
     name: str
     old: Any = field(default=None, hash=False)
@@ -139,10 +139,10 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """Changes, oldest first; it can be iterated. `index` is where to go on, `more` that a limit ended them.
+    """Changes, oldest first; it can be iterated. Continue from `index`; `more` is True if a limit truncated them.
 
     The journal has everything after `since_index`, which was at `since_time`. `history` goes with `index`.
-    `unattributed` says that a search by actor has passed over changes whose actor is not known.
+    `unattributed` says that a search by actor has skipped changes whose actor is not known.
     """
 
     index: int
@@ -172,9 +172,9 @@ class RollbackStep:
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """The plan of a rollback, made from the state at `index`; `done` says whether it was carried out.
+    """The plan of a rollback, made from the state at `index`; `done` says whether it was applied.
 
-    `reason` says why it is refused, and is empty otherwise. `locked` are the keys that are spared because a session
+    `reason` says why it is refused, and is empty otherwise. `locked` are the keys that are skipped because a session
     holds them, `missing` those whose earlier value is not kept. It is true unless it is refused.
     """
 

@@ -15,7 +15,7 @@ INTERVAL = "10s"
 
 
 class CheckOptions(TypedDict, total=False):
-    """What every kind of check takes."""
+    """The options of every kind of check."""
 
     id: str
     name: str
@@ -27,7 +27,7 @@ class CheckOptions(TypedDict, total=False):
 
 
 class ProbeOptions(CheckOptions, total=False):
-    """What the checks take that the agent runs."""
+    """The options of checks that the agent runs."""
 
     interval: Duration
     """By default 10 s."""
@@ -75,7 +75,7 @@ class Check:
 
     @classmethod
     def alias(cls, service: str = "", *, node: str = "", **options: Unpack[CheckOptions]) -> Self:
-        """Has the health of another service, by its ID, or of another node."""
+        """Mirror the health of another service, by its ID, or of another node."""
         if not (service or node):
             raise ValueError("an alias needs a service or a node")
         return cls({**given(AliasService=service, AliasNode=node), **_common(options, CheckOptions.__optional_keys__)})
@@ -135,7 +135,7 @@ class Check:
         server_name: str = "",
         **options: Unpack[ProbeOptions],
     ) -> Self:
-        """By gRPC's health protocol at `host:port` or `host:port/service`."""
+        """Use gRPC's health protocol at `host:port` or `host:port/service`."""
         return cls._probe(options, GRPC=address, GRPCUseTLS=tls, TLSSkipVerify=not verify, TLSServerName=server_name)
 
     @classmethod
@@ -148,18 +148,18 @@ class Check:
         server_name: str = "",
         **options: Unpack[ProbeOptions],
     ) -> Self:
-        """Passing while `host:port` answers an HTTP/2 ping."""
+        """Passing while `host:port` responds to an HTTP/2 ping."""
         check = cls._probe(options, H2PING=address, TLSSkipVerify=not verify, TLSServerName=server_name)
         return check if tls else cls({**check.definition, "H2PingUseTLS": False})
 
     @classmethod
     def script(cls, arguments: Sequence[str], **options: Unpack[ProbeOptions]) -> Self:
-        """By a program's exit code: 0 is passing, 1 warning. The agent needs `enable_script_checks`."""
+        """Run a program and use its exit code: 0 is passing, 1 warning. The agent needs `enable_script_checks`."""
         return cls._probe(options, Args=listed("arguments", arguments))
 
     @classmethod
     def docker(cls, container: str, arguments: Sequence[str], **options: Unpack[ProbeOptions]) -> Self:
-        """The same, run inside a container."""
+        """Run a program inside a Docker container, and use its exit code as `script` does."""
         return cls._probe(options, DockerContainerID=container, Args=listed("arguments", arguments))
 
     @classmethod

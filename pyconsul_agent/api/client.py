@@ -101,14 +101,14 @@ class Calls(Group[M]):
     def instances(
         self, service: str, *, tag: str | Sequence[str] = "", passing: bool = True, **options: Unpack[ReadOptions]
     ) -> Call[list[Instance]]:
-        """Where a service can be reached now: its passing instances, or with `passing=False` all of them."""
+        """Return the passing instances of a service, or with `passing=False` all of them."""
         return read_instances(service, {"passing": passing, "tag": tag}, options)
 
     @watching
     def watch_instances(
         self, service: str, *, tag: str | Sequence[str] = "", passing: bool = True, **options: Unpack[ReadOptions]
     ) -> Call[list[Instance]]:
-        """The same, then again at each change. Waits out restarts of Consul."""
+        """Yield the instances of a service now and on each change. Waits out restarts of Consul."""
         return read_instances(service, {"passing": passing, "tag": tag}, options)
 
     @operation
@@ -121,7 +121,7 @@ class Calls(Group[M]):
         wait: Duration = 0,
         **options: Unpack[ChangeOptions],
     ) -> Call[Changes]:
-        """What changed, and who changed it, after `index`; without one, what the journal still has.
+        """Return the changes after `index` with their actors, or without `index` all that the journal still has.
 
         `newest` gives the last `limit` instead of the first; `wait` is how long to wait for one. Raises ChangesGone.
         """
@@ -132,12 +132,12 @@ class Calls(Group[M]):
 
     @following
     def watch_changes(self, index: int | None = None, **options: Unpack[ChangeOptions]) -> Series[Change]:
-        """Each change after `index`, or from now on, exactly once. Waits out outages; raises ChangesGone."""
+        """Yield each change after `index`, or from now on, exactly once. Waits out outages; raises ChangesGone."""
         return Follower(self._caller, None if index is None else unsigned("index", index), options)
 
     @operation
     def leader(self, service: str, **options: Unpack[ReadOptions]) -> Call[str | None]:
-        """The candidate who leads now (see `leading`), None while nobody does."""
+        """Return the current leader's candidate name (see `leading`), or None if there is no leader."""
         return reading(KV_PATH + escaped(LEADER_KEY.format(service)), _candidate, options, accepted=MISSING)
 
 
@@ -158,7 +158,7 @@ class Client(AwaitedCalls):
     def watch(
         self, read: Callable[P, Coroutine[Any, Any, T]], /, *arguments: P.args, **named: P.kwargs
     ) -> AsyncGenerator[T, None]:
-        """Any read as it is now, then at each change: `async for nodes in consul.watch(consul.catalog.nodes)`."""
+        """Yield a read's result now and on each change: `async for nodes in consul.watch(consul.catalog.nodes)`."""
         return awaited_values(Watch(self._caller, call_of(read, *arguments, **named)))
 
     def registered(
@@ -174,12 +174,12 @@ class Client(AwaitedCalls):
         connect: bool = False,
         checks: Sequence[Check] = (),
     ) -> Registration:
-        """An entry of this program in the catalog, passing while it runs: `async with consul.registered(...)`.
+        """Register this program as a service that passes while it runs: `async with consul.registered(...)`.
 
         `ttl` is how long after its last sign of life the program counts as failed. Without an `id` it is made of name,
         address and port, so that instances with one agent do not replace one another. `connect` says that the port
-        speaks mutual TLS (`tls`), so that proxies and other such programs find it. `checks` are further ones, which
-        the agent runs.
+        speaks mutual TLS (`tls`), so that proxies and other such programs find it. `checks` are additional checks,
+        which the agent runs.
         """
         return Registration(self._caller, _own(name, port, address, id, tags, meta, checks, connect=connect), ttl)
 
@@ -196,9 +196,9 @@ class Client(AwaitedCalls):
     ) -> Lock:
         """Hold a lock on `key`: `async with consul.lock(...)`. `value` tells others who has it.
 
-        `ttl` is how long after its last sign of life the program loses the lock. After `timeout` of waiting
-        LockTimeout is raised; 0 tries once. At a loss `on_lost` is called, and the block is cancelled unless
-        `interrupt` is False. With `delete_key` the key goes with its last holder.
+        `ttl` is how long after its last sign of life the program loses the lock. LockTimeout is raised after waiting
+        for `timeout`; 0 tries once. If the lock is lost, `on_lost` is called, and the block is cancelled unless
+        `interrupt` is False. With `delete_key`, the key is deleted when its last holder releases it.
         """
         hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key))
         return Lock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
@@ -215,7 +215,7 @@ class Client(AwaitedCalls):
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
     ) -> Lock:
-        """A lock that up to `limit` programs hold at a time, with its keys below `prefix`."""
+        """Return a lock that up to `limit` programs can hold at a time, with its keys below `prefix`."""
         hold = SemaphoreHold(self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key))
         return Lock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
@@ -267,21 +267,21 @@ class Client(AwaitedCalls):
     ) -> LiveSettings[S]:
         """Keep a pydantic model of the keys below `prefix` current: `async with consul.live_settings(...)`.
 
-        `local_copy` is a file for the last good keys, from which it starts while Consul is away. `on_change` is called
-        with each new value. Entering raises PermissionDenied, and without a copy ConfigError or RequestFailed.
+        `local_copy` is a file for the last good keys, from which it starts while Consul is unavailable. `on_change` is
+        called with each new value. Entering raises PermissionDenied, and without a copy ConfigError or RequestFailed.
         """
         return LiveSettings(self._caller, model, prefix, local_copy, on_change)
 
 
 class BlockingClient(BlockingCalls, blocking=True):
-    """The same without asyncio. Its caller is a BlockingCaller."""
+    """The client without asyncio. Its caller is a BlockingCaller."""
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
         self.kv: BlockingKV = BlockingKV(caller)
 
     def watch(self, read: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> Generator[T, None, None]:
-        """Any read as it is now, then at each change: `for nodes in consul.watch(consul.catalog.nodes)`."""
+        """Yield a read's result now and on each change: `for nodes in consul.watch(consul.catalog.nodes)`."""
         return blocking_values(Watch(self._caller, call_of(read, *arguments, **named)))
 
     def registered(
@@ -297,7 +297,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         connect: bool = False,
         checks: Sequence[Check] = (),
     ) -> BlockingRegistration:
-        """An entry of this program in the catalog, passing while it runs: `with consul.registered(...)`."""
+        """Register this program as a service that passes while it runs: `with consul.registered(...)`."""
         return BlockingRegistration(
             self._caller, _own(name, port, address, id, tags, meta, checks, connect=connect), ttl
         )
@@ -313,10 +313,11 @@ class BlockingClient(BlockingCalls, blocking=True):
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
     ) -> BlockingLock:
-        """Hold a lock on `key`: `with consul.lock(...)`. After `timeout` of waiting LockTimeout is raised.
+        """Hold a lock on `key`: `with consul.lock(...)`. LockTimeout is raised after waiting for `timeout`.
 
-        At a loss `on_lost` is called in another thread, and the block is interrupted unless `interrupt` is False. To
-        omit `interrupt` is deprecated, and means True. With `delete_key` the key goes with its last holder.
+        If the lock is lost, `on_lost` is called in another thread, and the block is interrupted unless `interrupt` is
+        False. Omitting `interrupt` is deprecated, and means True. With `delete_key`, the key is deleted when its last
+        holder releases it.
         """
         hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key))
         return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
@@ -333,7 +334,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
     ) -> BlockingLock:
-        """A lock that up to `limit` programs hold at a time, with its keys below `prefix`."""
+        """Return a lock that up to `limit` programs can hold at a time, with its keys below `prefix`."""
         hold = SemaphoreHold(self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key))
         return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
 

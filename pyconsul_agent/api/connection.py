@@ -32,7 +32,7 @@ class BadVariable(ConfigError):
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """What every request needs."""
+    """The address, credentials and TLS settings for requests."""
 
     url: str
     token: str = field(default="", repr=False)

@@ -46,7 +46,7 @@ class Consul(Client):
         timeout: Duration | None = None,
         limits: Limits | None = None,
     ) -> None:
-        """`timeout` is that of calls without one of their own; `limits` bound its connections. Raises ConfigError."""
+        """`timeout` is the default for all calls; `limits` caps its connections. Raises ConfigError."""
         self._use(with_fallbacks(os.environ, url, token, tls), timeout, limits)
 
     @classmethod
@@ -104,7 +104,7 @@ class Consul(Client):
     async def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """Any request: `target` is path and query. Returns the answer whatever its status. Raises NoAnswer."""
+        """Send any request; `target` is path and query. Returns the response regardless of status. Raises NoAnswer."""
         if self._is_closed:
             raise ConsulError(f"{CLOSED}: it is used outside of `async with`, or after `aclose`")
         if not self._transports:
@@ -141,7 +141,8 @@ class Consul(Client):
     def resolver(self, *, dns: tuple[str, int] | None = None) -> ServiceResolver:
         """For `aiohttp.TCPConnector(resolver=...)`: `http://web.service.consul/` goes to a passing instance.
 
-        With `dns`, host and port of Consul's DNS interface, that is asked, which knows prepared queries too.
+        With `dns`, host and port of Consul's DNS interface, it queries DNS instead, which also supports prepared
+        queries.
         """
         return ServiceResolver(self._caller, dns, directory=self._directory)
 

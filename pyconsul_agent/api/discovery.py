@@ -46,7 +46,7 @@ Destination = tuple[str, int]
 
 
 class Address(NamedTuple):
-    """Where something listens. As text `host:port`."""
+    """A network address. Its string form is `host:port`."""
 
     host: str
     port: int

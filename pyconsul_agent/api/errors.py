@@ -15,9 +15,9 @@ NO_EXPIRY = "keys cannot expire through this agent: it runs Consul or an older p
 
 
 class RequestFailed(ConsulError):
-    """A request without a good answer. `method` and `target` say which, where that is known.
+    """A request failed. `method` and `target` identify it, if they are known.
 
-    `outcome_unknown` is True for a write that may have been done. If it is False, the request has changed nothing.
+    `outcome_unknown` is True for a write that may have been applied. If it is False, the request has changed nothing.
     """
 
     method = ""
@@ -26,7 +26,7 @@ class RequestFailed(ConsulError):
 
 
 class APIError(RequestFailed):
-    """Consul refused a request. `status` and `body` are those of its answer."""
+    """Consul refused a request. `status` and `body` are those of its response."""
 
     body = b""
 
@@ -36,7 +36,7 @@ class APIError(RequestFailed):
 
 
 class BadRequest(APIError):
-    """The request cannot be right: a bad name, field or filter. Repeating it does not help."""
+    """The request is invalid: a bad name, field or filter. Retrying does not help."""
 
 
 class BadName(BadRequest, ValueError):
@@ -52,7 +52,7 @@ class PermissionDenied(APIError):
 
 
 class TokenNotFound(PermissionDenied):
-    """Consul knows no such token, or it has expired."""
+    """Consul does not recognize the token, or it has expired."""
 
 
 class ACLDisabled(APIError):
@@ -60,7 +60,7 @@ class ACLDisabled(APIError):
 
 
 class NotFound(APIError):
-    """What the request was to change or run does not exist. Reads of one thing return None instead."""
+    """The target of the request does not exist. Reads of a single object return None instead."""
 
 
 class RateLimited(APIError):
@@ -76,13 +76,16 @@ class UnknownDatacenter(APIError):
 
 
 class TransactionFailed(APIError):
-    """Nothing of a transaction was applied. `failures` has the position and the reason of each failed operation."""
+    """A transaction failed, and none of it was applied.
+
+    `failures` has the position and the reason of each failed operation.
+    """
 
     failures: tuple[tuple[int, str], ...] = ()
 
 
 class ChangesGone(APIError):
-    """The journal cannot vouch for all changes after that index: read the state again, and go on from `index`.
+    """The journal cannot vouch for all changes after that index: read the state again, and continue from `index`.
 
     `index` is 0 where the servers keep no journal. `history` goes with it.
     """
@@ -92,13 +95,16 @@ class ChangesGone(APIError):
 
 
 class NoAnswer(RequestFailed):
-    """No Consul answers there, or the connection broke. `outcome_unknown` says whether a write had been sent."""
+    """Consul does not respond at that address, or the connection broke.
+
+    `outcome_unknown` says whether a write had been sent.
+    """
 
     outcome_unknown = True
 
 
 class RequestTimeout(NoAnswer, TimeoutError):
-    """The answer did not come in time."""
+    """The response did not arrive in time."""
 
 
 class NoInstance(ConsulError):

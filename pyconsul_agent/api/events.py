@@ -43,5 +43,5 @@ class Events(Group[M]):
 
     @operation
     def recent(self, name: str = "", **options: Unpack[ReadOptions]) -> Call[list[Event]]:
-        """The last 256 events that this agent has received, or those of them with a name; the oldest first."""
+        """List the last 256 events that this agent has received, oldest first, optionally only those with `name`."""
         return reading("/v1/event/list", many(Event), options, {"name": name})

@@ -66,7 +66,7 @@ class Instance:
     """One instance. `address` is its own, else its node's; `status` is the worst of its and its node's `checks`.
 
     `peer` is the cluster peer from which it was imported, and empty for a local one.
-    The output of a check makes no difference to `==`, and so none to a watch.
+    The output of a check does not affect `==`, so it does not trigger a watch.
     """
 
     name: str
@@ -110,7 +110,7 @@ class Health(Group[M]):
         via: Literal["service", "connect", "ingress"] = "service",
         **options: Unpack[ReadOptions],
     ) -> Call[list[Instance]]:
-        """The instances that have every `tag`, the closest to the node `near` ("_agent": this one) first.
+        """List the instances that have every `tag`, the closest to the node `near` ("_agent": this one) first.
 
         `via="connect"` gives the ports that speak mutual TLS for the service, `via="ingress"` its ingress gateways.
         """
@@ -118,17 +118,17 @@ class Health(Group[M]):
 
     @operation
     def service_checks(self, service: str, **options: Unpack[ReadOptions]) -> Call[list[HealthCheck]]:
-        """The checks of every instance of a service."""
+        """List the checks of every instance of a service."""
         return reading(f"/v1/health/checks/{escaped(service)}", many(HealthCheck), options, filters=True)
 
     @operation
     def node_checks(self, node: str, **options: Unpack[ReadOptions]) -> Call[list[HealthCheck]]:
-        """The checks of a node and of its services."""
+        """List the checks of a node and of its services."""
         return reading(f"/v1/health/node/{escaped(node)}", many(HealthCheck), options, filters=True)
 
     @operation
     def checks(self, status: Status | None = None, **options: Unpack[ReadOptions]) -> Call[list[HealthCheck]]:
-        """Every check of the datacenter, or those with a status."""
+        """List all checks in the datacenter, or those with a status."""
         state = "any" if status is None else checked_status(status)
         return reading(f"/v1/health/state/{state}", many(HealthCheck), options, filters=True)
 

@@ -46,19 +46,19 @@ class KV(Group[M]):
 
     @operation
     def get(self, key: str, **options: Unpack[ReadOptions]) -> Call[str | None]:
-        """The text of `key`, None when there is no such key. For other values see `entry`."""
+        """Return the value of `key` as text, or None if it does not exist. For binary values, see `entry`."""
         return reading(KV_PATH + escaped(key), _text, options, accepted=MISSING)
 
     @operation
     def entry(self, key: str, **options: Unpack[ReadOptions]) -> Call[Entry | None]:
-        """`key` with its index, flags and session."""
+        """Return `key` with its index, flags and session."""
         return read_key(key, options)
 
     @operation
     def entries(
         self, prefix: str = "", *, limit: int | None = None, after: str = "", **options: Unpack[ReadOptions]
     ) -> Call[list[Entry]]:
-        """Every key that begins with `prefix`, in order; or a page: at most `limit` of those behind the key `after`."""
+        """List the keys that begin with `prefix`, in order; for a page, at most `limit` of those after `after`."""
         return _paged(read_tree(prefix, options), limit, after, lambda entry: entry.key)
 
     @operation
@@ -71,12 +71,12 @@ class KV(Group[M]):
         after: str = "",
         **options: Unpack[ReadOptions],
     ) -> Call[list[str]]:
-        """The names that begin with `prefix`; with a `separator` only up to its next occurrence, as folders."""
+        """List the key names that begin with `prefix`; with a `separator`, only up to its next occurrence."""
         return _paged(read_names(prefix, separator, options), limit, after, str)
 
     @procedure
     async def history(self, key: str, *, limit: int = 100, **options: Unpack[ReadOptions]) -> list[Version]:
-        """The last `limit` versions of `key`, oldest first. `kv keep` sets which earlier values are kept."""
+        """Return the last `limit` versions of `key`, oldest first. `kv keep` sets which earlier values are kept."""
         entry = await self._caller.perform(read_any_key(key, options))
         known = {each.index: each for each in await versions(self._caller, key, _count(limit), 0, options)}
         if entry is not None:
@@ -86,9 +86,9 @@ class KV(Group[M]):
 
     @procedure
     async def rollback(self, key: str, index: int, *, cas: int | None = None, **options: Unpack[Options]) -> bool:
-        """Make `key` what its version `index` was, as a new version. Raises NotFound if that is not kept.
+        """Restore `key` to version `index`, as a new version. Raises NotFound if that is not kept.
 
-        False if the key is written meanwhile, or with `cas` if its index is not that one (0: if it exists).
+        False if the key is modified concurrently, or with `cas` if its index is not that one (0: if it exists).
         Raises LockConflict for a key that a session holds.
         """
         index, cas, reads = unsigned("index", index), checked_index(cas), cast("ReadOptions", options)
@@ -122,7 +122,7 @@ class KV(Group[M]):
         history: str = "",
         **options: Unpack[Options],
     ) -> Call[Rollback]:
-        """Make the keys under `prefix` what they were at `index`, all or none; held locks are spared.
+        """Atomically restore the keys under `prefix` to their state at `index`; held locks are skipped.
 
         `cas` is the `index` of a dry run's plan. The result is false, with a `reason`, if it is refused. Raises
         ChangesGone.
@@ -166,19 +166,19 @@ class KV(Group[M]):
     def acquire(
         self, key: str, session: str, value: str | bytes = b"", *, flags: int = 0, **options: Unpack[Options]
     ) -> Call[bool]:
-        """Set `key` and lock it for a session; False if another has it. `consul.lock` does all that a lock needs."""
+        """Set `key` and lock it for a session; False if another session holds it. Prefer `consul.lock`."""
         return write_key(key, value, flags, options, acquire=_named(session))
 
     @operation
     def release(
         self, key: str, session: str, value: str | bytes = b"", *, flags: int = 0, **options: Unpack[Options]
     ) -> Call[bool]:
-        """Set `key` and unlock it; False if the session does not have it."""
+        """Set `key` and unlock it; False if the session does not hold it."""
         return write_key(key, value, flags, options, release=_named(session))
 
     @operation
     def delete(self, key: str, *, cas: int | None = None, **options: Unpack[Options]) -> Call[bool]:
-        """Remove `key`; one that is not there is no error. `cas` is as in `put`."""
+        """Remove `key`; it is not an error if it does not exist. `cas` is as in `put`."""
         return delete_key(key, cas, options)
 
     @operation
@@ -188,12 +188,12 @@ class KV(Group[M]):
 
     @watching
     def watch(self, key: str, **options: Unpack[ReadOptions]) -> Call[Entry | None]:
-        """`key` as it is, then at each change; None while there is none. Waits out restarts of Consul."""
+        """Yield `key` now and on each change, or None while it does not exist. Waits out restarts of Consul."""
         return read_key(key, options)
 
     @watching
     def watch_entries(self, prefix: str = "", **options: Unpack[ReadOptions]) -> Call[list[Entry]]:
-        """Every key that begins with `prefix`, then all of them again at each change."""
+        """Yield all keys that begin with `prefix`, now and on each change."""
         return read_tree(prefix, options)
 
 

@@ -33,7 +33,7 @@ TXN = "/v1/txn"
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A key with all that Consul knows of it. `index` is what `put(..., cas=)` takes."""
+    """A key with its value and metadata. `index` is what `put(..., cas=)` takes."""
 
     key: str
     value: bytes
@@ -43,7 +43,7 @@ class Entry:
 
     @property
     def text(self) -> str:
-        """The value as text. Raises UnicodeDecodeError when it is none."""
+        """The value as text. Raises UnicodeDecodeError if it is not valid UTF-8."""
         return self.value.decode()
 
 

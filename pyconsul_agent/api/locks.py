@@ -49,7 +49,7 @@ class _Lock:
 
     @property
     def held(self) -> bool:
-        """Whether it is ours now. Makes no request. False in a forked child."""
+        """Whether this process holds the lock. Makes no request. False in a forked child."""
         return self._pid == os.getpid() and not self._hold.lost
 
     @property
@@ -103,7 +103,7 @@ class _Lock:
 
 
 class Lock(_Lock):
-    """`async with consul.lock("service/jobs/leader"): ...`. Waits until the lock is ours.
+    """`async with consul.lock("service/jobs/leader"): ...`. Waits until the lock is acquired.
 
     When it is lost inside the block, the block is cancelled unless `interrupt` is False, and LockLost raised at its
     end.
@@ -113,18 +113,18 @@ class Lock(_Lock):
     _tasks: tuple[asyncio.Task[None], ...] = ()
 
     async def acquire(self) -> None:
-        """Wait until it is ours. Without `async with` nothing is cancelled at a loss: see `held` and `wait_lost`."""
+        """Wait for the lock. Without `async with`, nothing is cancelled if it is lost: see `held` and `wait_lost`."""
         await self._acquire()
         keeper = asyncio.create_task(self._hold.keep(self._caller), name=f"lock {self.key}")
         self._tasks = (keeper, asyncio.create_task(self._guard(keeper), name=f"lock {self.key}: guard"))
 
     async def release(self) -> None:
-        """Let others have it, also when the caller is cancelled. Raises LockLost if it was lost before."""
+        """Release the lock, even if the caller is cancelled. Raises LockLost if it was lost before."""
         self._check_acquired()
         self._raise_if(await self._end())
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
-        """Wait until it is not held any more: True. False when it still is after `timeout`."""
+        """Wait until the lock is no longer held. Return False if it is still held after `timeout`."""
         return await self._wait_lost(timeout)
 
     async def __aenter__(self) -> Self:
@@ -202,7 +202,7 @@ class BlockingLock(_Lock):
         self._raise_if(self._end())
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
-        """Wait until it is not held any more: True. False when it still is after `timeout`."""
+        """Wait until the lock is no longer held. Return False if it is still held after `timeout`."""
         return finish(self._wait_lost(timeout))
 
     def __enter__(self) -> Self:

@@ -82,18 +82,18 @@ class Intentions(Group[M]):
         description: str = "",
         **options: Unpack[Options],
     ) -> Call[None]:
-        """Make or replace the intention between two services: an `action`, or `permissions` by Consul's names."""
+        """Create or replace the intention between two services: an `action`, or `permissions` by Consul's names."""
         body = given(SourceType="consul", Action=action, Permissions=list(permissions), Description=description)
         return command("PUT", f"{INTENTIONS}/exact", options, body, {"source": source, "destination": destination})
 
     @operation
     def delete(self, source: str, destination: str, **options: Unpack[Options]) -> Call[None]:
-        """Remove it; one that is not there is no error."""
+        """Remove it; it is not an error if it does not exist."""
         return command("DELETE", f"{INTENTIONS}/exact", options, query={"source": source, "destination": destination})
 
     @operation
     def get(self, source: str, destination: str, **options: Unpack[ReadOptions]) -> Call[Intention | None]:
-        """The intention between exactly these names."""
+        """Return the intention between exactly these names."""
         query = {"source": source, "destination": destination}
         call = reading(f"{INTENTIONS}/exact", optional(Intention), options, query, accepted=MISSING)
         call.is_blocking = False
@@ -101,20 +101,20 @@ class Intentions(Group[M]):
 
     @operation
     def all(self, **options: Unpack[ReadOptions]) -> Call[list[Intention]]:
-        """Every intention, those of higher precedence first."""
+        """List all intentions, highest precedence first."""
         return reading(INTENTIONS, many(Intention), options, filters=True)
 
     @operation
     def matching(
         self, service: str, *, by: Literal["source", "destination"] = "destination", **options: Unpack[ReadOptions]
     ) -> Call[list[Intention]]:
-        """Those that apply to a service, in the order in which they are tried."""
+        """List the intentions that apply to a service, in evaluation order."""
         query = {"by": by, "name": service}
         return reading(f"{INTENTIONS}/match", lambda found: many(Intention)(found.get(service)), options, query)
 
     @operation
     def allows(self, source: str, destination: str, **options: Unpack[ReadOptions]) -> Call[bool]:
-        """Whether `source` may connect to `destination`."""
+        """Return whether `source` may connect to `destination`."""
         query = {"source": source, "destination": destination}
         return reading(f"{INTENTIONS}/check", lambda found: one(bool)(found.get("Allowed")), options, query)
 
@@ -137,29 +137,29 @@ class ConfigEntries(Group[M]):
 
     @operation
     def get(self, kind: str, name: str, **options: Unpack[ReadOptions]) -> Call[Document | None]:
-        """One entry."""
+        """Return one entry."""
         return reading(f"{CONFIG}/{escaped(kind)}/{escaped(name)}", _entry, options, accepted=MISSING)
 
     @operation
     def all(self, kind: str, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
-        """The entries of a kind."""
+        """List the entries of a kind."""
         return reading(f"{CONFIG}/{escaped(kind)}", documents, options)
 
     @operation
     def delete(self, kind: str, name: str, **options: Unpack[Options]) -> Call[None]:
-        """Remove an entry; one that is not there is no error."""
+        """Remove an entry; it is not an error if it does not exist."""
         return command("DELETE", f"{CONFIG}/{escaped(kind)}/{escaped(name)}", options)
 
     @procedure
     async def history(
         self, kind: str, name: str, *, limit: int = 100, **options: Unpack[ReadOptions]
     ) -> list[ConfigVersion]:
-        """The last `limit` versions that the journal has of an entry, oldest first."""
+        """Return the last `limit` versions that the journal has of an entry, oldest first."""
         return await config_versions(self._caller, kind, name, unsigned("limit", limit), options)
 
     @procedure
     async def rollback(self, kind: str, name: str, index: int, **options: Unpack[Options]) -> bool:
-        """Make an entry what its version `index` was; False if it is written meanwhile. Raises NotFound."""
+        """Restore an entry to version `index`; False if it is modified concurrently. Raises NotFound."""
         reads, path = cast("ReadOptions", options), f"{CONFIG}/{escaped(kind)}/{escaped(name)}"
         present = await self._caller.perform(reading(path, _entry, reads, accepted=MISSING))
         cas = {"cas": 0 if present is None else present["ModifyIndex"]}
@@ -173,7 +173,7 @@ class ConfigEntries(Group[M]):
 
     @operation
     def discovery_chain(self, service: str, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """How the routers, splitters and resolvers of a service combine."""
+        """Return the compiled routers, splitters and resolvers of a service."""
         return reading(f"/v1/discovery-chain/{escaped(service)}", lambda found: document(found["Chain"]), options)
 
 
@@ -182,24 +182,24 @@ class CA(Group[M]):
 
     @operation
     def roots(self, **options: Unpack[ReadOptions]) -> Call[list[Root]]:
-        """The trusted roots."""
+        """List the trusted roots."""
         return reading(f"{CA_PATH}/roots", lambda found: many(Root)(found.get("Roots")), options)
 
     @operation
     def leaf(self, service: str, **options: Unpack[ReadOptions]) -> Call[Leaf]:
-        """A certificate for a service."""
+        """Return a certificate for a service."""
         return reading(f"/v1/agent/connect/ca/leaf/{escaped(service)}", one(Leaf), options)
 
     @operation
     def configuration(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """Its provider and settings."""
+        """Return the CA's provider and settings."""
         call = reading(f"{CA_PATH}/configuration", document, options)
         call.is_blocking = False
         return call
 
     @operation
     def configure(self, configuration: Document, **options: Unpack[Options]) -> Call[None]:
-        """Replace them; another key or provider rotates the root."""
+        """Replace the CA's configuration. A new key or provider rotates the root."""
         return command("PUT", f"{CA_PATH}/configuration", options, configuration)
 
 

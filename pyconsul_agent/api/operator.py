@@ -50,86 +50,86 @@ class Operator(Group[M]):
 
     @operation
     def leader(self, **options: Unpack[ReadOptions]) -> Call[str | None]:
-        """The raft address of the leading server, None while there is none."""
+        """Return the leader's Raft address, or None if there is no leader."""
         return reading("/v1/status/leader", lambda address: one(str)(address) or None, options)
 
     @operation
     def peers(self, **options: Unpack[ReadOptions]) -> Call[list[str]]:
-        """The raft addresses of the servers."""
+        """List the Raft addresses of the servers."""
         return reading("/v1/status/peers", many(str), options)
 
     @operation
     def servers(self, **options: Unpack[ReadOptions]) -> Call[list[RaftServer]]:
-        """The raft configuration."""
+        """List the servers in the Raft configuration."""
         return reading(f"{OPERATOR}/raft/configuration", lambda found: many(RaftServer)(found["Servers"]), options)
 
     @operation
     def remove_server(self, *, id: str = "", address: str = "", **options: Unpack[Options]) -> Call[None]:
-        """Take a dead server out of the raft configuration, by one of both."""
+        """Remove a dead server from the Raft configuration, by either ID or address."""
         return command("DELETE", f"{OPERATOR}/raft/peer", options, query={"id": id, "address": address})
 
     @operation
     def transfer_leadership(self, id: str = "", **options: Unpack[Options]) -> Call[None]:
-        """Let the server with this ID lead, or any other voter."""
+        """Transfer leadership to the server with this ID, or by default to any other voter."""
         return command("POST", f"{OPERATOR}/raft/transfer-leader", options, query={"id": id})
 
     @operation
     def autopilot(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """Autopilot's configuration."""
+        """Return autopilot's configuration."""
         return reading(f"{OPERATOR}/autopilot/configuration", document, options)
 
     @operation
     def set_autopilot(
         self, configuration: Document, *, cas: int | None = None, **options: Unpack[Options]
     ) -> Call[bool]:
-        """Replace it. With `cas` only if that is still its `ModifyIndex`; False if it is not."""
+        """Replace autopilot's configuration. With `cas` only if that is still its `ModifyIndex`; False if it is not."""
         path = f"{OPERATOR}/autopilot/configuration"
         return writing("PUT", path, one(bool), options, configuration, {"cas": checked_index(cas)})
 
     @operation
     def health(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """The servers' health: `Healthy`, `FailureTolerance`, `Servers`."""
+        """Return the servers' health: `Healthy`, `FailureTolerance`, `Servers`."""
         return reading(f"{OPERATOR}/autopilot/health", document, options, accepted=(HTTPStatus.TOO_MANY_REQUESTS,))
 
     @operation
     def state(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """All that autopilot knows of the servers."""
+        """Return autopilot's full view of the servers."""
         return reading(f"{OPERATOR}/autopilot/state", document, options)
 
     @operation
     def usage(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """Counts of nodes, services and instances, by datacenter."""
+        """Count the nodes, services and instances, by datacenter."""
         return reading(f"{OPERATOR}/usage", lambda found: document(found["Usage"]), options)
 
     @operation
     def keyrings(self, **options: Unpack[ReadOptions]) -> Call[list[Keyring]]:
-        """The gossip keys of every pool."""
+        """List the gossip keys of every pool."""
         return reading(f"{OPERATOR}/keyring", many(Keyring), options)
 
     @operation
     def install_key(self, key: str, **options: Unpack[Options]) -> Call[None]:
-        """Give every member one more gossip key."""
+        """Install a gossip key on every member."""
         return command("POST", f"{OPERATOR}/keyring", options, {"Key": key})
 
     @operation
     def use_key(self, key: str, **options: Unpack[Options]) -> Call[None]:
-        """Let an installed key be the one that encrypts."""
+        """Make an installed gossip key the primary key."""
         return command("PUT", f"{OPERATOR}/keyring", options, {"Key": key})
 
     @operation
     def remove_key(self, key: str, **options: Unpack[Options]) -> Call[None]:
-        """Take a key that does not encrypt from every member."""
+        """Remove a gossip key that is not the primary key from every member."""
         return command("DELETE", f"{OPERATOR}/keyring", options, {"Key": key})
 
     @operation
     def coordinates(self, node: str | None = None, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
-        """The network coordinates of every node, or of one."""
+        """List the network coordinates of every node, or of one."""
         path = "/v1/coordinate/nodes" if node is None else f"/v1/coordinate/node/{escaped(node)}"
         return reading(path, documents, options, accepted=MISSING)
 
     @operation
     def wan_coordinates(self, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
-        """Those of the servers of each datacenter."""
+        """List the WAN coordinates of the servers in each datacenter."""
         return reading("/v1/coordinate/datacenters", documents, options)
 
 
@@ -138,14 +138,14 @@ class Snapshots(Group[M]):
 
     @operation
     def save(self, **options: Unpack[ReadOptions]) -> Call[bytes]:
-        """An archive of the servers' whole state."""
+        """Return an archive of the servers' whole state."""
         call = reading("/v1/snapshot", bytes, options, is_raw=True)
         call.is_blocking = False
         return call
 
     @operation
     def restore(self, archive: bytes, **options: Unpack[Options]) -> Call[None]:
-        """Replace the whole state by that of an archive."""
+        """Replace the whole state with that of an archive."""
         if not isinstance(archive, bytes):
             raise TypeError(f"an archive must be bytes, not {type(archive).__name__}")
         return command("PUT", "/v1/snapshot", options, archive)

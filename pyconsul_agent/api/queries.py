@@ -72,7 +72,7 @@ class Queries(Group[M]):
 
     @operation
     def create(self, name: str, service: str, **options: Unpack[QueryOptions]) -> Call[str]:
-        """The ID of a new query, which DNS answers as `<name>.query.consul`."""
+        """Create a query and return its ID. DNS serves it as `<name>.query.consul`."""
         return writing("POST", QUERY, id_of, *_definition(name, service, options))
 
     @operation
@@ -87,12 +87,12 @@ class Queries(Group[M]):
 
     @operation
     def get(self, id: str, **options: Unpack[ReadOptions]) -> Call[PreparedQuery | None]:
-        """One query."""
+        """Return one query."""
         return reading(f"{QUERY}/{escaped(id)}", first(PreparedQuery), options, accepted=MISSING)
 
     @operation
     def all(self, **options: Unpack[ReadOptions]) -> Call[list[PreparedQuery]]:
-        """Every query."""
+        """List all queries."""
         return reading(QUERY, many(PreparedQuery), options)
 
     @operation
@@ -106,7 +106,7 @@ class Queries(Group[M]):
 
     @operation
     def explain(self, query: str, **options: Unpack[ReadOptions]) -> Call[PreparedQuery]:
-        """The query that a name stands for, with its template filled in. Raises NotFound."""
+        """Return the query that a name resolves to, with its template filled in. Raises NotFound."""
         call = reading(f"{QUERY}/{escaped(query)}/explain", lambda value: one(PreparedQuery)(value["Query"]), options)
         call.is_blocking = False
         return call

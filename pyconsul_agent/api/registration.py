@@ -67,7 +67,8 @@ class _Registered:
     def share(self, workers: Workers) -> None:
         """For `WebService`, before entering: the entry stays while another of these workers has it.
 
-        Entering then also succeeds while Consul is away, because a worker that fails to start stops its whole server.
+        Entering then also succeeds while Consul is unavailable, because a worker that fails to start stops its whole
+        server.
         """
         self._workers = workers
 
@@ -259,7 +260,7 @@ class Registration(_Registered):
         await shielded(self._caller, leave())
 
     async def set_status(self, status: Status, output: str = "") -> None:
-        """Say how the program does, until it or another of its workers says otherwise."""
+        """Set the program's health status, until this or another worker changes it."""
         await self._set_status(status, output)
 
 
@@ -291,5 +292,5 @@ class BlockingRegistration(_Registered):
             despite_interrupt(give_back, GOODBYE_S)
 
     def set_status(self, status: Status, output: str = "") -> None:
-        """Say how the program does, until it or another of its workers says otherwise."""
+        """Set the program's health status, until this or another worker changes it."""
         finish(self._set_status(status, output))

@@ -38,7 +38,7 @@ class Service:
         await self.until(status)
 
     async def status(self) -> str | None:
-        """What the catalog says of its health, None when it does not have it."""
+        """Return its health according to the catalog, or None if it is not in the catalog."""
         return self._status(await self._caller.perform(read_instances(self.name, {}, {})))
 
     async def until(self, *accepted: Status | None) -> None:
@@ -53,7 +53,7 @@ class Service:
             index = reply.index
 
     async def deregister(self) -> None:
-        """Take it out. Returns when the catalog does not have it any more."""
+        """Deregister the instance. Returns when it is gone from the catalog."""
         await self._caller.perform(removal("service", self.id, {}))
         await self.until(None)
 
@@ -80,7 +80,7 @@ async def register(
     """Register an instance with its agent. Returns when the catalog shows it.
 
     Its health is `status` until `Service.set_status` changes it or `ttl` has passed; with `check`, a definition such as
-    `{"HTTP": url, "Interval": "1s"}`, the agent finds it out. A mapping is sent as it is, so a number for a duration
+    `{"HTTP": url, "Interval": "1s"}`, the agent determines it. A mapping is sent as it is, so a number for a duration
     in it is nanoseconds.
     """
     own = await caller.get("/v1/agent/self")

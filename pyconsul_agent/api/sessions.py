@@ -17,7 +17,7 @@ SESSION = "/v1/session"
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """A session. A `ttl` of 0 is none."""
+    """A session. A `ttl` of 0 means that it does not expire."""
 
     id: str
     name: str
@@ -44,7 +44,8 @@ class Sessions(Group[M]):
         service_checks: Sequence[str] = (),
         **options: Unpack[Options],
     ) -> Call[str]:
-        """The ID of a new session. It ends when a check is critical, or between one and two `ttl` after `renew`.
+        """Create a session and return its ID. It ends when a check is critical, or between one and two `ttl` after
+        `renew`.
 
         Its keys are then released or deleted, and cannot be acquired for `lock_delay`.
         """
@@ -60,20 +61,20 @@ class Sessions(Group[M]):
 
     @operation
     def renew(self, id: str, **options: Unpack[Options]) -> Call[Session]:
-        """Begin its TTL anew. Raises NotFound when it has ended."""
+        """Reset a session's TTL. Raises NotFound if the session has ended."""
         return writing("PUT", f"{SESSION}/renew/{escaped(id)}", lambda rows: one(Session)(rows[0]), options)
 
     @operation
     def destroy(self, id: str, **options: Unpack[Options]) -> Call[None]:
-        """End it; one that has ended is no error."""
+        """Destroy a session; it is not an error if it has already ended."""
         return command("PUT", f"{SESSION}/destroy/{escaped(id)}", options)
 
     @operation
     def get(self, id: str, **options: Unpack[ReadOptions]) -> Call[Session | None]:
-        """One session."""
+        """Return one session."""
         return reading(f"{SESSION}/info/{escaped(id)}", first(Session), options)
 
     @operation
     def all(self, *, node: str | None = None, **options: Unpack[ReadOptions]) -> Call[list[Session]]:
-        """The sessions of the datacenter, or of one node."""
+        """List the sessions of the datacenter, or of one node."""
         return reading(f"{SESSION}/list" if node is None else f"{SESSION}/node/{escaped(node)}", many(Session), options)

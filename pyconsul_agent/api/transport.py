@@ -28,7 +28,7 @@ _UNSAFE = patterns.pattern(r"[^!-\"$-~]+")
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """An answer, whatever its status. `index` is its X-Consul-Index, 0 without one."""
+    """A response with any status. `index` is its X-Consul-Index, 0 without one."""
 
     status: int
     index: int
@@ -39,7 +39,7 @@ class Reply:
     """The agent's default ACL policy, if the response names it."""
 
     def json(self) -> Any:
-        """The body decoded. Raises APIError when it is no JSON."""
+        """The body decoded. Raises APIError if it is not JSON."""
         try:
             return json.loads(self.body)
         except (ValueError, RecursionError):

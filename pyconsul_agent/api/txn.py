@@ -88,7 +88,7 @@ class Txn:
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """What the operations gave, in their order. Keys that were written or checked come without their values."""
+    """The results of the operations, in order. Keys that were written or checked come without their values."""
 
     entries: tuple[Entry, ...]
     nodes: tuple[Node, ...]

@@ -48,7 +48,7 @@ class WebService(Generic[C, R]):
     """`FastAPI(lifespan=WebService("web", port=8000).lifespan)`, and the like for aiohttp and Django.
 
     The arguments are those of `Consul.registered` and `Consul`. The environment is read at each start, so a test can
-    import the application first and name its Consul later. If Consul is away at the start, the application starts
+    import the application first and name its Consul later. If Consul is unavailable at startup, the application starts
     anyway and is registered later. Under WSGI its type is `WebService[sync.Consul, sync.Registration]`.
     """
 
@@ -177,7 +177,7 @@ class WebService(Generic[C, R]):
             yield
 
     def asgi(self, application: ASGI) -> ASGI:
-        """For Django's `asgi.py`, and other applications that have no lifespan: the result answers its events."""
+        """For Django's `asgi.py`, and other applications that have no lifespan: the result handles lifespan events."""
 
         async def with_lifespan(scope: Any, receive: Any, send: Any) -> None:
             if scope["type"] != "lifespan":
@@ -219,7 +219,7 @@ class WebService(Generic[C, R]):
                 self._running = None
 
     def close(self) -> None:
-        """End now what `wsgi` has started, and close its clients. Else the exit of the program does. Idempotent."""
+        """Stop what `wsgi` started, and close its clients. Otherwise this happens at exit. Idempotent."""
         atexit.unregister(self._exit)
         self._under_wsgi = None
         self._close_unstarted()

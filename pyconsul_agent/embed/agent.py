@@ -33,13 +33,16 @@ T = TypeVar("T")
 
 
 class Agent(AgentProperties):
-    """A Consul agent in this process: `async with Agent() as consul`. By default a server that leads itself.
+    """A Consul agent in this process: `async with Agent() as consul`. By default, a single-server cluster.
 
     It runs in a thread of its own, so that neither a blocking call nor a closed event loop of the program stops it.
     """
 
     def __init__(self, *, seed: int | None = None, **config: Any) -> None:
-        """Configuration by key, as in a file. Nothing is read or started yet."""
+        """Takes configuration as keyword arguments, with the keys of a configuration file.
+
+        Nothing is read or started yet.
+        """
         self._member = Member(config, Faults(seed))
         self._thread: LoopThread | None = None
         self._caller = Caller(self)
@@ -87,7 +90,7 @@ class Agent(AgentProperties):
             raise
 
     async def stop(self) -> None:
-        """End it and all that belongs to it. Idempotent. A forked child leaves it to its parent."""
+        """Stop the agent and release its resources. Idempotent. A forked child leaves it to its parent."""
         if self._thread is None or self._thread.is_inherited:
             return
         try:
@@ -96,22 +99,22 @@ class Agent(AgentProperties):
             self._close()
 
     async def kill(self) -> None:
-        """End it without a word to others, as a crash would. `restart` brings it back."""
+        """Stop the agent without notifying the others, as a crash would. `restart` brings it back."""
         await self._there(self._member.end("has been killed"))
         self._member.faults.history.append(f"kill {self.name}")
 
     async def leave(self) -> None:
-        """Let it leave its cluster in order, and end."""
+        """Make the agent leave its cluster gracefully and stop."""
         await self._there(self._member.leave())
 
     async def restart(self) -> None:
-        """End it if it runs, and start it where it was, with what was durable. Returns when it is ready again."""
+        """Stop the agent if it is running, and restart it with its durable state. Returns when it is ready again."""
         await self._there(self._member.end("is being restarted"))
         self._member.faults.history.append(f"restart {self.name}")
         await self._there(self._begin())
 
     async def advance(self, time: Duration) -> None:
-        """Let so much time pass for the agent at once: "10m", or seconds. Returns when all that was due has happened.
+        """Advance the agent's clock by "10m" or a number of seconds, and wait until all due timers have run.
 
         TTL checks expire, sessions end, lock delays pass. The program's own clock is left alone. Agents of a cluster
         have one clock.
@@ -121,7 +124,7 @@ class Agent(AgentProperties):
 
     @property
     def is_leader(self) -> bool:
-        """Whether it believes to lead its cluster."""
+        """Whether the agent considers itself the leader."""
         return self._thread is not None and self.is_running and self._thread.run(self._member.leading_term()) > 0
 
     async def _begin(self) -> None:
@@ -147,16 +150,16 @@ class Agent(AgentProperties):
     # --- faults ----------------------------------------------------------------------------------------------------
 
     async def hang(self) -> None:
-        """Let it accept connections of programs and answer nothing, until `heal`. This object still reaches it."""
+        """Make the agent accept connections but not respond, until `heal`. This object still reaches it."""
         await self._inject(f"hang {self.name}", self._member.machine.clients.cut)
 
     async def slow_down(self, delay: Duration) -> None:
-        """Let every request of a program take so much longer, until `heal`."""
+        """Delay every request from a program by this duration, until `heal`."""
         delay_s, link = seconds_of(delay), self._member.machine.clients
         await self._inject(f"slow down {self.name} by {delay_s:g} s", partial(setattr, link, "delay_s", delay_s / 2))
 
     async def fill_disk(self) -> None:
-        """Leave a server no room: at its next write it ends, as a real one does. `heal`, then `restart` it."""
+        """Simulate a full disk: the server exits at its next write, as a real one does. `heal`, then `restart` it."""
         if self._member.config.get("server") is False:
             raise ConsulError(f"{self.name} is not a server: it has no raft log whose disk could be full")
         await self._inject(
@@ -188,8 +191,8 @@ class Agent(AgentProperties):
         """Register an instance of a service here. Returns when the catalog shows it.
 
         Its health is `status` until `Service.set_status` changes it or `ttl` has passed; with `check`, a definition
-        such as `{"HTTP": url, "Interval": "1s"}`, the agent finds it out. Without `address` it is at 127.0.0.1, where a
-        test's servers listen, unless the agent was given an address.
+        such as `{"HTTP": url, "Interval": "1s"}`, the agent determines it. Without `address` it is at 127.0.0.1, where
+        a test's servers listen, unless the agent was given an address.
         """
         address = address or self._service_address()
         return await register(
@@ -211,7 +214,7 @@ class Agent(AgentProperties):
     async def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """Any request to its HTTP API, without a socket: `target` is path and query. `timeout` is on its clock."""
+        """Send any request to its HTTP API, without a socket: `target` is path and query. `timeout` is on its clock."""
         target, limit_s = sendable(target, body), None if timeout is None else seconds_of(timeout)
         instance, secret = self._member.running(), checked_token(token) or self.token
 

@@ -78,12 +78,15 @@ class Agent(_Of[agent.Agent]):
     """A Consul agent in this process: `with Agent() as consul`. See `pyconsul_agent.Agent`."""
 
     def __init__(self, *, seed: int | None = None, **config: Any) -> None:
-        """Configuration by key, as in a file. Nothing is read or started yet."""
+        """Takes configuration as keyword arguments, with the keys of a configuration file.
+
+        Nothing is read or started yet.
+        """
         self._stand_for(agent.Agent(seed=seed, **config))
 
     @classmethod
     def of(cls, twin: agent.Agent) -> Self:
-        """The same agent for code that does not wait."""
+        """Return the same agent for synchronous code."""
         self = cls.__new__(cls)
         self._stand_for(twin)
         return self
@@ -138,7 +141,7 @@ class Agent(_Of[agent.Agent]):
     def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """Any request to its HTTP API. See `pyconsul_agent.Agent.send`."""
+        """Send any request to its HTTP API. See `pyconsul_agent.Agent.send`."""
         return at_once(self.awaited.send(method, target, body, timeout=timeout, token=token))
 
     def service(
@@ -166,7 +169,7 @@ class Cluster(_Of[cluster.Cluster]):
     """Several agents in this process: `with Cluster(servers=3) as cluster`. See `pyconsul_agent.Cluster`."""
 
     def __init__(self, servers: int = 3, clients: int = 0, *, seed: int | None = None, **config: Any) -> None:
-        """Configuration by key, for each of them. Nothing is read or started yet."""
+        """Takes configuration for all agents as keyword arguments. Nothing is read or started yet."""
         super().__init__(cluster.Cluster(servers, clients, seed=seed, **config))
         self.agents: list[Agent] = []
         """Servers first."""
@@ -199,22 +202,22 @@ class Cluster(_Of[cluster.Cluster]):
         self.agents = [Agent.of(twin) for twin in self.awaited.agents]
 
     def until_leader(self) -> Agent:
-        """The leader, once there is one. See `pyconsul_agent.Cluster.until_leader`."""
+        """Return the leader, once there is one. See `pyconsul_agent.Cluster.until_leader`."""
         return self._same(at_once(self.awaited.until_leader()))
 
     @property
     def leader(self) -> Agent:
-        """The server that leads now. Raises ConsulError while there is none: see `until_leader`."""
+        """The current leader. Raises ConsulError while there is none: see `until_leader`."""
         return self._same(self.awaited.leader)
 
     @property
     def servers(self) -> list[Agent]:
-        """In the order of their names, whether they run or not."""
+        """Sorted by name, whether or not they are running."""
         return [self._same(twin) for twin in self.awaited.servers]
 
     @property
     def clients(self) -> list[Agent]:
-        """In the order of their names, whether they run or not."""
+        """Sorted by name, whether or not they are running."""
         return [self._same(twin) for twin in self.awaited.clients]
 
     def _twin(self, one: Agent) -> agent.Agent:

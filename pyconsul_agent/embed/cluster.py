@@ -62,7 +62,7 @@ class Cluster:
     """Several agents in this process: `async with Cluster(servers=3, clients=1) as cluster`."""
 
     def __init__(self, servers: int = 3, clients: int = 0, *, seed: int | None = None, **config: Any) -> None:
-        """Configuration by key, for each of them. Nothing is read or started yet."""
+        """Takes configuration for all agents as keyword arguments. Nothing is read or started yet."""
         if servers < 1 or clients < 0:
             raise ValueError(f"a cluster needs at least one server: servers={servers}, clients={clients}")
         if given := sorted(OWN_KEYS & config.keys()):
@@ -116,7 +116,7 @@ class Cluster:
             raise
 
     async def stop(self) -> None:
-        """End all of them at once. Idempotent. A forked child leaves them to its parent."""
+        """Stop all agents at once. Idempotent. A forked child leaves them to its parent."""
         if self._thread is None or self._thread.is_inherited:
             return
         try:
@@ -126,17 +126,17 @@ class Cluster:
 
     @property
     def servers(self) -> list[Agent]:
-        """In the order of their names, whether they run or not."""
+        """Sorted by name, whether or not they are running."""
         return [agent for agent in self.agents if agent.name.startswith("server")]
 
     @property
     def clients(self) -> list[Agent]:
-        """In the order of their names, whether they run or not."""
+        """Sorted by name, whether or not they are running."""
         return [agent for agent in self.agents if agent.name.startswith("client")]
 
     @property
     def leader(self) -> Agent:
-        """The server that leads now. Raises ConsulError while there is none: see `until_leader`."""
+        """The current leader. Raises ConsulError while there is none: see `until_leader`."""
         leader = None if self._thread is None else self._thread.run(self._leader())
         if leader is None:
             raise ConsulError("the cluster has no leader")
@@ -148,11 +148,11 @@ class Cluster:
         return self._faults.seed
 
     async def until_leader(self) -> Agent:
-        """Turn the clock until there is a leader that all who can reach it know. Raises ConsulError when none comes."""
+        """Advance the clock until every agent that can reach the leader knows it. Raises ConsulError without one."""
         return await self._there(self._led())
 
     async def advance(self, time: Duration) -> None:
-        """Let so much time pass for all agents at once: "10m", or seconds. See `Agent.advance`."""
+        """Advance the clock of all agents by "10m" or a number of seconds. See `Agent.advance`."""
         await self._there(self._members[0].advance(seconds_of(time)))
         SEEN_CHANGES.note_change()
 
@@ -186,7 +186,7 @@ class Cluster:
         await self._inject(f"slow link {' to '.join(names)} by {delay_s:g} s, loss {loss:g}", slow)
 
     async def heal(self) -> None:
-        """End all faults of links and disks. An agent that has ended needs its `restart`."""
+        """End all faults of links and disks. An agent that has stopped still needs `restart`."""
 
         def heal() -> None:
             for link in list(self._faults.network.links.values()):

@@ -74,12 +74,12 @@ class AgentProperties:
 
     @property
     def log(self) -> list[str]:
-        """The last lines of its log, also when it has ended."""
+        """The last lines of its log, even after it has stopped."""
         return [line.rstrip() for line in self._member.log.copy()]  # another thread appends
 
     @property
     def is_running(self) -> bool:
-        """Whether it has been started and has not ended since."""
+        """Whether it has been started and has not stopped since."""
         return self._member.instance is not None
 
     @property
@@ -89,10 +89,10 @@ class AgentProperties:
 
     @property
     def seed(self) -> int:
-        """Of its random choices: election timeouts, peers of gossip, lost packets, the order of DNS records."""
+        """The seed of its random choices: election timeouts, gossip peers, lost packets, the order of DNS records."""
         return self._member.faults.seed
 
     @property
     def faults(self) -> list[str]:
-        """What has been done to it or to its cluster, in order."""
+        """The faults injected into the agent or its cluster, in order."""
         return list(self._member.faults.history)

@@ -15,7 +15,9 @@ BODY_BYTES_MAX = 4096
 
 @dataclass(slots=True)
 class RecordedRequest:
-    """`path` is decoded, `body` cut to 4 KiB. `status` is None without an answer, as of a query that still blocks."""
+    """`path` is decoded, `body` cut to 4 KiB. `status` is None without a response, as for a query that is still
+    blocking.
+    """
 
     method: str
     path: str

@@ -70,7 +70,7 @@ class ServiceTLS:
 
     @staticmethod
     def peer(connection: asyncio.BaseTransport | ssl.SSLSocket | None) -> Identity:
-        """Who is at the other end of a connection with one of these contexts. Raises ssl.SSLError."""
+        """Return the identity at the other end of a connection with one of these contexts. Raises ssl.SSLError."""
         if isinstance(connection, ssl.SSLSocket):
             return identity_of(connection.getpeercert())
         return identity_of(connection and connection.get_extra_info("peercert"))

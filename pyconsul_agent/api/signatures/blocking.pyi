@@ -30,22 +30,22 @@ from typing import Literal, Unpack
 class BlockingKV(KV[Blocking]):
     """`consul.kv`: the key-value store."""
     def get(self, key: str, **options: Unpack[ReadOptions]) -> str | None:
-        """The text of `key`, None when there is no such key. For other values see `entry`."""
+        """Return the value of `key` as text, or None if it does not exist. For binary values, see `entry`."""
     def entry(self, key: str, **options: Unpack[ReadOptions]) -> Entry | None:
-        """`key` with its index, flags and session."""
+        """Return `key` with its index, flags and session."""
     def entries(self, prefix: str='', *, limit: int | None=None, after: str='', **options: Unpack[ReadOptions]) -> list[Entry]:
-        """Every key that begins with `prefix`, in order; or a page: at most `limit` of those behind the key `after`."""
+        """List the keys that begin with `prefix`, in order; for a page, at most `limit` of those after `after`."""
     def keys(self, prefix: str='', *, separator: str='', limit: int | None=None, after: str='', **options: Unpack[ReadOptions]) -> list[str]:
-        """The names that begin with `prefix`; with a `separator` only up to its next occurrence, as folders."""
+        """List the key names that begin with `prefix`; with a `separator`, only up to its next occurrence."""
     def history(self, key: str, *, limit: int=100, **options: Unpack[ReadOptions]) -> list[Version]:
-        """The last `limit` versions of `key`, oldest first. `kv keep` sets which earlier values are kept."""
+        """Return the last `limit` versions of `key`, oldest first. `kv keep` sets which earlier values are kept."""
     def rollback(self, key: str, index: int, *, cas: int | None=None, **options: Unpack[Options]) -> bool:
-        """Make `key` what its version `index` was, as a new version. Raises NotFound if that is not kept.
+        """Restore `key` to version `index`, as a new version. Raises NotFound if that is not kept.
 
-        False if the key is written meanwhile, or with `cas` if its index is not that one (0: if it exists).
+        False if the key is modified concurrently, or with `cas` if its index is not that one (0: if it exists).
         Raises LockConflict for a key that a session holds."""
     def rollback_tree(self, prefix: str, index: int, *, dry_run: bool=False, cas: int | None=None, history: str='', **options: Unpack[Options]) -> Rollback:
-        """Make the keys under `prefix` what they were at `index`, all or none; held locks are spared.
+        """Atomically restore the keys under `prefix` to their state at `index`; held locks are skipped.
 
         `cas` is the `index` of a dry run's plan. The result is false, with a `reason`, if it is refused. Raises
         ChangesGone."""
@@ -61,292 +61,293 @@ class BlockingKV(KV[Blocking]):
     def expiry(self, key: str, **options: Unpack[ReadOptions]) -> Expiry | None:
         """Return when `key` expires, or None if it is permanent or does not exist."""
     def acquire(self, key: str, session: str, value: str | bytes=b'', *, flags: int=0, **options: Unpack[Options]) -> bool:
-        """Set `key` and lock it for a session; False if another has it. `consul.lock` does all that a lock needs."""
+        """Set `key` and lock it for a session; False if another session holds it. Prefer `consul.lock`."""
     def release(self, key: str, session: str, value: str | bytes=b'', *, flags: int=0, **options: Unpack[Options]) -> bool:
-        """Set `key` and unlock it; False if the session does not have it."""
+        """Set `key` and unlock it; False if the session does not hold it."""
     def delete(self, key: str, *, cas: int | None=None, **options: Unpack[Options]) -> bool:
-        """Remove `key`; one that is not there is no error. `cas` is as in `put`."""
+        """Remove `key`; it is not an error if it does not exist. `cas` is as in `put`."""
     def clear(self, prefix: str='', **options: Unpack[Options]) -> None:
         """Remove every key that begins with `prefix`."""
     def watch(self, key: str, **options: Unpack[ReadOptions]) -> Generator[Entry | None, None, None]:
-        """`key` as it is, then at each change; None while there is none. Waits out restarts of Consul."""
+        """Yield `key` now and on each change, or None while it does not exist. Waits out restarts of Consul."""
     def watch_entries(self, prefix: str='', **options: Unpack[ReadOptions]) -> Generator[list[Entry], None, None]:
-        """Every key that begins with `prefix`, then all of them again at each change."""
+        """Yield all keys that begin with `prefix`, now and on each change."""
 
 class BlockingHealth(Health[Blocking]):
     """`consul.health`: instances and checks."""
     def instances(self, service: str, *, tag: str | Sequence[str]='', passing: bool=True, near: str='', node_meta: Mapping[str, str] | None=None, via: Literal['service', 'connect', 'ingress']='service', **options: Unpack[ReadOptions]) -> list[Instance]:
-        """The instances that have every `tag`, the closest to the node `near` ("_agent": this one) first.
+        """List the instances that have every `tag`, the closest to the node `near` ("_agent": this one) first.
 
         `via="connect"` gives the ports that speak mutual TLS for the service, `via="ingress"` its ingress gateways."""
     def service_checks(self, service: str, **options: Unpack[ReadOptions]) -> list[HealthCheck]:
-        """The checks of every instance of a service."""
+        """List the checks of every instance of a service."""
     def node_checks(self, node: str, **options: Unpack[ReadOptions]) -> list[HealthCheck]:
-        """The checks of a node and of its services."""
+        """List the checks of a node and of its services."""
     def checks(self, status: Status | None=None, **options: Unpack[ReadOptions]) -> list[HealthCheck]:
-        """Every check of the datacenter, or those with a status."""
+        """List all checks in the datacenter, or those with a status."""
 
 class BlockingLocalAgent(LocalAgent[Blocking]):
     """`consul.agent`. What is registered here reaches the catalog a moment later."""
     def register(self, name: str, *, port: int=0, address: str='', id: str='', tags: Sequence[str]=(), meta: Mapping[str, str] | None=None, checks: Sequence[Check]=(), extra: Document | None=None, **options: Unpack[Options]) -> None:
-        """Register a service until `deregister`, in place of one with the same `id` (by default the name).
+        """Register a service until `deregister`, replacing any with the same `id` (by default the name).
 
-        `extra` has further fields by Consul's names: `Weights`, `Connect`, `Kind`, `Proxy`, `TaggedAddresses`."""
+        `extra` has additional fields, with Consul's names: `Weights`, `Connect`, `Kind`, `Proxy`, `TaggedAddresses`."""
     def deregister(self, id: str, **options: Unpack[Options]) -> None:
-        """Remove a service with its checks; one that is not there is no error."""
+        """Remove a service with its checks; it is not an error if it does not exist."""
     def services(self, **options: Unpack[ReadOptions]) -> Mapping[str, ServiceInfo]:
-        """Its services by ID."""
+        """Return the agent's services by ID."""
     def service(self, id: str, **options: Unpack[ReadOptions]) -> ServiceInfo | None:
-        """One of its services."""
+        """Return one local service."""
     def health(self, id: str, **options: Unpack[ReadOptions]) -> LocalHealth | None:
-        """The health of one of its services, also without servers."""
+        """Return the health of one local service. This works without servers."""
     def health_by_name(self, name: str, **options: Unpack[ReadOptions]) -> list[LocalHealth]:
-        """The same for all its instances of a service."""
+        """Return the health of all local instances of a service."""
     def register_check(self, name: str, check: Check, *, service_id: str='', **options: Unpack[Options]) -> None:
         """Add a check to a service, or without one to the node. Its ID is by default the name."""
     def deregister_check(self, id: str, **options: Unpack[Options]) -> None:
-        """Remove a check; one that is not there is no error."""
+        """Remove a check; it is not an error if it does not exist."""
     def update_check(self, id: str, status: Status, output: str='', **options: Unpack[Options]) -> None:
-        """Set the status of a TTL check, and begin its TTL anew."""
+        """Set the status of a TTL check, and reset its TTL."""
     def checks(self, **options: Unpack[ReadOptions]) -> Mapping[str, HealthCheck]:
-        """Its checks by ID."""
+        """Return the agent's checks by ID."""
     def maintenance(self, enable: bool, *, service_id: str | None=None, reason: str='', **options: Unpack[Options]) -> None:
         """Take a service, or without one the whole node, out of discovery, or put it back."""
     def info(self, **options: Unpack[ReadOptions]) -> Document:
-        """Its configuration and statistics: `info["Config"]["NodeName"]`."""
+        """Return the agent's configuration and statistics: `info["Config"]["NodeName"]`."""
     def host(self, **options: Unpack[ReadOptions]) -> Document:
-        """Memory, processors and disk of its machine."""
+        """Return the memory, processors and disk of the agent's host."""
     def version(self, **options: Unpack[ReadOptions]) -> Document:
-        """Its version and build."""
+        """Return the agent's version and build."""
     def metrics(self, **options: Unpack[ReadOptions]) -> Document:
-        """Its metrics of the last complete interval."""
+        """Return the agent's metrics for the last complete interval."""
     def members(self, *, wan: bool=False, **options: Unpack[ReadOptions]) -> list[Member]:
-        """The members of its LAN or WAN pool."""
+        """List the members of the agent's LAN or WAN pool."""
     def join(self, address: str, *, wan: bool=False, **options: Unpack[Options]) -> None:
         """Join the cluster of another agent."""
     def leave(self, **options: Unpack[Options]) -> None:
-        """Let it leave its cluster and end."""
+        """Make the agent leave its cluster and stop."""
     def force_leave(self, node: str, *, prune: bool=False, **options: Unpack[Options]) -> None:
         """Mark a failed member as left; with `prune`, forget it."""
     def reload(self, **options: Unpack[Options]) -> None:
-        """Let it read its configuration again."""
+        """Reload the agent's configuration."""
     def set_token(self, kind: Literal['default', 'agent', 'agent_recovery', 'replication', 'config_file_service_registration'], secret: str, **options: Unpack[Options]) -> None:
-        """Give it another of its own tokens."""
+        """Set one of the agent's own tokens."""
 
 class BlockingCatalog(Catalog[Blocking]):
     """`consul.catalog`."""
     def datacenters(self, **options: Unpack[ReadOptions]) -> list[str]:
-        """The known datacenters, the closest first."""
+        """List the known datacenters, nearest first."""
     def nodes(self, *, near: str='', node_meta: Mapping[str, str] | None=None, **options: Unpack[ReadOptions]) -> list[Node]:
-        """Every node."""
+        """List all nodes."""
     def node(self, name: str, **options: Unpack[ReadOptions]) -> NodeServices | None:
-        """A node with its services; a `filter` selects among those."""
+        """Return a node with its services; a `filter` applies to the services."""
     def services(self, *, node_meta: Mapping[str, str] | None=None, **options: Unpack[ReadOptions]) -> Mapping[str, tuple[str, ...]]:
-        """The names of all services, each with the tags that its instances have."""
+        """Return the names of all services, each with the tags that its instances have."""
     def service(self, name: str, *, tag: str | Sequence[str]='', near: str='', node_meta: Mapping[str, str] | None=None, connect: bool=False, **options: Unpack[ReadOptions]) -> list[CatalogService]:
-        """The instances of a service, healthy or not; with `connect` those that speak mutual TLS for it."""
+        """List the instances of a service, healthy or not; with `connect` those that speak mutual TLS for it."""
     def gateway_services(self, gateway: str, **options: Unpack[ReadOptions]) -> list[Document]:
-        """The services that an ingress or terminating gateway serves."""
+        """List the services that an ingress or terminating gateway serves."""
     def register(self, node: str, address: str, *, service: str='', service_id: str='', port: int=0, tags: Sequence[str]=(), meta: Mapping[str, str] | None=None, node_meta: Mapping[str, str] | None=None, status: Status | None=None, checks: Sequence[Check]=(), extra: Document | None=None, **options: Unpack[Options]) -> None:
         """Write a node that has no agent, such as a hosted database, and a service on it.
 
-        `status` adds a check that nobody runs. `checks` over the network mark the node as external, so that agents
-        with `external_checks` run them. `extra` has further fields of the request by Consul's names."""
+        `status` adds a static check that no agent runs. `checks` over the network mark the node as external, so that
+        agents with `external_checks` run them. `extra` has additional request fields, with Consul's names."""
     def deregister(self, node: str, *, service_id: str | None=None, check_id: str | None=None, **options: Unpack[Options]) -> None:
-        """Remove a service, a check, or with neither the node and all that it has."""
+        """Remove a service, a check, or, if neither is given, the node with all its services and checks."""
 
 class BlockingSessions(Sessions[Blocking]):
     """`consul.sessions`."""
     def create(self, name: str='', *, ttl: Duration | None=None, behavior: Literal['release', 'delete']='release', lock_delay: Duration=15.0, node: str='', node_checks: Sequence[str]=('serfHealth',), service_checks: Sequence[str]=(), **options: Unpack[Options]) -> str:
-        """The ID of a new session. It ends when a check is critical, or between one and two `ttl` after `renew`.
+        """Create a session and return its ID. It ends when a check is critical, or between one and two `ttl` after
+        `renew`.
 
         Its keys are then released or deleted, and cannot be acquired for `lock_delay`."""
     def renew(self, id: str, **options: Unpack[Options]) -> Session:
-        """Begin its TTL anew. Raises NotFound when it has ended."""
+        """Reset a session's TTL. Raises NotFound if the session has ended."""
     def destroy(self, id: str, **options: Unpack[Options]) -> None:
-        """End it; one that has ended is no error."""
+        """Destroy a session; it is not an error if it has already ended."""
     def get(self, id: str, **options: Unpack[ReadOptions]) -> Session | None:
-        """One session."""
+        """Return one session."""
     def all(self, *, node: str | None=None, **options: Unpack[ReadOptions]) -> list[Session]:
-        """The sessions of the datacenter, or of one node."""
+        """List the sessions of the datacenter, or of one node."""
 
 class BlockingEvents(Events[Blocking]):
     """`consul.events`."""
     def fire(self, name: str, payload: str | bytes=b'', *, node: str='', service: str='', tag: str='', **options: Unpack[Options]) -> Event:
         """Send an event to the agents whose node, services and tags match these regular expressions."""
     def recent(self, name: str='', **options: Unpack[ReadOptions]) -> list[Event]:
-        """The last 256 events that this agent has received, or those of them with a name; the oldest first."""
+        """List the last 256 events that this agent has received, oldest first, optionally only those with `name`."""
 
 class BlockingQueries(Queries[Blocking]):
     """`consul.queries`."""
     def create(self, name: str, service: str, **options: Unpack[QueryOptions]) -> str:
-        """The ID of a new query, which DNS answers as `<name>.query.consul`."""
+        """Create a query and return its ID. DNS serves it as `<name>.query.consul`."""
     def update(self, id: str, name: str, service: str, **options: Unpack[QueryOptions]) -> None:
         """Replace a query."""
     def delete(self, id: str, **options: Unpack[Options]) -> None:
         """Remove a query."""
     def get(self, id: str, **options: Unpack[ReadOptions]) -> PreparedQuery | None:
-        """One query."""
+        """Return one query."""
     def all(self, **options: Unpack[ReadOptions]) -> list[PreparedQuery]:
-        """Every query."""
+        """List all queries."""
     def execute(self, query: str, *, near: str='', limit: int=0, **options: Unpack[ReadOptions]) -> QueryResult:
         """Run a query by its ID or name. Instances come in random order unless `near` is set. Raises NotFound."""
     def explain(self, query: str, **options: Unpack[ReadOptions]) -> PreparedQuery:
-        """The query that a name stands for, with its template filled in. Raises NotFound."""
+        """Return the query that a name resolves to, with its template filled in. Raises NotFound."""
 
 class BlockingACL(ACL[Blocking]):
     """`consul.acl`."""
     def bootstrap(self, secret: str='', **options: Unpack[Options]) -> Token:
-        """The first management token. Works once."""
+        """Create the first management token. This works only once."""
     def login(self, method: str, bearer_token: str, *, meta: Mapping[str, str] | None=None, **options: Unpack[Options]) -> Token:
-        """A token in exchange for a credential that an auth method accepts, such as a JWT."""
+        """Exchange a credential that an auth method accepts, such as a JWT, for a token."""
     def logout(self, **options: Unpack[Options]) -> None:
-        """Delete this client's token, which `login` gave."""
+        """Delete this client's token, which `login` returned."""
     def replication(self, **options: Unpack[ReadOptions]) -> Document:
-        """How far a secondary datacenter has copied from the primary."""
+        """Return the status of ACL replication from the primary datacenter."""
     def create_token(self, *, roles: Sequence[str]=(), local: bool=False, ttl: Duration | None=None, **options: Unpack[Grants]) -> Token:
-        """A new token, which expires after `ttl`. A `local` one is valid in its datacenter only."""
+        """Create a token that expires after `ttl`. A `local` token is valid in its datacenter only."""
     def replace_token(self, accessor: str, *, roles: Sequence[str]=(), local: bool=False, **options: Unpack[Grants]) -> Token:
-        """Give a token other rights. Its secret and expiry stay, and `local` must be as it was."""
+        """Replace a token's permissions. Its secret and expiry are kept, and `local` must not change."""
     def clone_token(self, accessor: str, *, description: str='', **options: Unpack[Options]) -> Token:
-        """A new token with the rights of this one."""
+        """Create a token with the same permissions as this one."""
     def delete_token(self, accessor: str, **options: Unpack[Options]) -> None:
         """Remove a token."""
     def token(self, accessor: str, **options: Unpack[ReadOptions]) -> Token | None:
-        """One token."""
+        """Return one token."""
     def own_token(self, **options: Unpack[ReadOptions]) -> Token:
-        """This client's token."""
+        """Return this client's token."""
     def tokens(self, *, policy_id: str='', role_id: str='', auth_method: str='', **options: Unpack[ReadOptions]) -> list[Token]:
-        """Every token, or those of a policy, a role or an auth method."""
+        """List all tokens, or those of a policy, a role or an auth method."""
     def create_policy(self, name: str, rules: str, *, description: str='', datacenters: Sequence[str]=(), **options: Unpack[Options]) -> Policy:
-        """A new policy; `rules` are HCL or JSON."""
+        """Create a policy; `rules` are HCL or JSON."""
     def replace_policy(self, id: str, name: str, rules: str, *, description: str='', datacenters: Sequence[str]=(), **options: Unpack[Options]) -> Policy:
-        """Set a policy anew."""
+        """Replace a policy."""
     def delete_policy(self, id: str, **options: Unpack[Options]) -> None:
         """Remove a policy."""
     def policy(self, name_or_id: str, **options: Unpack[ReadOptions]) -> Policy | None:
-        """One policy."""
+        """Return one policy."""
     def policies(self, **options: Unpack[ReadOptions]) -> list[Policy]:
-        """Every policy, without its rules."""
+        """List all policies, without their rules."""
     def templates(self, **options: Unpack[ReadOptions]) -> Document:
-        """The templated policies by name."""
+        """Return the templated policies by name."""
     def preview_template(self, template: str, name: str='', **options: Unpack[Options]) -> Policy:
-        """The policy that a template gives for a name."""
+        """Return the policy that a template generates for a name."""
     def create_role(self, name: str, **options: Unpack[Grants]) -> Role:
-        """A new role."""
+        """Create a role."""
     def replace_role(self, id: str, name: str, **options: Unpack[Grants]) -> Role:
-        """Set a role anew."""
+        """Replace a role."""
     def delete_role(self, id: str, **options: Unpack[Options]) -> None:
         """Remove a role."""
     def role(self, name_or_id: str, **options: Unpack[ReadOptions]) -> Role | None:
-        """One role."""
+        """Return one role."""
     def roles(self, **options: Unpack[ReadOptions]) -> list[Role]:
-        """Every role."""
+        """List all roles."""
     def create_auth_method(self, name: str, type: str, config: Document, *, description: str='', max_token_ttl: Duration=0, extra: Document | None=None, **options: Unpack[Options]) -> AuthMethod:
-        """A new auth method of a type such as "jwt" or "kubernetes"; `config` and `extra` have Consul's names."""
+        """Create an auth method of a type such as "jwt" or "kubernetes". `config` and `extra` use Consul's names."""
     def replace_auth_method(self, name: str, type: str, config: Document, *, description: str='', max_token_ttl: Duration=0, extra: Document | None=None, **options: Unpack[Options]) -> AuthMethod:
-        """Set an auth method anew."""
+        """Replace an auth method."""
     def delete_auth_method(self, name: str, **options: Unpack[Options]) -> None:
         """Remove an auth method with its binding rules and tokens."""
     def auth_method(self, name: str, **options: Unpack[ReadOptions]) -> AuthMethod | None:
-        """One auth method."""
+        """Return one auth method."""
     def auth_methods(self, **options: Unpack[ReadOptions]) -> list[AuthMethod]:
-        """Every auth method, without its configuration."""
+        """List all auth methods, without their configuration."""
     def create_binding_rule(self, method: str, bind_type: Literal['service', 'node', 'role', 'policy'], bind_name: str, *, selector: str='', description: str='', **options: Unpack[Options]) -> BindingRule:
-        """A new rule: logins by `method` that match `selector` get this identity, role or policy."""
+        """Create a binding rule: logins by `method` that match `selector` get this identity, role or policy."""
     def replace_binding_rule(self, id: str, method: str, bind_type: Literal['service', 'node', 'role', 'policy'], bind_name: str, *, selector: str='', description: str='', **options: Unpack[Options]) -> BindingRule:
-        """Set a binding rule anew."""
+        """Replace a binding rule."""
     def delete_binding_rule(self, id: str, **options: Unpack[Options]) -> None:
         """Remove a binding rule."""
     def binding_rule(self, id: str, **options: Unpack[ReadOptions]) -> BindingRule | None:
-        """One binding rule."""
+        """Return one binding rule."""
     def binding_rules(self, method: str='', **options: Unpack[ReadOptions]) -> list[BindingRule]:
-        """Every binding rule, or those of an auth method."""
+        """List all binding rules, or those of an auth method."""
 
 class BlockingIntentions(Intentions[Blocking]):
     """`consul.intentions`. `put` and `delete` need Consul 1.9."""
     def put(self, source: str, destination: str, action: Literal['allow', 'deny'] | None=None, *, permissions: Sequence[Document]=(), description: str='', **options: Unpack[Options]) -> None:
-        """Make or replace the intention between two services: an `action`, or `permissions` by Consul's names."""
+        """Create or replace the intention between two services: an `action`, or `permissions` by Consul's names."""
     def delete(self, source: str, destination: str, **options: Unpack[Options]) -> None:
-        """Remove it; one that is not there is no error."""
+        """Remove it; it is not an error if it does not exist."""
     def get(self, source: str, destination: str, **options: Unpack[ReadOptions]) -> Intention | None:
-        """The intention between exactly these names."""
+        """Return the intention between exactly these names."""
     def all(self, **options: Unpack[ReadOptions]) -> list[Intention]:
-        """Every intention, those of higher precedence first."""
+        """List all intentions, highest precedence first."""
     def matching(self, service: str, *, by: Literal['source', 'destination']='destination', **options: Unpack[ReadOptions]) -> list[Intention]:
-        """Those that apply to a service, in the order in which they are tried."""
+        """List the intentions that apply to a service, in evaluation order."""
     def allows(self, source: str, destination: str, **options: Unpack[ReadOptions]) -> bool:
-        """Whether `source` may connect to `destination`."""
+        """Return whether `source` may connect to `destination`."""
 
 class BlockingConfigEntries(ConfigEntries[Blocking]):
     """`consul.config`. An entry is a document as `consul config write` takes it: `{"Kind": ..., "Name": ...}`."""
     def put(self, entry: Document, *, cas: int | None=None, **options: Unpack[Options]) -> bool:
         """Store an entry. With `cas` only if that is still its `ModifyIndex` (0: if it is new); False if it is not."""
     def get(self, kind: str, name: str, **options: Unpack[ReadOptions]) -> Document | None:
-        """One entry."""
+        """Return one entry."""
     def all(self, kind: str, **options: Unpack[ReadOptions]) -> list[Document]:
-        """The entries of a kind."""
+        """List the entries of a kind."""
     def delete(self, kind: str, name: str, **options: Unpack[Options]) -> None:
-        """Remove an entry; one that is not there is no error."""
+        """Remove an entry; it is not an error if it does not exist."""
     def history(self, kind: str, name: str, *, limit: int=100, **options: Unpack[ReadOptions]) -> list[ConfigVersion]:
-        """The last `limit` versions that the journal has of an entry, oldest first."""
+        """Return the last `limit` versions that the journal has of an entry, oldest first."""
     def rollback(self, kind: str, name: str, index: int, **options: Unpack[Options]) -> bool:
-        """Make an entry what its version `index` was; False if it is written meanwhile. Raises NotFound."""
+        """Restore an entry to version `index`; False if it is modified concurrently. Raises NotFound."""
     def discovery_chain(self, service: str, **options: Unpack[ReadOptions]) -> Document:
-        """How the routers, splitters and resolvers of a service combine."""
+        """Return the compiled routers, splitters and resolvers of a service."""
 
 class BlockingCA(CA[Blocking]):
     """`consul.ca`: the certificate authority of the mesh."""
     def roots(self, **options: Unpack[ReadOptions]) -> list[Root]:
-        """The trusted roots."""
+        """List the trusted roots."""
     def leaf(self, service: str, **options: Unpack[ReadOptions]) -> Leaf:
-        """A certificate for a service."""
+        """Return a certificate for a service."""
     def configuration(self, **options: Unpack[ReadOptions]) -> Document:
-        """Its provider and settings."""
+        """Return the CA's provider and settings."""
     def configure(self, configuration: Document, **options: Unpack[Options]) -> None:
-        """Replace them; another key or provider rotates the root."""
+        """Replace the CA's configuration. A new key or provider rotates the root."""
 
 class BlockingOperator(Operator[Blocking]):
     """`consul.operator`."""
     def leader(self, **options: Unpack[ReadOptions]) -> str | None:
-        """The raft address of the leading server, None while there is none."""
+        """Return the leader's Raft address, or None if there is no leader."""
     def peers(self, **options: Unpack[ReadOptions]) -> list[str]:
-        """The raft addresses of the servers."""
+        """List the Raft addresses of the servers."""
     def servers(self, **options: Unpack[ReadOptions]) -> list[RaftServer]:
-        """The raft configuration."""
+        """List the servers in the Raft configuration."""
     def remove_server(self, *, id: str='', address: str='', **options: Unpack[Options]) -> None:
-        """Take a dead server out of the raft configuration, by one of both."""
+        """Remove a dead server from the Raft configuration, by either ID or address."""
     def transfer_leadership(self, id: str='', **options: Unpack[Options]) -> None:
-        """Let the server with this ID lead, or any other voter."""
+        """Transfer leadership to the server with this ID, or by default to any other voter."""
     def autopilot(self, **options: Unpack[ReadOptions]) -> Document:
-        """Autopilot's configuration."""
+        """Return autopilot's configuration."""
     def set_autopilot(self, configuration: Document, *, cas: int | None=None, **options: Unpack[Options]) -> bool:
-        """Replace it. With `cas` only if that is still its `ModifyIndex`; False if it is not."""
+        """Replace autopilot's configuration. With `cas` only if that is still its `ModifyIndex`; False if it is not."""
     def health(self, **options: Unpack[ReadOptions]) -> Document:
-        """The servers' health: `Healthy`, `FailureTolerance`, `Servers`."""
+        """Return the servers' health: `Healthy`, `FailureTolerance`, `Servers`."""
     def state(self, **options: Unpack[ReadOptions]) -> Document:
-        """All that autopilot knows of the servers."""
+        """Return autopilot's full view of the servers."""
     def usage(self, **options: Unpack[ReadOptions]) -> Document:
-        """Counts of nodes, services and instances, by datacenter."""
+        """Count the nodes, services and instances, by datacenter."""
     def keyrings(self, **options: Unpack[ReadOptions]) -> list[Keyring]:
-        """The gossip keys of every pool."""
+        """List the gossip keys of every pool."""
     def install_key(self, key: str, **options: Unpack[Options]) -> None:
-        """Give every member one more gossip key."""
+        """Install a gossip key on every member."""
     def use_key(self, key: str, **options: Unpack[Options]) -> None:
-        """Let an installed key be the one that encrypts."""
+        """Make an installed gossip key the primary key."""
     def remove_key(self, key: str, **options: Unpack[Options]) -> None:
-        """Take a key that does not encrypt from every member."""
+        """Remove a gossip key that is not the primary key from every member."""
     def coordinates(self, node: str | None=None, **options: Unpack[ReadOptions]) -> list[Document]:
-        """The network coordinates of every node, or of one."""
+        """List the network coordinates of every node, or of one."""
     def wan_coordinates(self, **options: Unpack[ReadOptions]) -> list[Document]:
-        """Those of the servers of each datacenter."""
+        """List the WAN coordinates of the servers in each datacenter."""
 
 class BlockingSnapshots(Snapshots[Blocking]):
     """`consul.snapshots`. An archive is held in memory; `consul snapshot` streams those of any size."""
     def save(self, **options: Unpack[ReadOptions]) -> bytes:
-        """An archive of the servers' whole state."""
+        """Return an archive of the servers' whole state."""
     def restore(self, archive: bytes, **options: Unpack[Options]) -> None:
-        """Replace the whole state by that of an archive."""
+        """Replace the whole state with that of an archive."""
 
 class BlockingPeerings(Peerings[Blocking]):
     """`consul.peerings`. Each `name` is this cluster's name for the other one."""
@@ -382,14 +383,14 @@ class BlockingCalls(Calls[Blocking]):
     def txn(self, operations: Iterable[Txn], **options: Unpack[Options]) -> TxnResult:
         """Apply all operations or none: `txn([Txn.put("a", "1"), Txn.delete("b")])`. Raises TransactionFailed."""
     def instances(self, service: str, *, tag: str | Sequence[str]='', passing: bool=True, **options: Unpack[ReadOptions]) -> list[Instance]:
-        """Where a service can be reached now: its passing instances, or with `passing=False` all of them."""
+        """Return the passing instances of a service, or with `passing=False` all of them."""
     def watch_instances(self, service: str, *, tag: str | Sequence[str]='', passing: bool=True, **options: Unpack[ReadOptions]) -> Generator[list[Instance], None, None]:
-        """The same, then again at each change. Waits out restarts of Consul."""
+        """Yield the instances of a service now and on each change. Waits out restarts of Consul."""
     def changes(self, index: int | None=None, *, limit: int | None=None, newest: bool=False, wait: Duration=0, **options: Unpack[ChangeOptions]) -> Changes:
-        """What changed, and who changed it, after `index`; without one, what the journal still has.
+        """Return the changes after `index` with their actors, or without `index` all that the journal still has.
 
         `newest` gives the last `limit` instead of the first; `wait` is how long to wait for one. Raises ChangesGone."""
     def watch_changes(self, index: int | None=None, **options: Unpack[ChangeOptions]) -> Generator[Change, None, None]:
-        """Each change after `index`, or from now on, exactly once. Waits out outages; raises ChangesGone."""
+        """Yield each change after `index`, or from now on, exactly once. Waits out outages; raises ChangesGone."""
     def leader(self, service: str, **options: Unpack[ReadOptions]) -> str | None:
-        """The candidate who leads now (see `leading`), None while nobody does."""
+        """Return the current leader's candidate name (see `leading`), or None if there is no leader."""

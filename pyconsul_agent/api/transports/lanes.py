@@ -31,7 +31,7 @@ _CHECK_UPDATES = tuple(f"/v1/agent/check/{verb}/" for verb in ("update", "pass",
 class Limits:
     """How many requests a process has open at one agent, which takes 200 connections from one address.
 
-    Further `calls` wait for their turn. Further `watches` (blocking queries) ask once a second instead of waiting.
+    Excess `calls` are queued. Excess `watches` (blocking queries) poll once a second instead of blocking.
     """
 
     calls: int = 16

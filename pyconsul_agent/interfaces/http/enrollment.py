@@ -87,7 +87,7 @@ class EnrollmentEndpoints:
         return await self._answer(request, enrollment.TOKEN_LIST, OperatorRequest())
 
     async def create(self, request: Request) -> Response:
-        """On an enrolled agent: create a join token for the role `Subject`, with `Uses`, `TTL` and `RetireAfter` (s)."""
+        """On an enrolled agent: create a join token for role `Subject`, with `Uses`, `TTL` and `RetireAfter` (s)."""
         asked = _body(request)
         method = enrollment.EPHEMERAL_TOKEN_CREATE if asked.retire_after_s else enrollment.TOKEN_CREATE
         return await self._answer(request, method, asked)
