@@ -51,6 +51,8 @@ class EnvoyAdmin:
                 status, body = response.status, response.read(RESPONSE_BYTES_MAX)
         except (OSError, UnicodeError, http.client.HTTPException) as error:
             reason = getattr(error, "strerror", None) or repr(error)
+            if type(error) is http.client.BadStatusLine:
+                reason = "the response is not HTTP/1"
             raise Failure(
                 f"Cannot read Envoy's admin API at {where}: {reason}. Check that Envoy is running, and that "
                 "-envoy-admin-endpoint is the -admin-bind of `connect envoy`."
@@ -90,6 +92,16 @@ class EnvoyConfig:
         self.routes = _by_name(sections.get("dynamic_route_configs", ()), "route_config")
         clusters = (*sections.get("static_clusters", ()), *sections.get("dynamic_active_clusters", ()))
         self.clusters = _by_name(clusters, "cluster")
+        self._secrets = sections.get("dynamic_active_secrets", ())
+
+    def uses_tls(self) -> bool:
+        """Return whether a listener or cluster has TLS. A mesh gateway that only passes connections has none."""
+        chains = [chain for each in self.listeners for chain in _forwarding_chains(each)]
+        return any("transport_socket" in each for each in (*chains, *self.clusters.values()))
+
+    def inline_certificates(self) -> set[str]:
+        """Return the PEM text of the certificates that Envoy presents on new connections, except those in files."""
+        return set(_certificate_chains([self.listeners, self.clusters, self._secrets]))
 
     def upstream_ids(self) -> list[str]:
         """Return the IDs of the explicit upstreams, or the services that a gateway leads to."""
@@ -141,6 +153,16 @@ class EnvoyConfig:
 
 def _by_name(rows: Sequence[Json], key: str) -> dict[str, Json]:
     return {row[key].get("name", ""): row[key] for row in rows if key in row}
+
+
+def _certificate_chains(value: object) -> Iterator[str]:
+    if isinstance(value, dict):
+        if text := value.get("certificate_chain", {}).get("inline_string"):
+            yield text
+        value = list(value.values())
+    if isinstance(value, list):
+        for each in value:
+            yield from _certificate_chains(each)
 
 
 def _forwarding_chains(listener: Json) -> list[Json]:

@@ -26,12 +26,17 @@ class Result:
     action: str = ""
 
 
-def certificates(listed: Json, now: datetime) -> Iterator[Result]:
+def certificates(listed: Json, config: EnvoyConfig, now: datetime) -> Iterator[Result]:
     """Check the response of `/certs`."""
     contexts = listed.get("certificates") or ()
     if not contexts:
-        yield Result("No certificates found", ASK_AGENT)
+        if config.listeners and not config.uses_tls():
+            yield Result("This proxy needs no certificates")
+        else:
+            yield Result("No certificates found", ASK_AGENT)
         return
+    serials = _serials(config)
+    contexts = [each for each in contexts if not _is_replaced(each, serials)] or contexts
     problems = []
     for key, what in (("ca_cert", "CA certificate"), ("cert_chain", "Certificate chain")):
         for each in (one for context in contexts for one in context.get(key, ())):
@@ -43,6 +48,22 @@ def certificates(listed: Json, now: datetime) -> Iterator[Result]:
         yield Result(problem, "Check this machine's clock, and that the agent is running and reaches a leader")
     if not problems:
         yield Result("Certificates are valid")
+
+
+def _serials(config: EnvoyConfig) -> set[int]:
+    """Return the serial numbers of the inline certificates in use, or none if one of them cannot be read."""
+    from pyconsul_agent.env.issuing import load_certificate
+
+    try:
+        return {load_certificate(text).serial_number for text in config.inline_certificates()}
+    except ValueError:
+        return set()
+
+
+def _is_replaced(context: Json, serials: set[int]) -> bool:
+    """Return whether only a draining listener has this certificate. Envoy lists it for up to ten more minutes."""
+    inline = [each for each in context.get("cert_chain", ()) if each.get("path") == "<inline>"]
+    return bool(serials) and any(int(each["serial_number"], 16) not in serials for each in inline)
 
 
 def statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
@@ -144,7 +165,7 @@ def run_proxy(context: Context, arguments: Sequence[str]) -> int:
     else:
         paths = [path for path in config.transparent_paths() if address in path.addresses]
     results = [
-        *certificates(admin.get("/certs"), datetime.now(UTC)),
+        *certificates(admin.get("/certs"), config, datetime.now(UTC)),
         *statistics(admin.get(STATS), config),
         *upstream(identifier or address, paths, config, admin.get("/clusters?format=json")),
     ]

@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from pyconsul_agent.env.issuing import load_certificate
+from tests.support.api_gateway import certificate
 from tests.unit.cli.golden_support import CLOSED, server
 from tests.unit.cli.later_support import consul
 
@@ -165,3 +167,24 @@ def test_a_connection_counts_only_once_the_agent_has_sent_something(updates, wor
         {"name": "cluster_manager.cds.update_success", "value": updates},
     ]
     assert words in troubleshoot("proxy", "-upstream-ip=240.0.0.1", responses={**ADMIN, "/stats": {"stats": stats}})[1]
+
+
+def test_only_the_certificates_of_the_current_configuration_are_checked():
+    text = certificate("shop")["Certificate"]
+    serial = load_certificate(text).serial_number
+    socket = {"typed_config": {"tls_certificates": [{"certificate_chain": {"inline_string": text}}]}}
+    secured = gateway_with([listener("db", {**chain(cluster="db"), "transport_socket": socket})], ["db"])
+
+    def first_line(responses, *ends):
+        rows = [
+            {"path": "<inline>", "serial_number": f"{number:x}", "expiration_time": f"{year}-01-01T00:00Z"}
+            for number, year in ends
+        ]
+        listed = {"certificates": [{"cert_chain": [row]} for row in rows]}
+        output = troubleshoot("proxy", "-upstream-envoy-id=db", responses={**responses, "/certs": listed})[1]
+        return output.splitlines()[1]
+
+    assert first_line(secured, (serial, 2999), (7, 2020)) == " ✓ Certificates are valid"
+    assert "expired" in first_line(secured, (serial, 2020), (7, 2999))
+    assert first_line(secured) == first_line(gateway_with([], [])) == " ! No certificates found"
+    assert first_line(GATEWAYS["mesh"]) == " ✓ This proxy needs no certificates"
