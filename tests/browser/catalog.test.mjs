@@ -288,7 +288,7 @@ browse("the connection: lost, and back", async (page, context) => {
   await open(page, "overview");
   await page.locator(".fleet a").first().waitFor();
   await context.setOffline(true);
-  await page.getByText("No answer from the agent since").waitFor();
+  await page.getByText("No response from the agent since").waitFor();
   assert.ok(await page.locator(".fleet a").count(), "what was there stays");
   await context.setOffline(false);
   await page.getByText("Live", { exact: true }).waitFor();

@@ -184,7 +184,7 @@ guarded("a deleted config entry is restored from its page, unless another is the
   await page.locator(".diff").waitFor();
   await manage("config", "PUT", { ...entry, ConnectTimeout: "9s" });
   await press(page, "Restore it");
-  await page.getByText("Somebody changed it just now").waitFor();
+  await page.getByText("It was just changed by another client").waitFor();
   await press(lineOf(page, "deleted"), "Undo");
   await page.getByText("It has changed since.").waitFor();
   await press(page, "Restore it");
@@ -198,7 +198,7 @@ guarded(
     await manage("kv/trial/seen", "PUT", "1");
     await open(page, "history");
     await lineOf(page, "trial/seen: created by a token").waitFor();
-    await page.getByText("Which token wrote is hidden: it needs acl:read.").waitFor();
+    await page.getByText("The token that made a change is hidden: it needs acl:read.").waitFor();
   },
   (await writer("onlooker", 'key_prefix "trial/" { policy = "read" }')).SecretID,
 );

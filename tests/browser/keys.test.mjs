@@ -13,7 +13,7 @@ browse("create a key, never over another, edit JSON, delete", async (page) => {
   assert.equal(await ask("/v1/kv/trial/a.json?raw"), '{"a": 1}');
   const value = page.getByLabel("Value of trial/a.json");
   await value.fill('{"a": }');
-  await page.getByText("Not JSON").waitFor();
+  await page.getByText("Not valid JSON").waitFor();
   await page.keyboard.press("Control+s");
   await page.getByRole("button", { name: "Store invalid JSON" }).waitFor();
   await page.keyboard.press("Enter");
@@ -58,10 +58,10 @@ browse("somebody else's change is shown, not overwritten", async (page) => {
   const value = page.getByLabel("Value of trial/both");
   await value.fill("mine");
   await ask("/v1/kv/trial/both", "PUT", "theirs");
-  await page.getByText("Somebody changed this key while you were writing.").waitFor();
+  await page.getByText("This key was changed while you were editing.").waitFor();
   assert.equal(await value.inputValue(), "mine");
   assert.ok(await page.getByRole("button", { name: "Save" }).isDisabled());
-  await page.getByRole("button", { name: "Go on with mine" }).click();
+  await page.getByRole("button", { name: "Keep my version" }).click();
   await save(page);
   await page.getByText("trial/both is stored").waitFor();
   assert.equal(await ask("/v1/kv/trial/both?raw"), "mine");

@@ -124,7 +124,7 @@ browse("the overview is not calm on an old answer", async (page) => {
   const answers = await calm(page);
   await heading(page, "The only service is healthy");
   answers["health-summary"] = { status: 500, body: "rpc error: timeout" };
-  await heading(page, "The present health is not known");
+  await heading(page, "The current health is not known");
 });
 
 browse("without a leader the overview promises no tolerance, and its reason fits a phone", async (page) => {

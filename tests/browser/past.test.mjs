@@ -75,7 +75,7 @@ browse("a rollback overwrites no change that it has not shown, and brings a dele
   await page.getByRole("button", { name: "Compare and roll back" }).click();
   await ask("/v1/kv/trial/raced", "PUT", "three");
   await page.getByRole("button", { name: "Roll back", exact: true }).click();
-  await page.getByText("Somebody changed it just now, so it was not rolled back.").waitFor();
+  await page.getByText("It was just changed by another client, so it was not rolled back.").waitFor();
   await ask("/v1/kv/trial/raced", "DELETE");
   await page.getByText("There is no such key").waitFor();
   await page.locator(".versions li", { hasText: "deleted" }).waitFor();
@@ -221,7 +221,7 @@ browse("a node without an agent shows what its checks expect, and that nobody ru
     Check: { Name: "Up", Status: "critical", Output, Definition },
   });
   await open(page, "nodes/outside/health-checks");
-  await page.getByText("Nobody runs this check: ").waitFor();
+  await page.getByText("No agent runs this check: ").waitFor();
   await page.getByText("expects status 200 or 401, ok = true").waitFor();
   await page.locator(".check b.problem", { hasText: "got 503" }).waitFor();
   await deregister("outside");
@@ -233,7 +233,7 @@ browse("an external check tells who ran it last, and passes only while somebody 
   await open(page, "services/far/instances");
   await page.getByText("The health of 1 instance is not known").waitFor();
   await page.locator("summary").getByText("unknown").waitFor();
-  await page.locator(".check", { hasText: "Nobody runs this check" }).getByText("unknown").waitFor();
+  await page.locator(".check", { hasText: "No agent runs this check" }).getByText("unknown").waitFor();
   const [run] = await ask("/v1/health/external?node=afar");
   const LastRun = new Date().toISOString();
   let answer = { json: [{ ...run, State: "running", Agent: "server2", LastRun, LastRunBy: "server2" }] };
@@ -243,7 +243,7 @@ browse("an external check tells who ran it last, and passes only while somebody 
   await page.locator(".check").getByText("passing").waitFor();
   answer = { status: 501, body: "the servers do not tell" };
   await open(page, "services/far/instances");
-  await page.getByText("Who runs it is not known: the servers do not tell.").waitFor();
+  await page.getByText("The agent that runs it is not known: the servers do not tell.").waitFor();
   await deregister("afar");
 });
 

@@ -100,7 +100,7 @@ function firstDatacenter() {
 
 onConnection(() => {
   frame?.redraw();
-  if (!connection.isLost) notice("The agent answers again.");
+  if (!connection.isLost) notice("The agent is responding again.");
 });
 onRights(() => page?.redraw());
 onActors(() => page?.redraw());

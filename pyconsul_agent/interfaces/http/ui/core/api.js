@@ -97,14 +97,14 @@ function parsed(text) {
   try {
     return JSON.parse(text);
   } catch {
-    throw new Refusal("lost", "The agent's answer is incomplete.");
+    throw new Refusal("lost", "The agent's response is incomplete.");
   }
 }
 
 /** What to say of a refusal that has no text. @param {number} status @param {string} path */
 function unexplained(status, path) {
   if (status === 400 && /(?! )[\p{C}\p{Z}]/u.test(decodeURIComponent(path)))
-    return "This name has an unprintable character. The agent takes it only with disable_http_unprintable_char_filter.";
+    return "This name has an unprintable character. The agent accepts it only with disable_http_unprintable_char_filter.";
   return `The agent answered ${status}.`;
 }
 
@@ -140,7 +140,7 @@ async function send(path, method, body, signal) {
     return { answer, text: await answer.text() };
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw new Refusal("lost", "The agent does not answer.");
+    throw new Refusal("lost", "The agent is not responding.");
   }
 }
 

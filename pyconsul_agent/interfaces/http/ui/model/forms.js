@@ -97,7 +97,7 @@ export const CONFIG_FIELDS = {
       label: "Routes",
       kind: "list",
       one: "route",
-      hint: "The first that matches is taken.",
+      hint: "The first match is used.",
       fields: [
         { path: "Match.HTTP.PathPrefix", label: "Path prefix", placeholder: "/admin" },
         { path: "Match.HTTP.Methods", label: "Methods", kind: "words", placeholder: "Any" },
@@ -192,7 +192,7 @@ export const CONFIG_FIELDS = {
 
 /** @type {Field[]} */
 export const QUERY_FIELDS = [
-  { path: "Name", label: "Name", hint: "DNS answers it as <name>.query.consul." },
+  { path: "Name", label: "Name", hint: "DNS serves it as <name>.query.consul." },
   { path: "Service.Service", label: "Service", kind: "service", required: true },
   { path: "Service.Tags", label: "Tags", kind: "words", placeholder: "primary, !old" },
   { path: "Service.OnlyPassing", label: "Only passing instances", kind: "tick" },
@@ -283,7 +283,7 @@ export const IDENTITY_FIELDS = [
     label: "Service identities",
     kind: "list",
     one: "service identity",
-    hint: "The rights that a service and its proxy need.",
+    hint: "The permissions that a service and its proxy need.",
     fields: [
       { path: "ServiceName", label: "Service", kind: "service", required: true },
       { path: "Datacenters", label: "Datacenters", kind: "words", placeholder: "All" },
@@ -294,7 +294,7 @@ export const IDENTITY_FIELDS = [
     label: "Node identities",
     kind: "list",
     one: "node identity",
-    hint: "The rights that an agent needs for its node.",
+    hint: "The permissions that an agent needs for its node.",
     fields: [
       { path: "NodeName", label: "Node", required: true },
       { path: "Datacenter", label: "Datacenter", required: true },

@@ -213,7 +213,7 @@ export function watchChanges(page, path, moves) {
 export function whyUnknown({ data, error }) {
   if (data || !error) return "";
   if (error.trouble === "denied") return "Your token may not read the journal of changes.";
-  return sentence(error.trouble === "absent" ? error.message : `The journal does not answer: ${error.message}`);
+  return sentence(error.trouble === "absent" ? error.message : `The journal is not responding: ${error.message}`);
 }
 
 /** @param {{ Node?: string, CheckID?: string }} check */

@@ -21,7 +21,7 @@ export function headline({ fleet, causes, findings, isLoading, isOld, hasGaps })
     troubledNodes && count(troubledNodes, "node"),
   ]);
   if (urgent) return `${subjects} ${urgent === 1 ? "needs" : "need"} attention`;
-  if (isOld) return "The present health is not known";
+  if (isOld) return "The current health is not known";
   const others = beyondChecks(causes);
   if (others) return others;
   if (isLoading) return "Overview";
@@ -40,7 +40,7 @@ export function summary(seen) {
   const healthy = services.reduce((sum, service) => sum + service.tally.passing, 0);
   const nodes = new Set(services.flatMap((service) => service.nodes)).size;
   const counted = `${number(healthy)} of ${count(instances, "instance")} healthy, in ${count(services.length, "service")} on ${count(nodes, "node")}`;
-  if (seen.isOld) return `At the last answer: ${counted}`;
+  if (seen.isOld) return `At the last response: ${counted}`;
   const others = beyondChecks(seen.causes);
   return others && others !== headline(seen) ? `${counted}. ${others}.` : counted;
 }

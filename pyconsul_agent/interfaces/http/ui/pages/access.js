@@ -26,7 +26,7 @@ const LISTS = {
   tokens: {
     title: "Tokens",
     one: "token",
-    about: "Whoever has a token's secret has its rights.",
+    about: "Anyone with a token's secret has its permissions.",
     columns: ["Token", "Grants", "Accessor ID"],
     cells: (/** @type {Token} */ token) => [
       h(
@@ -68,7 +68,7 @@ const LISTS = {
   "auth-methods": {
     title: "Auth methods",
     one: "auth method",
-    about: "Logins with credentials from elsewhere, each for a token of its own.",
+    about: "Exchange external credentials for tokens.",
     columns: ["Auth method", "For", "Type"],
     cells: (/** @type {{ Name: string, DisplayName?: string, Description?: string, Type: string }} */ method) => [
       h("a", { class: "main", href: to("acls", "auth-methods", method.Name) }, method.DisplayName || method.Name),
@@ -110,7 +110,7 @@ export function accessPage(page) {
     source.error?.trouble === "off"
       ? empty(
           "Access control is off",
-          "Everybody who reaches an agent may do everything. To change that, set acl.enabled in every agent's configuration, servers first.",
+          "Anyone who can reach an agent has full access. To change that, set acl.enabled in every agent's configuration, servers first.",
         )
       : whenThere(source, () => {
           const shown = index(source.data).filter(matcher(search));
@@ -126,7 +126,7 @@ export function accessPage(page) {
             ),
             shown.length
               ? rows.show(shown)
-              : empty(`No ${one} is like that`, search ? `Nothing matches “${search}”.` : "There is none yet."),
+              : empty(`No ${one} matches`, search ? `Nothing matches “${search}”.` : "There is none yet."),
           ];
         }),
   ];

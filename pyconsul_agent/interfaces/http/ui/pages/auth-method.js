@@ -123,7 +123,7 @@ function rulesView(method, all, opened, redraw) {
     "section",
     { class: "below", key: "rules", "aria-labelledby": "rules" },
     h("h2", { id: "rules" }, "Binding rules"),
-    h("p", { class: "soft" }, "A login gets what every rule that fits it grants. Without one it is refused."),
+    h("p", { class: "soft" }, "A login gets the permissions of every matching rule. Without a match, it is refused."),
     h(
       "ul",
       { class: "lines" },

@@ -64,7 +64,7 @@ function newEntry(page) {
       draft,
       redraw: page.redraw,
       action: "Store it",
-      refusal: "There is an entry of this kind and name already.",
+      refusal: "An entry of this kind and name already exists.",
       save: async (/** @type {ConfigEntry} */ entry) => {
         const isStored = await put("/v1/config?cas=0", entry);
         if (isStored) go(to("config", entry.Kind, entry.Name));
@@ -131,7 +131,7 @@ function knownEntry(page, kind, name) {
 async function forget(kind, name) {
   const isSure = await confirmed({
     title: `Delete ${name}?`,
-    text: h("p", null, `The ${kind} of ${name} go back to what the mesh does without them.`),
+    text: h("p", null, `The ${kind} of ${name} revert to the mesh's defaults.`),
     action: "Delete the entry",
   });
   if (isSure && (await attempt(() => remove(url`/v1/config/${kind}/${name}`), `${name} is deleted`))) {

@@ -13,11 +13,11 @@ export const CONFIG = "/v1/config/";
 
 /** What each kind is for, since their names do not tell. @type {Record<string, string>} */
 export const KINDS = {
-  "proxy-defaults": "What every proxy begins with",
+  "proxy-defaults": "Defaults for every proxy",
   "service-defaults": "Protocol and mesh settings of a service",
-  "service-resolver": "Which instances of a service are meant: subsets, redirects, failover",
+  "service-resolver": "Which instances receive traffic: subsets, redirects, failover",
   "service-splitter": "Shares of traffic, for gradual releases",
-  "service-router": "Ways by path, header or method",
+  "service-router": "Routing by path, header or method",
   "service-intentions": "Who may connect to a service",
   "ingress-gateway": "What is reachable from outside the mesh",
   "terminating-gateway": "Services outside that the mesh may reach",

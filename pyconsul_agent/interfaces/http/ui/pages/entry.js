@@ -60,7 +60,7 @@ export function entryPanel(page, key) {
       source.error?.trouble === "missing"
         ? empty(
             "There is no such key",
-            "It was deleted, or never there.",
+            "It was deleted, or never existed.",
             may("key", key) &&
               h("a", { class: "button", href: toKey(key.slice(0, key.lastIndexOf("/") + 1), "create") }, "New key"),
           )
@@ -208,7 +208,7 @@ function conflictView(entry, theirs, page) {
   return h(
     "div",
     { class: "conflict", role: "alert", key: "conflict" },
-    h("p", null, h("b", null, "Somebody changed this key while you were writing."), " From their value to yours:"),
+    h("p", null, h("b", null, "This key was changed while you were editing."), " From their value to yours:"),
     diffView(theirs, drafts.get(entry.Key)?.text ?? ""),
     h(
       "div",
@@ -222,7 +222,7 @@ function conflictView(entry, theirs, page) {
             drafts.set(entry.Key, { text: "", ...drafts.get(entry.Key), index: entry.ModifyIndex }),
           ),
         },
-        "Go on with mine",
+        "Keep my version",
       ),
     ),
   );
@@ -292,7 +292,7 @@ async function forget(entry, isKept) {
       "p",
       null,
       entry.Session
-        ? "Somebody holds a lock on it. Whoever waits for the lock may take it at once."
+        ? "A session holds a lock on it. A waiting client may take the lock at once."
         : isKept
           ? "Its value stays among its versions for as long as the journal keeps it."
           : UNLESS_KEPT,
@@ -302,7 +302,7 @@ async function forget(entry, isKept) {
   if (!isSure) return;
   try {
     const isGone = await remove(`${keyUrl(entry.Key)}?cas=${entry.ModifyIndex}`);
-    notice(isGone ? `${entry.Key} is deleted` : "Somebody changed it just now, so it was not deleted.", {
+    notice(isGone ? `${entry.Key} is deleted` : "It was just changed by another client, so it was not deleted.", {
       isBad: !isGone,
     });
     if (isGone) go(toKey(entry.Key.slice(0, entry.Key.lastIndexOf("/") + 1)));

@@ -62,7 +62,7 @@ export function historyPage(page) {
         up: filters.at ? { href: toHistory({ ...filters, at: "" }), label: "History" } : undefined,
         about: filters.at
           ? "What changed in the five minutes before and after."
-          : "Who changed what, and when. A time leads to everything around it.",
+          : "Who changed what, and when. Select a time to see the changes around it.",
       }),
       filtersView(filters, new Set(actors)),
       resultView(filters, sources),
@@ -175,7 +175,7 @@ function timeInput(instant, onChange) {
 /** @param {Filters} filters @param {Live[]} sources the earlier first */
 function resultView(filters, sources) {
   const unknown = sources.map(whyUnknown).find(Boolean);
-  if (unknown) return empty("The past is not known", unknown);
+  if (unknown) return empty("The history is not available", unknown);
   const answers = sources.map(rowsOf).filter((answer) => answer !== null);
   if (answers.length < sources.length) return loading();
   const [earlier, later] = answers;
@@ -187,10 +187,7 @@ function resultView(filters, sources) {
     filters.before && link("Back to the latest", {}),
     later?.isCut && link("Later changes", { at: instantOf(rows[rows.length - 1].Time) }),
     commitsView(rows, { marked: Date.parse(filters.at), cut }) ||
-      empty(
-        "No change is like that",
-        access.isClosed ? "The journal has none that you may see." : "The journal has none.",
-      ),
+      empty("No change matches", access.isClosed ? "The journal has none that you may see." : "The journal has none."),
     cut && link("Earlier changes", { at: "", before: String(cut) }),
   ];
 }
@@ -207,7 +204,7 @@ function notesView(sources, actors) {
       "The journal reaches back to ",
       timeView(Date.parse(data.Since.Time)),
       ".",
-      actors.includes("hidden") && " Which token wrote is hidden: it needs acl:read.",
+      actors.includes("hidden") && " The token that made a change is hidden: it needs acl:read.",
       actors.includes("unknown") && " Who made a change is known only with ACLs, and only if the leader recorded it.",
       sources.some((source) => source.data?.Unattributed) &&
         " Changes whose actor is not known are left out, and may be theirs too.",

@@ -33,7 +33,7 @@ export function intentionsPage(page) {
   );
   const rows = new Rows({
     name: "rows-intentions",
-    label: "Intentions, those that win first",
+    label: "Intentions, highest precedence first",
     row: (/** @type {{ intention: Intention }} */ item) => intentionRow(item.intention),
     columns: [
       { name: "name", label: "Intention" },
@@ -80,7 +80,7 @@ export function intentionsPage(page) {
   return () => [
     pageHead({
       title: "Intentions",
-      about: "Which service may open connections to which. The most precise rule wins.",
+      about: "Which service may open connections to which. The most specific rule wins.",
       actions: [
         h("a", { class: "button", href: toHistory({ kind: "config", type: "service-intentions" }) }, "Changes"),
         mayAny("intention") && h("a", { class: "button", href: to("intentions", "create") }, "New intention"),
@@ -90,7 +90,7 @@ export function intentionsPage(page) {
     whenThere(intentions, () => {
       const shown = index(intentions.data).filter(matcher(state.search));
       return !intentions.data.length
-        ? emptyList("No intentions yet", "Until there is one, the agents' default decides about every connection.")
+        ? emptyList("No intentions yet", "Until there is one, the agents' default applies to every connection.")
         : [
             h(
               "div",
@@ -102,7 +102,7 @@ export function intentionsPage(page) {
               }),
               questionView(state, test, names()),
             ),
-            shown.length ? rows.show(shown) : empty("No intention is like that", `Nothing matches “${state.search}”.`),
+            shown.length ? rows.show(shown) : empty("No intention matches", `Nothing matches “${state.search}”.`),
           ];
     }),
   ];
@@ -177,7 +177,7 @@ function intentionRow(intention) {
 async function askAndForget(intention) {
   const isSure = await confirmed({
     title: "Delete this intention?",
-    text: h("p", null, intentionLine(intention), ". A less precise rule decides from then on, or the default."),
+    text: h("p", null, intentionLine(intention), ". A less specific rule or the default then applies."),
     action: "Delete it",
   });
   if (isSure && (await attempt(() => forget(intention), "The intention is deleted"))) refresh(INTENTIONS);

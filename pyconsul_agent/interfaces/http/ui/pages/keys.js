@@ -128,7 +128,7 @@ export function keysPage(page) {
                         state.search && h("p", { class: "soft found", role: "status" }, count(lines.length, "key")),
                         rows.show(lines),
                       ]
-                    : empty("No key is like that", `Nothing has “${state.search}” in its name.`),
+                    : empty("No key matches", `Nothing has “${state.search}” in its name.`),
               ),
           state.search && deletedView((deletions ??= watchChanges(page, DELETIONS, root)), state.search, lines),
         ),

@@ -42,7 +42,7 @@ export function watchLastHour(page) {
 /** @param {import("../core/api.js").Refusal} error */
 function withoutLeader({ trouble, message }) {
   if (trouble === "denied") return "The leader's figures need operator:read.";
-  if (trouble === "absent") return "The leader keeps no figures: it is a server of Consul, or of an earlier release.";
+  if (trouble === "absent") return "The leader keeps no figures: it runs Consul or an older pyconsul.";
   return `The leader's figures are not known: ${message}`;
 }
 

@@ -29,7 +29,7 @@ const UNKNOWN = "unknown";
 /** @type {Record<string, string>} */
 const STAGES = {
   shut: "shutting the machine out",
-  spread: "handing out the new secrets",
+  spread: "distributing the new secrets",
   switch: "switching to the new secrets",
   drop: "dropping the old secrets",
 };

@@ -204,7 +204,7 @@ async function forget(name, owner, services) {
     text: h(
       "p",
       null,
-      `The node leaves the catalog, with ${count(services, "service")} and all checks. If its agent still runs, it comes back by itself.`,
+      `The node leaves the catalog, with ${count(services, "service")} and all checks. If its agent is still running, it returns automatically.`,
     ),
     action: "Remove the node",
     typed: services > 0 ? name : "",

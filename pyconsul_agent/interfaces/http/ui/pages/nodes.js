@@ -103,7 +103,7 @@ export function nodesPage(page) {
           : !all.length
             ? emptyList("No nodes yet", "A node appears here as soon as its agent joins.", !fleet.seesAllNodes)
             : empty(
-                "No node is like that",
+                "No node matches",
                 wanted.search ? `Nothing matches “${wanted.search}”.` : "None of those that you see needs attention.",
               ),
       ];

@@ -55,7 +55,7 @@ export function overviewPage(page) {
       isOld: Boolean(source.data && (source.error || leaderless)),
       hasGaps: Boolean(unknown || unreachable.unknown),
     };
-    const past = journal.unknown && `Since when, and what flaps or was removed, is not known. ${journal.unknown}`;
+    const past = journal.unknown && `Start times, flapping and removals are not known. ${journal.unknown}`;
     return [
       pageHead({
         title: leaderless
@@ -95,7 +95,7 @@ function gapView(text) {
 
 /** @param {Seen} seen */
 function calmView({ fleet, findings, isLoading, isOld, hasGaps }) {
-  if (isOld) return h("p", { class: "calm" }, "No check failed at the last answer.");
+  if (isOld) return h("p", { class: "calm" }, "No check failed at the last response.");
   if (isLoading) return null;
   if (!fleet.seesAll) return h("p", { class: "calm" }, "Nothing among what you may see.");
   return h("p", { class: "calm" }, findings.length || hasGaps ? "No check fails." : "Nothing. Every check passes.");

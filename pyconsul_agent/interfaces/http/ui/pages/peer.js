@@ -62,7 +62,7 @@ export function peerPage(page) {
 }
 
 function noSuchPeering() {
-  return empty("No such peering", "It was deleted, or has not been made yet.");
+  return empty("No such peering", "It was deleted, or has not been created yet.");
 }
 
 /** @param {string} peer */

@@ -21,12 +21,12 @@ export function queriesPage(page) {
     pageHead({
       title: "Prepared queries",
       about:
-        "DNS names that are each answered by a rule: only healthy instances, the nearest ones, or another datacenter when all else fails.",
+        "DNS names that each resolve by a rule: only healthy instances, the nearest ones, or another datacenter when all else fails.",
       actions: mayAny("query") && h("a", { class: "button", href: to("queries", "create") }, "New query"),
     }),
     whenThere(queries, () =>
       !queries.data.length
-        ? emptyList("No prepared queries yet", "Plain service names do without them.")
+        ? emptyList("No prepared queries yet", "Plain service names work without them.")
         : h(
             "ul",
             { class: "lines queries", key: "queries" },

@@ -124,7 +124,7 @@ function nothing(all, search, seesAll) {
       !seesAll,
     );
   return empty(
-    "No service is like that",
+    "No service matches",
     search
       ? `Nothing has “${search}” in its name, its tags or its nodes.`
       : "None of those that you see needs attention.",

@@ -8,7 +8,7 @@ export function unknownPage(page) {
   return () => [
     pageHead({
       title: "There is no such page",
-      about: "The address may be mistyped, or name a thing that this agent does not have.",
+      about: "The address may be mistyped, or refer to something that this agent does not have.",
     }),
     h("p", null, h("a", { href: to("overview") }, "Go to the overview")),
   ];

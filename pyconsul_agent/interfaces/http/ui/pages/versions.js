@@ -20,7 +20,7 @@ import { notice } from "../parts/notice.js";
 
 const VERSIONS_MAX = 20;
 /** Of a deletion. Only the servers know their prefixes. */
-export const UNLESS_KEPT = "This can be taken back only if the servers keep its values (see pyconsul kv keep).";
+export const UNLESS_KEPT = "This can be undone only if the servers keep its values (see pyconsul kv keep).";
 
 /**
  * @param {import("../core/page.js").Page} page
@@ -127,7 +127,7 @@ async function rollBack({ Key = "", Value = null, Flags = 0, Index }, entry) {
             `A binary value cannot be compared: ${bytes(present.bytes.length)} become ${bytes(earlier.bytes.length)}.`,
           )
         : diffView(before, after),
-      entry?.Session && h("p", { class: "problem" }, "A session holds a lock on this key. Its holder is not told."),
+      entry?.Session && h("p", { class: "problem" }, "A session holds a lock on this key. Its holder is not notified."),
       entry && entry.Flags !== Flags && h("p", null, `Its flags change from ${entry.Flags} to ${Flags}.`),
     ],
     action: may("key", Key) ? "Roll back" : "",
@@ -135,7 +135,7 @@ async function rollBack({ Key = "", Value = null, Flags = 0, Index }, entry) {
   });
   if (!isSure) return;
   const isStored = await put(`${keyUrl(Key)}?cas=${entry?.ModifyIndex ?? 0}&flags=${Flags}`, earlier.bytes);
-  notice(isStored ? `${Key} is rolled back` : "Somebody changed it just now, so it was not rolled back.", {
+  notice(isStored ? `${Key} is rolled back` : "It was just changed by another client, so it was not rolled back.", {
     isBad: !isStored,
   });
 }
@@ -148,13 +148,13 @@ async function forgetValues(key, isThere) {
       h(
         "p",
         null,
-        "Every server erases them from its journal, so the key cannot be rolled back. When and by whom it was changed stays.",
+        "Every server erases them from its journal, so the key cannot be rolled back. The time and author of each change are kept.",
       ),
       isThere &&
         h(
           "p",
           null,
-          "The present value stays, and is kept again when it is replaced. To be rid of it, change or delete the key first.",
+          "The current value stays, and enters the journal when it is replaced. To erase it, change or delete the key first.",
         ),
       h("p", null, "The raft log, snapshots and backups may still hold them: replace a secret that has leaked."),
     ],

@@ -42,7 +42,7 @@ export function accessForm({ kind, id, name, thing, page, state, fields, isFixed
         null,
         kind === "token"
           ? "Programs that use it are refused at once."
-          : "Tokens that have it lose these rights at once.",
+          : "Tokens that have it lose these permissions at once.",
       ),
       action: `Delete the ${kind}`,
     });

@@ -115,7 +115,7 @@ async function forget(instance, owner) {
       h(
         "p",
         null,
-        `${Node.Node} offers ${Service.Service} no longer: clients stop finding it. The process itself goes on running.`,
+        `${Node.Node} will no longer offer ${Service.Service}: clients stop finding it. The process itself keeps running.`,
       ),
       hasAgent(owner) && h("p", null, `If the agent on ${Node.Node} is not running, only the catalog is changed.`),
     ],

@@ -51,12 +51,14 @@ export class Runs {
   checkView(check) {
     const { error } = this.#asked;
     if (error)
-      return targetOf(check) && h("p", { class: "soft" }, sentence(`Who runs it is not known: ${error.message}`));
+      return (
+        targetOf(check) && h("p", { class: "soft" }, sentence(`The agent that runs it is not known: ${error.message}`))
+      );
     const run = this.#of(check);
     if (!run) return null;
     const last = run.LastRun && ["Last run at ", timeView(Date.parse(run.LastRun)), ` by ${run.LastRunBy}.`];
     if (run.State === "unattended")
-      return h("p", null, h("b", { class: "problem" }, sentence(`Nobody runs this check: ${run.Reason}`)), " ", last);
+      return h("p", null, h("b", { class: "problem" }, sentence(`No agent runs this check: ${run.Reason}`)), " ", last);
     const present =
       run.State === "unknown"
         ? `${run.Agent} has reported no run of it. `

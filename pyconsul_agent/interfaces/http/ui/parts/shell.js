@@ -83,7 +83,7 @@ export function shell({ datacenters, troubled, self, isLed }) {
       "p",
       { class: connection.isLost ? "line lost" : "line", role: "status" },
       connection.isLost
-        ? `No answer from the agent since ${connection.since.toLocaleTimeString()}. What you see is from then; trying again.`
+        ? `No response from the agent since ${connection.since.toLocaleTimeString()}. Showing the last known data; retrying.`
         : isLed
           ? [
               h("span", null, "Live"),

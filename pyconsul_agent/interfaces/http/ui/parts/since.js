@@ -34,5 +34,5 @@ export function flappingTag() {
 
 /** @param {import("../model/journal.js").Journal} journal */
 export function unknownTimes({ unknown }) {
-  return unknown && h("p", { class: "soft unknown", key: "unknown" }, `Since when is not known. ${unknown}`);
+  return unknown && h("p", { class: "soft unknown", key: "unknown" }, `The start time is not known. ${unknown}`);
 }

@@ -70,9 +70,9 @@ export function hiddenNote(what) {
  * @type {Partial<Record<import("../core/api.js").Trouble, string>>}
  */
 const TEXTS = {
-  missing: "It was removed, or it never was there. Should it come back, it appears here.",
+  missing: "It was removed, or never existed. If it returns, it appears here.",
   leaderless: "Nothing can be read or changed until the servers agree on one.",
-  lost: "It may be stopped or unreachable. This page tries again by itself.",
+  lost: "It may be stopped or unreachable. This page retries automatically.",
 };
 
 /** @param {Live} source */
@@ -81,7 +81,7 @@ export function trouble(source) {
   if (!error) return null;
   if (error.trouble === "denied") return denied(error.message);
   const title = {
-    lost: "The agent does not answer",
+    lost: "The agent is not responding",
     leaderless: "The cluster has no leader",
     missing: "Not found",
     off: "Access control is off",
@@ -105,7 +105,7 @@ export function denied(reason) {
     "div",
     { class: "empty", key: "denied", role: "alert" },
     h("h2", null, reason.includes("not found") ? "This token is not known any more" : "Your token may not see this"),
-    h("p", null, "Log in with a token that has the right, or ask whoever looks after access in your cluster."),
+    h("p", null, "Log in with a token that has the permission, or ask your cluster's administrator."),
     h("button", { type: "button", class: "primary", onclick: () => login() }, "Log in with a token"),
   );
 }

@@ -51,7 +51,7 @@ function planView({ Reason, Steps, Locked, Missing }) {
       "p",
       null,
       Steps.length
-        ? `${listed(amounts)}. All that has changed under the prefix since then is taken back.`
+        ? `${listed(amounts)}. All that has changed under the prefix since then is reverted.`
         : "No key would change.",
     ),
     Locked.length > 0 && h("p", null, "Keys that a session holds stay as they are."),
@@ -95,7 +95,7 @@ export async function undoEntry({ Type = "", Name = "", Index, Action, at }) {
     text: [
       present &&
         present.ModifyIndex !== Index &&
-        h("p", null, "It has changed since. The later changes are taken back too."),
+        h("p", null, "It has changed since. The later changes are reverted too."),
       !earlier && h("p", null, "There was no such entry then."),
       diffView(before, after),
     ],
@@ -105,9 +105,12 @@ export async function undoEntry({ Type = "", Name = "", Index, Action, at }) {
   if (!isSure) return;
   const cas = `?cas=${present?.ModifyIndex ?? 0}`;
   const isDone = await (earlier ? put(`/v1/config${cas}`, bodyOf(earlier)) : remove(address + cas));
-  notice(isDone ? `Restored: the ${Type} of ${Name}` : "Somebody changed it just now, so it was not restored.", {
-    isBad: !isDone,
-  });
+  notice(
+    isDone ? `Restored: the ${Type} of ${Name}` : "It was just changed by another client, so it was not restored.",
+    {
+      isBad: !isDone,
+    },
+  );
   for (const start of [CHANGES, address]) refresh(start);
 }
 
