@@ -293,7 +293,7 @@ class RestoredWhileCommitting(RaftError):
 class CannotBeSpared(RaftError):
     """A server is not removed: those that answer and would remain are no quorum. Nothing was done."""
 
-    def __init__(self, text: str = "the servers that would remain are no quorum now") -> None:
+    def __init__(self, text: str = "the remaining servers would have no quorum") -> None:
         super().__init__(text)
 
 

@@ -96,7 +96,7 @@ METHODS: Mapping[str, Access] = {
     "ACL.AuthMethodList": ACL_READ,
     "ACL.AuthMethodRead": ACL_READ,
     "ACL.AuthMethodSet": ACL_WRITE,
-    "ACL.Authorize": VALID.judged("nothing: the caller's own permissions are the answer").large(
+    "ACL.Authorize": VALID.judged("nothing: the response lists the caller's own permissions").large(
         free_bytes=_NESTED_BYTES
     ),
     "ACL.BindingRuleDelete": ACL_WRITE,
@@ -195,7 +195,7 @@ METHODS: Mapping[str, Access] = {
     "Intention.Get": _READS_ANY_INTENTION.judged("intention:read on source or destination"),
     "Intention.List": _READ_FILTERED,
     "Intention.Match": needs_what("intention:read on every asked name", _reads_matched),
-    "Internal.AssignManualServiceVIPs": needs("mesh:write").judged("service:read to be told who lost an address"),
+    "Internal.AssignManualServiceVIPs": needs("mesh:write").judged("service:read to see which service lost an address"),
     "Internal.CatalogOverview": OPERATOR_READ,
     "Internal.EventFire": needs("event:write", on="name"),
     "Internal.ExportedPeeredServices": VALID.judged("service:read on each service"),

@@ -70,7 +70,7 @@ class RightEnded(Forbidden):
     """A wait was ended because its token is gone or has other rights."""
 
     def __init__(self) -> None:
-        super().__init__("Permission denied: the token has ended or changed")
+        super().__init__("Permission denied: the token has expired or changed")
 
 
 class TokenResolver(Protocol):

@@ -107,7 +107,7 @@ class Call(Generic[T]):
         except UnicodeDecodeError:  # a value that was asked for as text
             raise
         except MALFORMED as error:
-            raise APIError(f"{self.method} {self.path}: unusable answer: {error}", reply.status) from None
+            raise APIError(f"{self.method} {self.path}: unusable response: {error}", reply.status) from None
 
     def _is_foreign(self, reply: Reply) -> bool:
         """Whether the answer is that of no such route or of no Consul, and would pass for "absent" or "done"."""

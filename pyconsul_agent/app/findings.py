@@ -255,7 +255,7 @@ class Findings:
                 await all_of([call(server) for server in some])
         reason = self._node.diagnosis(brief=True).reason
         if not self._options.server and leaders and not any(leaders.values()):
-            reason = f"{', '.join(sorted(leaders))} answered without one"
+            reason = f"{', '.join(sorted(leaders))} responded without one"
         if isinstance(node, ClientNode):
             unreachable = [server for server in servers if leaders and server.name in errors]
             node.avoid_servers(unreachable)

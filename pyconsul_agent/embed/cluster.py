@@ -49,7 +49,7 @@ class ClusterAgent(Agent):
     async def start(self) -> None:
         """Start it again after it has ended."""
         if self.is_running:
-            raise ConsulError(f"{self.name} has been started already")
+            raise ConsulError(f"{self.name} has already been started")
         await self.restart()
 
     async def stop(self) -> None:

@@ -95,5 +95,5 @@ def _network(text: str) -> ipaddress.IPv4Network:
     except ValueError as error:
         raise ConfigError(f"{VARIABLE}: {error}") from None
     if not network.is_loopback or network.prefixlen > 30:
-        raise ConfigError(f"{VARIABLE}: {text} is no network of loopback addresses")
+        raise ConfigError(f"{VARIABLE}: {text} is not a network of loopback addresses")
     return network

@@ -109,4 +109,6 @@ class ServerWrites:
             else:
                 answered(TRUE if result is True else FALSE)
         except Exception as error:  # this runs in Raft's task, which one client's connection must not end
-            self._log.error("Write not answered", method=KVS_APPLY.name, error=f"{type(error).__name__}: {error}")
+            self._log.error(
+                "No response sent for a write", method=KVS_APPLY.name, error=f"{type(error).__name__}: {error}"
+            )

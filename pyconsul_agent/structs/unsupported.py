@@ -66,7 +66,7 @@ class Unsupported(enum.Enum):
     )
     ENVOY_JSON = (
         "Permission denied: Missing mesh:write for {}",
-        "Envoy JSON and extensions: they are refused when they are registered anew, unless that token has mesh:write",
+        "Envoy JSON and extensions: they are refused when they are registered again, unless that token has mesh:write",
     )
     OLD_ENVOY = (
         f"Envoy {{}} is too old: this agent needs {_ENVOY_MIN} or later",

@@ -85,7 +85,7 @@ class Plan(MutableRecord):
         try:
             value = None if missing else shapes.SHAPES[self.kind](json.loads(body))
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-            return self.failed(f"invalid answer: {error}")
+            return self.failed(f"invalid response: {error}")
         return self._news(index, value)
 
     def failed(self, text: str) -> Failure:

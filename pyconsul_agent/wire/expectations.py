@@ -73,7 +73,7 @@ def _problem(expect: Expectation, *, is_http: bool, method: str) -> str | None:
     if len(statuses) > STATUSES_MAX or not all(100 <= status <= 999 for status in statuses):
         return f"Expect.Status takes at most {STATUSES_MAX} codes from 100 to 999"
     if method == "HEAD" and (expect.body or paths):
-        return "Expect.Body and Expect.JSON need a body, which the answer to HEAD does not have"
+        return "Expect.Body and Expect.JSON need a body, which a response to HEAD does not have"
     if len(paths) > PATHS_MAX or not all(0 < len(path) <= PATH_CHARACTERS_MAX for path in paths):
         return f"Expect.JSON takes at most {PATHS_MAX} paths of 1 to {PATH_CHARACTERS_MAX} characters"
     for path, value in paths.items():

@@ -62,10 +62,10 @@ def test_bad_credentials_are_refused_with_their_reason_and_not_logged():
             jwt(KEY, claims(site, age_s=3670)): "token is expired",
             jwt(KEY, claims(site, age_s=-70)): "not valid yet",
             jwt(KEY, claims(site, aud="others")): "no audiences are bound",
-            jwt(KEY, claims(site, exp="never")): "exp is no time",
-            jwt(KEY, claims(site, sub=float("inf"))): "no JSON object",
+            jwt(KEY, claims(site, exp="never")): "exp is not a time",
+            jwt(KEY, claims(site, sub=float("inf"))): "not a JSON object",
             jwt(KEY, claims(site, sub="two words")): "bind name for bind target is invalid",
-            jwt(KEY, ["list"]): "no JSON object",
+            jwt(KEY, ["list"]): "not a JSON object",
         }
         assert (
             await refusal(api, "x" * 70_000, status=403) == "Permission denied"
@@ -151,7 +151,7 @@ def test_a_key_server_that_misbehaves_is_named_when_the_method_is_written():
                 (b"HTTP/1.1 302 Found\r\nLocation: http://keys/\r\n\r\n", provider.ca, "from https to http"),
                 (b'HTTP/1.1 403 -\r\n\r\n{"message": "no access"}', provider.ca, "unexpected status 403: no access"),
                 (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{", provider.ca, "unexpected EOF"),
-                ({"keys": 7}, provider.ca, "no set of keys"),
+                ({"keys": 7}, provider.ca, "not a key set"),
                 ("x" * (1 << 20), provider.ca, "larger than"),
                 (key_set(KEY), Authority("Another").pem, "x509"),
                 (key_set(KEY), "no PEM", "could not parse CA PEM"),

@@ -91,7 +91,7 @@ def test_a_rotation_does_not_wait_for_credentials_and_says_which_it_ends():
         assert site.cluster.leader.statuses()["real"] == "alive"
         await rotate(site, "gossip")
         assert await current(site) == {"ann": True, "real": False}
-        assert "under way" in (await site.said(f"POST {ROUTES}credentials", wanted("real", "consul", real["Key"])))[1]
+        assert "in progress" in (await site.said(f"POST {ROUTES}credentials", wanted("real", "consul", real["Key"])))[1]
         await site.settled(5)
         await asyncio.sleep(15)
         found = (await site.said("GET /v1/status/diagnosis"))[1]

@@ -127,7 +127,7 @@ def test_selectors_that_a_server_of_an_earlier_release_would_pass_over_are_refus
         assert await changes(api, "kind=node") != []
         for query in ("actor=unknown", "kind=acl", "op=delete", "since=2026-01-01T00:00:00Z"):
             status, text = await api.said(f"GET /v1/changes?{query}")
-            assert status == 500 and "earlier release" in text
+            assert status == 500 and "older release" in text
         site.log.clear()
 
     simulate(scenario)

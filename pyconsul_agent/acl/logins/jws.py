@@ -106,7 +106,7 @@ def parse(text: str) -> SignedToken:
     head, payload, signature = map(_decoded, parts)
     protected = json_object(head, unique=True) if head else {}
     if protected is None:
-        raise ValueError("square/go-jose: the header is no JSON object")
+        raise ValueError("square/go-jose: the header is not a JSON object")
     header = unprotected | {name: value for name, value in protected.items() if value is not None}
     algorithm, key_id = header.get("alg", ""), header.get("kid", "")
     if header.get("crit", []) not in ([], ["b64"]) or not (isinstance(algorithm, str) and isinstance(key_id, str)):
@@ -194,7 +194,7 @@ def keys_of_set(body: bytes) -> list[Key]:
     """The keys of a JSON Web Key Set (RFC 7517) that can be used here; others are passed over, as it demands."""
     rows = (json_object(body) or {}).get("keys")
     if not isinstance(rows, list):
-        raise ValueError("the answer is no set of keys")
+        raise ValueError("the response is not a key set")
     found = []
     for row in rows:
         try:

@@ -65,7 +65,7 @@ def claims_of(payload: bytes, *, unique: bool = False) -> dict[str, Any]:
     """The claims of a token; with `unique` none may stand twice. Raises ValueError."""
     claims = json_object(payload, unique=unique)
     if claims is None:
-        raise ValueError("failed to unmarshal claims: they are no JSON object")
+        raise ValueError("failed to unmarshal claims: they are not a JSON object")
     return claims
 
 
@@ -74,7 +74,7 @@ def check_claims(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> 
     is_discovered = bool(config.oidc_discovery_url)
     for name in ("iss", "sub", "nonce", "at_hash") if is_discovered else ("iss", "sub", "jti"):
         if not isinstance(claims.get(name), str | None):
-            raise ValueError(f"failed to unmarshal claims: {name} is no text")
+            raise ValueError(f"failed to unmarshal claims: {name} is not a string")
     audiences = _audiences(claims, may_be_null=is_discovered)
     problem: str | None
     if not _is_of_issuer(config, claims.get("iss")):
@@ -116,7 +116,7 @@ def _id_token_time_problem(claims: Mapping[str, Any], now_s: float) -> str | Non
     for name in ("iat", "nbf", "exp"):
         value = claims.get(name, 0)
         if value is None and name != "nbf":
-            raise ValueError(f"failed to unmarshal claims: {name} is no time")
+            raise ValueError(f"failed to unmarshal claims: {name} is not a time")
         times[name] = _instant(float(value) if isinstance(value, str) and _NUMBER.fullmatch(value) else value, name)
     if times["exp"] < now_s:
         return "oidc: token is expired" if times["exp"] else "oidc: token is expired: it has no exp"
@@ -147,7 +147,7 @@ def _instant(value: Any, name: str) -> float:
     if value is None:
         return 0.0
     if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) < 1 << 62:
-        raise ValueError(f"failed to unmarshal claims: {name} is no time")
+        raise ValueError(f"failed to unmarshal claims: {name} is not a time")
     return float(int(value))
 
 

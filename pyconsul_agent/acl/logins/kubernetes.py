@@ -83,7 +83,7 @@ def json_of(body: bytes) -> Any:
     try:
         return json.loads(body)
     except (ValueError, RecursionError):
-        raise ValueError("lookup failed: the answer is no JSON") from None
+        raise ValueError("lookup failed: the response is not JSON") from None
 
 
 def _object(value: Any) -> dict[str, Any]:

@@ -139,4 +139,4 @@ class Outbound:
                 rows, expected = rows["Nodes"], expected._replace(datacenter=rows["Datacenter"], name=rows["Service"])
             return [((instance.address, instance.port), expected) for instance in instances_of(rows) if instance.port]
         except MALFORMED as error:
-            raise ConsulError(f"GET {self._path}: unusable answer: {error}") from None
+            raise ConsulError(f"GET {self._path}: unusable response: {error}") from None

@@ -48,7 +48,7 @@ class Watched(Generic[T]):
         try:
             self.value = await self._read(reply.json())
         except MALFORMED as error:
-            raise APIError(f"GET {self._path}: unusable answer: {error}", reply.status) from None
+            raise APIError(f"GET {self._path}: unusable response: {error}", reply.status) from None
         self._index = reply.index if reply.index >= known else 0
         self.failure, self.answered_at = "", time.monotonic()
 

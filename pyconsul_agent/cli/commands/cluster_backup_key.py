@@ -37,7 +37,7 @@ def run_rotate_backup(context: Context, arguments: Sequence[str]) -> int:
     except APIError as error:
         raise Failure(
             f"Error: {error}. The servers may already use the key in {path}: "
-            f"repeat the command with -backup-key-file {path} and another -out"
+            f"run the command again with -backup-key-file {path} and another -out"
         ) from None
     context.say(f"Wrote {path}. The servers do not have this key, and new backups cannot be opened without it")
     if current["PublicKey"] not in (backup.public_key_of(key).hex() for key in keys):

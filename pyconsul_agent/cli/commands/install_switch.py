@@ -82,8 +82,7 @@ def _refuse_later_features(context: Context, options: Options) -> None:
         harms = harms_of_rollback(context.make_env().files, options.data_dir)
     if harms:
         raise Failure(
-            f"Error: nothing was changed, because a server of release 0.3.0 would {', and '.join(harms)}. "
-            "-force switches anyway"
+            f"Error: nothing was changed, because a 0.3.0 server would {', and '.join(harms)}. -force switches anyway"
         )
 
 

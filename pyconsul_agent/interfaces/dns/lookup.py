@@ -297,7 +297,7 @@ class Lookups:
             except (Failed, TimeoutError) as error:
                 if not isinstance(error, Failed) or error.rcode == SERVFAIL:
                     rcode = SERVFAIL  # it may have some
-                self._log.debug("no answer of a datacenter for a nearest service", datacenter=name)
+                self._log.debug("no answer from a datacenter for a nearest service", datacenter=name)
             if rows:
                 outcome = await self._rows(query, self._shuffled(rows), name, ttl, depth)
                 outcome.made_of, outcome.is_fixed = None, False

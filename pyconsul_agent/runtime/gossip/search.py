@@ -239,7 +239,7 @@ class ServerSearch:
         try:
             host, port = server_search.answered(data, self._secrets(self.names()), self._nonce)
         except DecodeError as error:
-            self._log.debug("an answer ignored", from_=from_[0], error=error.reason)
+            self._log.debug("ignored a response", from_=from_[0], error=error.reason)
             return
         if len(self._tasks) < CONTACTS_MAX:
             self._tasks.start(self._contact(endpoint(host, port)), "contact of a server found")

@@ -24,13 +24,13 @@ from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogState, Server, SnapshotMeta, Suffrage
 
 PEERS_INFO = """\
-If this cluster has lost more servers than it can do without, stop all that are left, write the file peers.json beside
+If this cluster has permanently lost its quorum, stop all surviving servers, write the file peers.json next to
 this one on each of them, with the same content, and start them:
 
     [{"id": "<node id>", "address": "<ip>:8300", "non_voter": false}, ...]
 
-It is taken over at the next start and then removed. No server leads before all that the file names are running;
-the one with the most data does then, and its entries count as committed. To go on without one of them, write the file
+The file is read at the next start and then removed. Once all servers that it lists are running, the one with the
+most data becomes the leader, and its entries count as committed. To continue without one of them, write the file
 again without it.
 """
 READ_BYTES = 16 * 1024 * 1024

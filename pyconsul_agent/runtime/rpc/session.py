@@ -186,7 +186,7 @@ class ServerSession:
         # compat: however the connection broke, the original says EOF and dials again for the next call. Calls that are
         # under way on other streams go on.
         self._retired = True
-        text = f"malformed answer: {failure.reason}" if isinstance(failure, DecodeError) else netrpc.EOF
+        text = f"malformed response: {failure.reason}" if isinstance(failure, DecodeError) else netrpc.EOF
         return RPCError(netrpc.call_failed(text))
 
     def _call_over(self, call: Call) -> None:

@@ -191,7 +191,7 @@ class Txn:
             if (
                 is_get_or_empty
                 and not read
-                and (problem := self._gate.refusal("get_or_empty", "get-or-empty beside writes"))
+                and (problem := self._gate.refusal("get_or_empty", "get-or-empty combined with writes"))
             ):
                 raise RPCError(problem)
             return op

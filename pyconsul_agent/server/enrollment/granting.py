@@ -48,8 +48,8 @@ MARKING_S_MAX = 2.0
 BEHIND = "this server has not caught up with the cluster yet"
 TRIAL = "this server is a trial of a restore, and does not admit machines"
 REPLAYABLE = (
-    "this machine has proven its key with a nonce before, so a request without one may be a replay: if it was "
-    "rolled back to 0.3.0, upgrade it again, or remove it and enroll it anew"
+    "this machine has proven its key with a nonce before, so a request without one may be a replay: "
+    "if it was rolled back to 0.3.0, upgrade it again, or remove it and enroll it again"
 )
 
 

@@ -71,7 +71,7 @@ def _of_code_page(data: bytes, at: int, doubts: list[str] | None) -> str:
     except UnicodeDecodeError:
         raise DecodeError(where) from None
     if _CONTROL.search(text):
-        raise DecodeError(f"{where}; this is no text")
+        raise DecodeError(f"{where}; this is not a text file")
     word = quote(_word(text, at))
     if doubts is None:
         raise DecodeError(f"{where}, perhaps {word} in {CODE_PAGE}; save the text as UTF-8")

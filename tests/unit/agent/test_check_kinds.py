@@ -301,7 +301,7 @@ def test_modules_of_the_working_directory_are_not_found(tmp_path, monkeypatch):
         ("Deep.one", 0, ""),
         ("odd", 2, "TypeError: a check must return None"),
         ("missing", 2, "AttributeError"),
-        ("os", 2, "TypeError: mine:os is no function"),
+        ("os", 2, "TypeError: mine:os is not a function"),
         ("surrogate", 0, "a?"),
     ],
 )

@@ -87,7 +87,7 @@ def test_what_consul_passes_over_is_a_warning(tmp_path, capsys):
     assert validated(tmp_path, capsys, f"{AWS} regoin=eu-west-1 addr_type=public") == (
         0,
         "retry_join: provider=aws has no key regoin, it is ignored\n"
-        "retry_join: addr_type=public is none of private_v4, public_v4, public_v6, so private_v4 is used\n",
+        "retry_join: addr_type=public is not one of private_v4, public_v4, public_v6, so private_v4 is used\n",
     )
 
 
@@ -116,12 +116,12 @@ def test_a_command_is_only_for_retry_join(tmp_path, capsys):
     assert validated(tmp_path, capsys, "exec=list-servers --format={{.IP}} provider=aws") == (0, "")
     assert validated(tmp_path, capsys, "exec=list-servers", "start_join")[0] == 1
     code = main(["join", "-http-addr=unix://none", "exec=list-servers"], stdin=io.BytesIO(), environ={})
-    assert (code, capsys.readouterr().err) == (1, "join takes no exec=: it is for retry_join\n")
+    assert (code, capsys.readouterr().err) == (1, "join does not accept exec=: it is for retry_join\n")
 
 
 def test_the_command_join_takes_no_provider_and_sends_its_secret_nowhere(capsys):
     code = main(["join", "-http-addr=unix://none", f"{AWS} secret_access_key=HUSH"], stdin=io.BytesIO(), environ={})
-    assert (code, capsys.readouterr().err) == (1, "join takes no provider=: cloud auto-join is for retry_join\n")
+    assert (code, capsys.readouterr().err) == (1, "join does not accept provider=: cloud auto-join is for retry_join\n")
 
 
 def test_only_public_values_are_shown():

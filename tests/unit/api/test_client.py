@@ -252,9 +252,9 @@ def test_the_frames_of_a_grpc_port_are_never_the_text_of_an_error():
 @pytest.mark.parametrize("number", [-1, 2**64, 1.5, True, [0], "x"])
 def test_an_index_or_flags_that_consul_cannot_store_are_refused_by_name(number):
     for name in ("cas", "flags"):
-        with pytest.raises((TypeError, ValueError), match=f"^{name} is"):
+        with pytest.raises((TypeError, ValueError), match=f"^{name} must be"):
             call_of(Consul("localhost").kv.put, "a", "1", **{name: number})
-        with pytest.raises((TypeError, ValueError), match=f"^{name} is"):
+        with pytest.raises((TypeError, ValueError), match=f"^{name} must be"):
             pyconsul_agent.Txn.put("a", "1", **{name: number})
 
 

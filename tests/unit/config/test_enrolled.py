@@ -63,7 +63,7 @@ def test_https_leaves_the_grpc_port_plain_on_the_loopback_of_an_enrolled_agent(o
 @pytest.mark.parametrize(
     ("given", "cause"),
     [
-        ({"join-token": TOKEN[:-1]}, "it is cut short: copy all"),
+        ({"join-token": TOKEN[:-1]}, "it is cut short: copy everything"),
         ({"join-token": TOKEN[1:]}, "does not begin with PYC1-"),
         ({"join-token": TOKEN.replace("server", "client")}, "it is mistyped"),
         ({"join-token": ""}, "it is empty"),

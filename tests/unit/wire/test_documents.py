@@ -58,7 +58,7 @@ def test_text_in_a_code_page_is_refused_where_nothing_may_be_guessed():
 
 def test_damaged_and_other_data_is_refused_with_its_line():
     assert refusal(b'{"a": "\xc3\xb6",\n"b": "\xf6"}') == ("line 2: byte 0xf6 is not UTF-8; save the text as UTF-8")
-    assert refusal(b"\x1f\x8b\x08\x00\x01\x02") == "line 1: byte 0x8b is not UTF-8; this is no text"
+    assert refusal(b"\x1f\x8b\x08\x00\x01\x02") == "line 1: byte 0x8b is not UTF-8; this is not a text file"
     assert refusal(TEXT.encode("utf-16")[:-1]) == "line 1: not valid UTF-16 text"
 
 
