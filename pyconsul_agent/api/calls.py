@@ -260,7 +260,9 @@ def unsigned(name: str, number: int | str) -> int:
     if isinstance(number, str) and number.isdecimal():
         number = int(number)
     if isinstance(number, bool) or not isinstance(number, SupportsIndex):
-        raise TypeError(f"{name} is {'an int' if name == 'flags' else 'an index, as `entry.index` is'}: {number!r}")
+        raise TypeError(
+            f"{name} must be {'an int' if name == 'flags' else 'an index such as `entry.index`'}: {number!r}"
+        )
     if not 0 <= number < 2**64:
         raise ValueError(f"{name} must be between 0 and 2**64 - 1: {number}")
     return int(number)
