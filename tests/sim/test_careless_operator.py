@@ -20,6 +20,7 @@ from tests.support.tiers import seeds
 
 STEPS = 8
 PLANTED_SEEDS_MAX = 30
+CAUGHT = r"lost a machine|is in another cluster|writes are lost|a removed key works|a leader: not"
 RETURN_S = 150
 """From the last step until all serve. A stage may wait 90 s for a machine that was cut off."""
 NOTICED_S = 4
@@ -291,6 +292,6 @@ def keep_the_gossip_key_at_a_removal(patch):
 )
 def test_the_checker_catches_a_planted_fault(plant, likely_seed, monkeypatch):
     plant(monkeypatch)
-    with pytest.raises(AssertionError, match=r"lost a machine|writes are lost|a removed key works|a leader: not"):
+    with pytest.raises(AssertionError, match=CAUGHT):
         for seed in range(likely_seed, likely_seed + PLANTED_SEEDS_MAX):
             run(seed)
