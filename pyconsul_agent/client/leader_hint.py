@@ -1,7 +1,7 @@
 """Tracks which server probably leads, so that a client agent need not send its calls through a follower.
 
 The hint is always safe to get wrong, because a follower forwards what only the leader can do. It is only set after the
-server itself has responded that it leads, and it is dropped at the first doubt.
+server itself has responded that it leads, and it is dropped when that server fails.
 """
 
 from __future__ import annotations
@@ -47,6 +47,11 @@ class LeaderHint:
         """Stop using the hint if it names this server."""
         if server == self.leader:
             self.leader = None
+
+    def check_again(self) -> None:
+        """Repeat the lookup soon, and use the hint until then."""
+        if self.leader is not None:
+            self._wanted.set()
 
     async def run(self) -> None:
         """Look the leader up whenever it is wanted, until cancelled."""

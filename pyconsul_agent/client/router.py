@@ -22,9 +22,10 @@ from pyconsul_agent.errors import (
     NetError,
     NoLeader,
     NoServers,
-    Refused,
+    Retryable,
     RPCError,
     RPCRateExceeded,
+    TooManyCalls,
     UnknownMethod,
     Unsent,
 )
@@ -207,8 +208,10 @@ class Router:
         self._list.failed(server)
         if _is_own_connection_lost(error):
             self._list.doubt(server)
-        if not isinstance(error, Refused):  # a refused token says nothing about the server
+        if _is_about_the_server(error):
             self._hint.drop(server)
+        else:  # one caller's bad requests must not slow all the others down
+            self._hint.check_again()
         if isinstance(error, NoLeader) and held_s >= self._hold_timeout_s:
             self.lacks_leader = True
         return error.may_retry(is_read=is_read) and held_s < self._hold_timeout_s
@@ -236,6 +239,7 @@ class Router:
         await sleep(REBALANCE_MIN_S)
         while True:
             await self.rebalance()
+            self._hint.check_again()  # gossip can lose the event of a new leader
             await sleep(self._list.rebalance_after_s(self._node_count()))
 
     async def rebalance(self) -> bool:
@@ -251,6 +255,11 @@ class Router:
             else:
                 return self._list.adopt(order)
         return False
+
+
+def _is_about_the_server(error: RPCError) -> bool:
+    """Return whether another server might not have this error."""
+    return isinstance(error, Unsent | Disconnected | Retryable | TooManyCalls) or str(error).endswith("i/o timeout")
 
 
 def _is_own_connection_lost(error: RPCError) -> bool:

@@ -7,6 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
+from pyconsul_agent.client.router import Router
+from pyconsul_agent.client.server_list import REBALANCE_MIN_S
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.rpc.session import ServerSession
 from pyconsul_agent.sim.owner import OWNER
@@ -69,6 +71,31 @@ def test_only_stale_and_blocking_reads_go_to_the_first_server(line, method, at_l
                 connection.writer.write(f"{line} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
                 assert (await connection.answer()).status == 200
         assert called == {(site.leader if at_leader else site.follower).name: 2 * WARM}
+
+    example(scenario)
+
+
+def test_a_bad_request_leaves_the_hint_in_use():
+    async def scenario(site):
+        await until_hint_is_leader(site)
+        api = site.at(site.client)
+        with servers_called(site, "KVS.Apply") as called:
+            for _ in range(10):
+                assert (await api.ask("PUT /v1/kv/a?acquire=unknown")).status == 500
+                await asyncio.sleep(0.3)
+        assert called == {site.leader.name: 10}
+
+    example(scenario)
+
+
+def test_a_hint_that_missed_an_election_is_corrected_at_the_next_rebalance(monkeypatch):
+    monkeypatch.setattr(Router, "leader_elected", lambda router, name: None)
+
+    async def scenario(site):
+        await until_hint_is_leader(site)
+        await site.api.ok("POST /v1/operator/raft/transfer-leader")
+        await asyncio.sleep(REBALANCE_MIN_S + 5)
+        assert router_of(site).hinted_leader.name == site.site.cluster.leader.name != site.leader.name
 
     example(scenario)
 
