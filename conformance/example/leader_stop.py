@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from conformance.example import console as p
 from conformance.example.backend import http
-
-if TYPE_CHECKING:
-    from conformance.example.walk import Walk
-
-CLIENT = "client1"
-SERVERS = ("server1", "server2", "server3")
+from conformance.example.probe import CLIENT, SERVERS, Probe
 
 
-def stop_the_leader(walk: Walk, signal: str) -> None:
+def stop_the_leader(walk: Probe, signal: str) -> None:
     """`docker stop` (TERM) or Ctrl-C (INT): both must give the same."""
     at, report = walk.at, walk.report
     old = walk.leader()
@@ -61,7 +54,7 @@ def stop_the_leader(walk: Walk, signal: str) -> None:
     _come_back(walk, old)
 
 
-def _come_back(walk: Walk, name: str) -> None:
+def _come_back(walk: Probe, name: str) -> None:
     """Started again with its old flags it finds the others and becomes a voter when it is stable."""
     at = walk.at
     marks = {other: len(at.console(other)) for other in SERVERS if other != name}

@@ -8,60 +8,16 @@ from __future__ import annotations
 
 import json
 import re
-import sys
-from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import partial
 
-from conformance.dns import query as dns_query
 from conformance.example import console as p
-from conformance.example.backend import PATIENCE_S, Backend, Stopped, http, until
+from conformance.example.backend import PATIENCE_S, http
 from conformance.example.leader_stop import stop_the_leader
-
-CLIENT = "client1"
-SERVERS = ("server1", "server2", "server3")
-KEY, VALUE = "example/kept", b"written before the leader was stopped"
-
-EXPOSED = {"8300-8302/tcp", "8301-8302/udp"}
+from conformance.example.probe import CLIENT, KEY, SERVERS, VALUE, Probe
 
 
-@dataclass(slots=True)
-class Report:
-    """The steps' outcomes, printed as they come."""
-
-    held: int = 0
-    failed: list[str] = field(default_factory=list)
-
-    color: bool = field(default_factory=sys.stdout.isatty)
-
-    def step(self, name: str, check: Callable[[], None], within_s: float = 0.0) -> bool:
-        """Run one step; `check` raises AssertionError with the reason while it does not hold."""
-        try:
-            until(check, within_s)
-        except (AssertionError, OSError, ValueError) as error:
-            self.failed.append(name)
-            self._print("NOT HELD", "31", f"{name}\n           {error}")
-            return False
-        self.held += 1
-        self._print("held", "32", name)
-        return True
-
-    def _print(self, word: str, color: str, text: str) -> None:
-        shown = f"\x1b[{color}m{word:<8}\x1b[0m" if self.color else f"{word:<8}"
-        print(f"{shown}   {text}", flush=True)
-
-    def summary(self) -> int:
-        """The closing line; gives the exit code."""
-        print(f"{self.held} held, {len(self.failed)} NOT HELD", flush=True)
-        return 1 if self.failed else 0
-
-
-@dataclass(slots=True)
-class Walk:
+class Walk(Probe):
     """The steps, on one backend."""
-
-    at: Backend
-    report: Report
 
     def run(self) -> int:
         """All parts; the exit code. Whatever happens, nothing is left running."""
@@ -77,81 +33,6 @@ class Walk:
         finally:
             self.at.close()
         return self.report.summary()
-
-    # --- asking -----------------------------------------------------------------------------------------------
-
-    def get(self, path: str) -> object:
-        """GET through the client's published port."""
-        return http(self.at.outside(CLIENT), self.at.public.http, path)
-
-    def leader(self) -> str:
-        """The leading server's name, as the client tells it."""
-        address = self.get("/v1/status/leader")
-        by_address = {f"{self.at.ip(name)}:{self.at.ports.server}": name for name in SERVERS}
-        assert address in by_address, f"/v1/status/leader is {address!r}"
-        return by_address[str(address)]
-
-    def peers(self) -> set[str]:
-        """`/v1/status/peers`."""
-        peers = self.get("/v1/status/peers")
-        assert isinstance(peers, list), f"/v1/status/peers is {peers!r}"
-        return set(peers)
-
-    def nodes(self) -> list[str]:
-        """Names in the catalog, sorted."""
-        nodes = self.get("/v1/catalog/nodes")
-        assert isinstance(nodes, list), f"/v1/catalog/nodes is {nodes!r}"
-        return sorted(node["Node"] for node in nodes)
-
-    def members(self, name: str) -> dict[str, tuple[str, str]]:
-        """`consul members` there: name -> (status, type)."""
-        lines = self.at.members(name).splitlines()
-        assert lines and lines[0].split()[:4] == ["Node", "Address", "Status", "Type"], f"no table: {lines[:1]}"
-        return {words[0]: (words[2], words[3]) for words in map(str.split, lines[1:])}
-
-    def address(self, name: str) -> str:
-        """`ip:8300` of a server."""
-        return f"{self.at.ip(name)}:{self.at.ports.server}"
-
-    def dig(self, name: str, question: str, kind: str = "A") -> dns_query.Answer:
-        """Ask a published node's DNS."""
-        return dns_query.ask((self.at.outside(name), self.at.public.dns), question, kind)
-
-    def soon(self, step: str, check: Callable[[], None]) -> bool:
-        """A step that is tried until it holds."""
-        return self.report.step(step, check, PATIENCE_S)
-
-    def console(self, step: str, name: str, *orders: list[p.Pattern], skip: int = 0) -> None:
-        """A step: the console of `name`, from line `skip` on, shows the patterns of each list in their order."""
-
-        def check() -> None:
-            lines = self.at.console(name)[skip:]
-            for patterns in orders:
-                why = p.missing(lines, patterns)
-                assert not why, why
-
-        self.soon(step, check)
-
-    def row(self, step: str, name: str, command: str, published: set[str]) -> None:
-        """A step of `docker ps`; nothing where there is no docker."""
-        if self.at.row(name) is None:
-            return
-
-        def check() -> None:
-            row = self.at.row(name)
-            assert row is not None
-            assert row.command.startswith(command), f"COMMAND is {row.command}"
-            assert row.status.startswith("Up "), f"STATUS is {row.status}"
-            wanted = EXPOSED | published
-            seen = {port for port in row.ports if not port.startswith(("[::]:", ":::"))}
-            assert seen == wanted, f"PORTS: missing {sorted(wanted - seen)}, too many {sorted(seen - wanted)}"
-
-        self.soon(step, check)
-
-    def ended_well(self, stopped: Stopped) -> None:
-        """Fails unless it left in time with exit code 0."""
-        assert stopped.exit_code == 0, f"exit code {stopped.exit_code} after {stopped.seconds:.1f} s"
-        assert stopped.seconds < self.at.stop_s, f"it took {stopped.seconds:.1f} s"
 
     # --- parts ------------------------------------------------------------------------------------------------
 
@@ -307,11 +188,6 @@ class Walk:
             stream.sendall(b"\x82\xa7Command\xa9handshake\xa3Seq\x07\x81\xa7Version\x01")
             answer = stream.recv(4096)
         assert b"Seq\x07" in answer and b"Error\xa0" in answer, f"answer is {answer!r}"
-
-    def kept(self) -> None:
-        """What was written is still there."""
-        seen = http(self.at.outside(CLIENT), self.at.public.http, f"/v1/kv/{KEY}?raw")
-        assert seen == VALUE.decode(), f"{KEY} is {seen!r}"
 
     def _clean_up_dead_servers(self, wanted: bool) -> None:
         ask = partial(http, self.at.outside(CLIENT), self.at.public.http, "/v1/operator/autopilot/configuration")

@@ -12,9 +12,10 @@ import base64
 import json
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
+from conformance.vectors.bench import Bench, Recorded
 from conformance.vectors.case import Mismatch, holds, same
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http import event
@@ -27,13 +28,10 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import ACL
 from pyconsul_agent.wire.go import gojson
 
-if TYPE_CHECKING:
-    from conformance.vectors.check_api import Bench, Recorded
-
 NODE = "s3"
 """The agent that was asked."""
 Op = dict[str, Any]
-Check = Callable[["Recorded", Op], None]
+Check = Callable[[Recorded, Op], None]
 
 
 def json_of(value: Any) -> Any:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from conformance.dns import query as dns_query
 from conformance.example.backend import Ports
 from conformance.example.console import banner, info, missing
-from conformance.example.walk import Report
+from conformance.example.probe import Report
 
 
 def test_patterns_are_found_in_order_with_other_lines_between():
