@@ -1,1 +1,1 @@
-"""What released versions offered and stored, each in a folder named by its commit; later ones offer and open it too."""
+"""What released versions offered and stored, in one directory per version. README.md lists their commits."""

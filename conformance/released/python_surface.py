@@ -1,6 +1,6 @@
-"""What is offered to Python programs. `python -m conformance.released.python_surface COMMIT` records it for a release.
+"""What is offered to Python programs. `python -m conformance.released.python_surface VERSION` records it for a release.
 
-`COMMIT/python.json` lists the public members of the exported classes and of the objects that they hand out. A
+`VERSION/python.json` lists the public members of the exported classes and of the objects that they hand out. A
 parameter keeps its name, its position and its default's presence; a new one needs a default.
 """
 

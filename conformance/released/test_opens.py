@@ -1,4 +1,4 @@
-"""An agent opens, whole, what releases stored: `COMMIT/NAME.tar.gz` beside `NAME.answers.json`.
+"""An agent opens, whole, what releases stored: `VERSION/NAME.tar.gz` beside `NAME.answers.json`.
 
 Each archive holds the data directory of a server that was killed. An agent started on a copy must give the answers
 that it gave before; indexes included, but for the last change of what an agent registers anew.

@@ -278,7 +278,7 @@ def test_a_write_that_is_torn_anywhere_does_not_count():
 
 
 async def test_a_journal_of_the_first_format_opens_whole(tmp_path):
-    with tarfile.open(Path(__file__).parents[3] / "conformance/released/ae7287f/g.tar.gz") as archive:
+    with tarfile.open(Path(__file__).parents[3] / "conformance/released/0.2.0/g.tar.gz") as archive:
         files = {Path(each.name).name: archive.extractfile(each).read() for each in archive if "history/" in each.name}
     (tmp_path / "history").mkdir()
     for name, data in files.items():
