@@ -57,18 +57,28 @@ class Result:
 
 def problems(run: Mapping[str, Any], ours: Result, hostname: str) -> list[str]:
     """What differs, in words; empty when the run is as recorded."""
-    found: list[str] = []
     if run["name"] in WITHOUT_TOKEN:
         run = {**run, "stderr": f"{ANONYMOUS_ADVICE}\n{run['stderr']}"}
+    return differences(run, ours, hostname)
+
+
+def differences(run: Mapping[str, Any], ours: Result, hostname: str) -> list[str]:
+    """Compare a result with its recording, without allowing for the advice that only pyconsul prints."""
+    found: list[str] = []
     if ours.code != run["exit"]:
         found.append(f"exit code {ours.code}, recorded {run['exit']}")
     for stream, mine in (("stdout", ours.out), ("stderr", ours.err)):
-        mine = re.sub(rf"\b{re.escape(hostname)}\b", "host1", mine)
+        mine = without_hostname(mine, hostname)
         if run["name"] in WHILE_LEAVING:
             run = {**run, stream: _without_status(run[stream])}
             mine = _without_status(mine)
         found += _texts(run, stream, mine)
     return found + _files(run, ours.folder)
+
+
+def without_hostname(text: str, hostname: str) -> str:
+    """Replace this machine's name with the one that the recordings use."""
+    return re.sub(rf"\b{re.escape(hostname)}\b", "host1", text)
 
 
 def _texts(run: Mapping[str, Any], stream: str, mine: str) -> list[str]:

@@ -15,7 +15,6 @@ from typing import IO, Any
 from conformance.cli.acl_setup import ACL
 from conformance.cli.compare import KILLED, Result, problems
 from conformance.cli.setups import TOKEN, Cluster, Nothing, Setup, environment
-from tests.support.processes import OURS
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "cli"
 NO_RUNS = {"flags.json"}
@@ -138,10 +137,19 @@ def execute(run: Mapping[str, Any], setup: Setup) -> Result:
         stdin.write(run.get("stdin", "").encode())
         stdin.seek(0)
         process = subprocess.Popen(
-            [*OURS, *words], cwd=setup.folder, env=environment() | variables, stdin=stdin, stdout=out, stderr=err,
+            [*setup.program, *words],
+            cwd=setup.folder,
+            env=environment() | variables,
+            stdin=stdin,
+            stdout=out,
+            stderr=err,
             start_new_session=True,
-        )  # fmt: skip
-        code = _ended(process, run, out, err)
+        )
+        try:
+            code = _ended(process, run, out, err)
+        except KeyboardInterrupt:  # The command has its own session, so Ctrl-C does not reach it.
+            os.killpg(process.pid, KILL)
+            raise
         texts = []
         for stream in (out, err):
             stream.seek(0)

@@ -12,7 +12,7 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -73,7 +73,9 @@ class NotReady(Exception):
 class Setup:
     """A folder to run in, the agents, and what is done before and after single runs."""
 
-    def __init__(self) -> None:
+    def __init__(self, program: Sequence[str] = OURS) -> None:
+        self.program = program
+        """The command that runs the agents and the recorded command lines."""
         self._temporary = tempfile.TemporaryDirectory(prefix="golden-cli-")
         self.root = Path(self._temporary.name)
         self.folder = self.root / "work"
@@ -116,7 +118,7 @@ class Setup:
         }  # fmt: skip
         path = self.root / f"{name}.json"
         path.write_text(json.dumps(options))
-        words = [*OURS, "agent", f"-config-file={path}", "-log-level=debug"]
+        words = [*self.program, "agent", f"-config-file={path}", "-log-level=debug"]
         self._agents[name] = AgentProcess(words, address, self.root / f"{name}.log").start()
 
     def signal(self, name: str, number: int) -> None:
@@ -210,7 +212,9 @@ class Nothing(Setup):
             have_ca = name not in ("tls-ca-create", "tls-cert-noca")
             ca = self.folder / "consul-agent-ca.pem"
             if have_ca and not ca.exists():
-                subprocess.run([*OURS, "tls", "ca", "create"], cwd=self.folder, env=environment(), capture_output=True)
+                subprocess.run(
+                    [*self.program, "tls", "ca", "create"], cwd=self.folder, env=environment(), capture_output=True
+                )
             elif not have_ca:
                 ca.unlink(missing_ok=True)
                 (self.folder / "consul-agent-ca-key.pem").unlink(missing_ok=True)
@@ -380,4 +384,4 @@ class Cluster(Setup):
 def environment() -> dict[str, str]:
     """What every run sees besides its own variables."""
     kept = {name: os.environ[name] for name in ("PATH", "HOME", "LANG", "TMPDIR") if name in os.environ}
-    return {**kept, "PYTHONPATH": str(ROOT)}
+    return {**kept, "PYTHONPATH": str(ROOT), "CHECKPOINT_DISABLE": "1"}

@@ -280,6 +280,11 @@ class Case:
         self.queries = 0
         self._reloading = False
         self.problems: list[str] = []
+        self.unexpected: dict[int, Json] = {}
+        """The results that differ from the recording, by step number, in the form of `expect`."""
+        self.error = ""
+        """Why the case stopped before its last step."""
+        self._result: Json = {}
 
     def run(self) -> list[str]:
         """What is wrong, in lines."""
@@ -289,10 +294,12 @@ class Case:
             for number, step in enumerate(self.recorded["steps"]):
                 lines = self._step(step, filled({k: v for k, v in step.items() if k != "expect"}, self.names))
                 if lines:
+                    self.unexpected[number] = self._result
                     self.problems.append(f"step {number}: {text(step.get('dns') or step.get('http') or '')}")
                     self.problems += [f"    {line}" for line in lines]
         except (SetupFailed, OSError, http.client.HTTPException) as error:
-            self.problems.append(f"{type(error).__name__}: {error}")
+            self.error = f"{type(error).__name__}: {error}"
+            self.problems.append(self.error)
         finally:
             for owned in (*self.agents.values(), *self.upstreams.values()):
                 owned.stop()
@@ -328,7 +335,8 @@ class Case:
         elif "upstream_log" in live:
             upstream = self.upstreams[live["upstream_log"]]
             seen, upstream.seen = upstream.seen, []
-            return [] if seen == want["queries"] else [f"- {text(want['queries'])}", f"+ {text(seen)}"]
+            self._result = {"queries": seen}
+            return differences(want, self._result)
         elif "spread" in live:
             return self._spread(agent, live, want)
         elif "dns" in live:
@@ -342,7 +350,7 @@ class Case:
         spec = live["dns"]
         if want.get("outcome") != "timeout":  # a short wait is for the replies that must not come
             spec = {**spec, "wait": WAIT_S}
-        got = self._ask(agent, spec)
+        got = self._result = self._ask(agent, spec)
         if "label" in live:
             self.pools[live["label"]] = got.get("answer", [])
             self.pools[f"{live['label']}.additional"] = got.get("additional", [])
@@ -360,7 +368,9 @@ class Case:
         for name, member in live.get("save", {}).items():
             if isinstance(body, dict) and member in body:
                 self.names[name], self.saved[body[member]] = body[member], f"${{{name}}}"
-        return [] if status == want["status"] else [f"status {status}, not {want['status']}: {str(body)[:120]}"]
+        self._result = {"status": status}
+        expected = want.get("status")
+        return [] if status == expected else [f"status {status}, not {expected}: {str(body)[:120]}"]
 
     def _wait(self, agent: Agent, path: str, entries: int) -> None:
         end = time.monotonic() + WAIT_S
@@ -399,9 +409,9 @@ class Case:
         """The same query many times: which records came at all, how many at once, and whether the order varies."""
         replies = [self._ask(agent, live["spread"]).get("answer", []) for _ in range(live.get("times", 60))]
         records = {text(record): record for reply in replies for record in reply}
-        got = {
+        self._result = {
             "counts": sorted({len(reply) for reply in replies}),
             "order_varies": len({text(reply[:1]) for reply in replies}) > 1,
             "answer": list(records.values()),
         }
-        return differences(want, got)
+        return differences(want, self._result)
