@@ -1,0 +1,157 @@
+"""`scripts/record` reproduces the stored recordings from a real Consul, and refuses every other program."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from conformance.http.replay import GOLDEN
+from conformance.recorder import dns_scenarios, http_scenarios
+from conformance.recorder.main import Refused, find_consul, parse, select
+from conformance.recorder.recording import CannotRecord, format_json
+from tests.support import programs
+from tests.support.processes import ROOT
+
+
+def record(consul, *arguments):
+    """Run the command, and return its exit code and its output."""
+    command = [sys.executable, ROOT / "scripts/record", *arguments, "--consul", consul]
+    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=900)
+    return done.returncode, done.stdout
+
+
+def copy(name, destination):
+    """Copy one stored recording, so that no test can change the original."""
+    destination.parent.mkdir(parents=True, exist_ok=True)
+    return shutil.copy(GOLDEN / name, destination)
+
+
+@pytest.fixture
+def consul(real_116, own_network):
+    return real_116[0]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "version", "message"),
+    [
+        (["http"], "1.8.7", "is Consul 1.8.7, but the http recordings need Consul 1.10.11 or 1.16.4"),
+        (["cli", "kv"], "1.16.4", "is Consul 1.16.4, but the cli recordings need Consul 1.10.11"),
+        (["dns", "zone-apex", "edns"], "1.16.4", "is Consul 1.16.4, but dns edns needs Consul 1.10.11"),
+        (["dns", "nothing"], "1.16.4", "no dns scenario matches nothing. The scenarios are: addr-names, "),
+    ],
+)
+def test_a_wrong_version_or_scenario_is_refused_by_name(arguments, version, message):
+    with pytest.raises(Refused, match=message):
+        select(parse([*arguments, "--consul", "consul"]), version)
+
+
+def test_a_script_is_refused_although_it_prints_a_consul_version(tmp_path):
+    script = tmp_path / "consul"
+    script.write_text("#!/bin/sh\necho Consul v1.16.4\n")
+    script.chmod(0o755)
+    with pytest.raises(Refused, match="not of pyconsul or a script"):
+        find_consul(str(script))
+
+
+def test_a_scenario_with_cloud_auto_join_is_refused_before_consul_starts(tmp_path):
+    (tmp_path / "cases").mkdir()
+    (tmp_path / "cases/cloud.json").write_text('{"config": {"retry_join": ["provider=none"]}, "steps": []}')
+    with pytest.raises(CannotRecord, match="cloud auto-join"):
+        dns_scenarios.record(tmp_path, "cloud", str(tmp_path / "no-consul"))
+
+
+@pytest.mark.parametrize(
+    ("name", "width"),
+    [("http/transcripts/kv/basic.json", http_scenarios.WIDTH), ("1.16/dns/cases/zone-apex.json", dns_scenarios.WIDTH)],
+)
+def test_new_recordings_have_the_layout_of_the_stored_ones(name, width):
+    stored = (GOLDEN / name).read_text()
+    assert format_json(json.loads(stored), width) + "\n" == stored
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("version", "kind", "names"),
+    [
+        ("1.16.4", "http", ["kv/cas", "status/basic", "acl/bootstrap"]),
+        ("1.16.4", "dns", ["zone-apex", "addr-names", "node-lookup"]),
+        ("1.10.11", "http", ["kv/cas", "status/basic", "acl/bootstrap"]),
+        ("1.10.11", "dns", ["zone-apex", "addr-names", "node-lookup"]),
+        ("1.10.11", "cli", ["version", "keygen", "validate", "tls"]),
+    ],
+)
+def test_recording_again_changes_nothing(version, kind, names, own_network):
+    variable = programs.CONSULS[version]
+    if not os.environ.get(variable):
+        raise programs.Missing(f"${variable} does not name the binary of Consul {version}")
+    lines = [*(f"{kind} {name}: unchanged" for name in names), f"Consul {version}: {len(names)} unchanged"]
+    assert record(os.environ[variable], kind, *names, "--check") == (0, "\n".join(lines) + "\n")
+
+
+def renew(consul, golden, kind, name, path):
+    """Assert that a check fails without writing, that recording fixes the file, and that it then stays as it is."""
+    arguments = kind, name, "--golden", golden
+    before = path.read_bytes() if path.exists() else None
+    code, output = record(consul, *arguments, "--check")
+    assert (code, output.splitlines()[0]) == (1, f"{kind} {name}: different"), output
+    assert (path.read_bytes() if path.exists() else None) == before
+
+    code, output = record(consul, *arguments)
+    assert (code, output.splitlines()[0]) == (0, f"{kind} {name}: written"), output
+    written = path.read_bytes()
+    assert record(consul, *arguments) == (0, f"{kind} {name}: unchanged\nConsul 1.16.4: 1 unchanged\n")
+    assert path.read_bytes() == written
+    return json.loads(written)
+
+
+@pytest.mark.long
+def test_an_http_scenario_gets_a_transcript_like_the_stored_one(consul, tmp_path):
+    name = "1.16/http/scenarios/kv/cas.json"
+    copy(name, tmp_path / name)
+    transcript = "1.16/http/transcripts/kv/cas.json"
+    new = renew(consul, tmp_path, "http", "kv/cas", tmp_path / transcript)
+    stored = json.loads((GOLDEN / transcript).read_text())
+    assert [(step["request"], step["status"]) for step in new["steps"]] == [
+        (step["request"], step["status"]) for step in stored["steps"]
+    ]
+
+
+@pytest.mark.long
+def test_a_dns_case_gets_the_stored_results(consul, tmp_path):
+    name = "1.16/dns/cases/addr-names.json"
+    path = copy(name, tmp_path / name)
+    case = json.loads(path.read_text())
+    for step in case["steps"]:
+        step.pop("expect", None)
+    path.write_text(json.dumps(case))
+    assert renew(consul, tmp_path, "dns", "addr-names", path) == json.loads((GOLDEN / name).read_text())
+
+
+@pytest.mark.long
+def test_new_command_lines_get_their_results_without_help_texts(consul, tmp_path):
+    path = tmp_path / "1.16/cli/kv.json"
+    path.parent.mkdir(parents=True)
+    runs = [
+        {"name": "usage", "setup": "none", "argv": ["consul", "kv"]},
+        {"name": "put", "setup": "cluster", "argv": ["consul", "kv", "put", "color", "blue"]},
+        {"name": "get", "setup": "cluster", "argv": ["consul", "kv", "get", "color"]},
+    ]
+    path.write_text(json.dumps(runs))
+    assert [(run["exit"], run["stdout"], run["stderr"]) for run in renew(consul, tmp_path, "cli", "kv", path)] == [
+        (1, "", "Usage: consul kv <subcommand> [options] [args]\n{{USAGE}}\n"),
+        (0, "Success! Data written to: color\n", ""),
+        (0, "blue\n", ""),
+    ]
+
+
+@pytest.mark.long
+def test_a_scenario_that_cannot_be_recorded_is_reported_and_the_others_run(consul, tmp_path):
+    for name in ("flags.json", "keygen.json"):
+        copy(f"cli/{name}", tmp_path / "1.16/cli" / name)
+    code, output = record(consul, "cli", "--golden", tmp_path)
+    assert code == 1
+    assert output.startswith("cli flags: not recorded\n    it is a table of the flags")
+    assert output.endswith("cli keygen: unchanged\nConsul 1.16.4: 1 not recorded, 1 unchanged\n")
