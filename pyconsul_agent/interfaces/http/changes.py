@@ -59,7 +59,7 @@ NO_SUCH_EVENT = "the change that Last-Event-ID names is not among those that thi
 STREAM_HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 MARK_BYTES = 8
 
-EARLIER_SERVER = "the server that responded runs an older release, whose journal does not support this filter"
+EARLIER_SERVER = "the server that responded runs an older release, whose journal cannot apply this filter"
 SELECTORS = ("key", "prefix", "service", "node", "type", "name", "op", "actor", "since", "until", "before", "history")
 SECONDS_MAX = 2**33
 

@@ -175,7 +175,7 @@ function timeInput(instant, onChange) {
 /** @param {Filters} filters @param {Live[]} sources the earlier first */
 function resultView(filters, sources) {
   const unknown = sources.map(whyUnknown).find(Boolean);
-  if (unknown) return empty("The history is not available", unknown);
+  if (unknown) return empty("The history is not known", unknown);
   const answers = sources.map(rowsOf).filter((answer) => answer !== null);
   if (answers.length < sources.length) return loading();
   const [earlier, later] = answers;

@@ -37,7 +37,7 @@ export function timelineView({ journal, checks, nodes = new Set(), isRelated = (
     h("section", { class: "timeline", "aria-labelledby": "timeline", key: "timeline" }, content);
   const title = h("h2", { id: "timeline" }, "Timeline");
   if (!own || !recent)
-    return section(title, unknown ? h("p", { class: "soft" }, `The history is not available. ${unknown}`) : loading());
+    return section(title, unknown ? h("p", { class: "soft" }, `The history is not known. ${unknown}`) : loading());
   const ofNodes = new Map([...nodes].map((node) => [node, journal.ofNode(node) ?? recent]));
   const related = [...ofNodes].flatMap(([node, answer]) =>
     answer.rows.filter((row) => row.Node === node && isRelated(row) && !own.byCheck.has(idOf(row))),
