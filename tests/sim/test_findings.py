@@ -284,7 +284,7 @@ REGISTRATIONS = {
     "server's token deleted": Row(deleted_token, "follower", "token-unknown", words="acl.tokens.agent"),
     "unknown token for DNS": Row(token("dns", UNKNOWN_SECRET), "c1", "token-unknown", words="acl.tokens.dns"),
     "service refused": Row(refused_service, "c1", "registration-refused"),
-    "upstream at a peer": Row(peer_upstream, "follower", "divergence", "warning", node=""),
+    "upstream at a peer": Row(peer_upstream, "follower", "peer-unknown", "warning", node=""),
     "no runner of external checks": Row(
         external_check({"external-node": "true"}), "leader", "check-unattended", "warning", node="*"
     ),
