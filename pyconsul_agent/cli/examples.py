@@ -63,7 +63,7 @@ EXAMPLES = {
     "connect ca set-config": "-config-file ca.json",
     "connect envoy": "-sidecar-for web",
     "connect expose": "-ingress-gateway ingress -service web -port 8080",
-    "connect redirect-traffic": "-proxy-id web-sidecar-proxy -proxy-uid 5995 -netns /run/netns/web",
+    "connect redirect-traffic": "-proxy-id ID -proxy-uid 5995 -netns PATH",
     "connect proxy": "-sidecar-for web",
     "debug": "-duration 2m",
     "event": "-name deploy -service web v2",
