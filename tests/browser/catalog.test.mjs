@@ -88,7 +88,7 @@ browse("the overview of another datacenter has none of this one's members", asyn
   await page.getByRole("rowheader", { name: "server4" }).waitFor();
   await settled(page);
   assert.equal(await page.getByText("client1").count(), 0);
-  await page.getByText("only an agent of dc2 can tell it").waitFor();
+  await page.getByText("only an agent of dc2 can report it").waitFor();
 });
 
 browse("the overview warns of a certificate that expires", async (page) => {
