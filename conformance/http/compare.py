@@ -25,7 +25,7 @@ LARGE = 16 * 1024
 UUID = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
 _UUID = re.compile(UUID)
 _STAMP = r"\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d)"
-_CHANGING = re.compile(rf"({UUID}|(?<=index )\d+|{_STAMP})")
+_CHANGING = re.compile(rf"({UUID}|(?<=index )\d+|(?<=reset index: )\d+|{_STAMP})")
 """What may differ inside a text."""
 _TIME = re.compile(rf"{_STAMP}$|\w{{3}}, \d\d \w{{3}} \d{{4}} [\d:]{{8}} GMT$")
 _GO_TYPE = re.compile(r"(json: cannot unmarshal \w+)( \S+)? into Go .*", re.S)
