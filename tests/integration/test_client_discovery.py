@@ -198,7 +198,7 @@ async def test_the_last_known_instances_serve_for_an_hour_with_one_warning(consu
         assert [await call() for _ in range(3)] == [200] * 3
         clock(10 * PATIENCE_S)
         assert "does not answer" in str(await fails(call))
-        assert ["serves for up to 60 minutes" in record.getMessage() for record in caplog.records] == [True]
+        assert ["for up to 60 minutes" in record.getMessage() for record in caplog.records] == [True]
         await consul.restart()
         await consul.service("web", port=port)
         assert await call() == 200
