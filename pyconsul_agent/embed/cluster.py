@@ -74,7 +74,7 @@ class Cluster:
             Member(
                 {**config, **_own(config, f"{role}-{number}"), "server": role == "server"},
                 self._faults,
-                expect=servers if role == "server" and servers > 1 else 0,
+                expect=servers if role == "server" else 0,
             )
             for role, number in names
         ]

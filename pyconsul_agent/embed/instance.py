@@ -121,7 +121,7 @@ class Instance:
     def __init__(
         self, config: Mapping[str, Any], loop: TurnableLoop, machine: Machine, trace: Trace, *, expect: int = 0
     ) -> None:
-        """`expect` servers make the cluster, 0 is this one alone. Raises ConsulError, with nothing left behind."""
+        """`expect` is the number of servers in its `Cluster`, or 0. Raises ConsulError, with nothing left behind."""
         files = _Files()
         env = waited_for(replace(machine.env(real_env()), clock=TurnableClock(loop), host=NoHost(), files=files), loop)
         self._env = env if config.get("data_dir") else replace(env, blocking=Inline(env.blocking))
@@ -133,10 +133,13 @@ class Instance:
             gossip_lan=replace(self.options.gossip_lan, compression=False),
             gossip_wan=replace(self.options.gossip_wan, compression=False),
         )
-        if expect:  # no key: the configuration refuses it together with `-dev`
+        if expect > 1:  # no key: the configuration refuses it together with `-dev`
             self.options = replace(self.options, bootstrap_expect=expect, bootstrap=False, dev_mode=False)
-        elif self.options.server and not JOINING & config.keys():
+        elif self.options.server and (expect or not JOINING & config.keys()):
             self.options = replace(self.options, bootstrap=True)
+        elif self.options.server and (self.options.retry_join or self.options.start_join):
+            # In development mode it would first found a cluster of its own, whose log the other servers refuse.
+            self.options = replace(self.options, dev_mode=False)
         self._machine = machine
         self.log: deque[str] = deque(maxlen=LOG_LINES_MAX)
         level = parse_level(self.options.log_level)

@@ -44,7 +44,7 @@ class Member:
     """What is called here runs on the agents' loop, apart from reading attributes."""
 
     def __init__(self, config: Mapping[str, Any], faults: Faults, *, expect: int = 0) -> None:
-        """`expect` servers make the cluster, 0 is this one alone."""
+        """`expect` is the number of servers if this is a server of a `Cluster`, and otherwise 0."""
         self.config = {"node_name": NAME, **plain(config)}
         self.faults = faults
         self.machine = Machine(self.name, faults)

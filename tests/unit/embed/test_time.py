@@ -107,6 +107,14 @@ async def test_time_that_cannot_be_turned_says_why(consul):
             await other.advance("1s")
 
 
+@pytest.mark.parametrize("more", [{}, {"bootstrap": False}])
+async def test_a_server_that_joins_founds_no_cluster_of_its_own(consul, more):
+    await consul.kv.put("key", "first")
+    async with Agent(node_name="other", retry_join=[f"{consul.http[0]}:8301"], **more) as other:
+        assert await other.kv.get("key") == await consul.kv.get("key")
+        assert not [line for line in other.log if "election won" in line]
+
+
 async def test_two_turns_at_once(consul):
     web = await consul.service("web", ttl="30s")
     await asyncio.gather(consul.advance("20s"), consul.advance("31s"))
