@@ -8,7 +8,7 @@ from __future__ import annotations
 from pyconsul_agent.structs.base import GoStruct
 
 SILENCE_MIN_S = 1.2
-"""No shorter silence ends a leadership: a machine may stall for a second, just before a heartbeat is due."""
+"""Minimum silence before leadership is lost. A machine may stall for a second just before a heartbeat is due."""
 
 
 class RaftConfig(GoStruct):
@@ -18,13 +18,13 @@ class RaftConfig(GoStruct):
     heartbeat_timeout_s: float = 1.0
     election_timeout_s: float = 1.0
     leader_lease_timeout_s: float = 0.5
-    """A leader that no quorum answered for this long steps down."""
+    """A leader steps down if no quorum has responded for this long."""
     commit_timeout_s: float = 0.05
     read_lease_s: float = 0.15
-    """How long after the send of heartbeats that a quorum acknowledged default reads need no round (promise P3)."""
+    """Default reads need no heartbeat round for this long after sending heartbeats that a quorum accepted (P3)."""
     trailing_logs: int = 10240
     evidence_elections: bool = True
-    """Forget a leader at once whose connections ended and whose address refuses dials."""
+    """Forget a leader without waiting for a timeout if its connections closed and its address refuses new ones."""
     pre_vote: bool = True
     """Begin a new term only when a quorum has said that it would vote for us."""
     fast_bootstrap: bool = True
@@ -34,7 +34,7 @@ class RaftConfig(GoStruct):
     append_bytes_max: int = 1 << 20
     """Data bytes of one AppendEntries request (one entry may exceed it)."""
     group_after: int = 4
-    """While so many entries are on their way to a quorum, new ones wait and then leave together."""
+    """While this many entries are waiting for a quorum, new entries are held back and then sent together."""
     spare_pause_s: float = 0.025
     """Under concurrent load, the longest pause between two requests to a voter that the quorum does not need."""
     inflight_requests_max: int = 128
@@ -43,10 +43,10 @@ class RaftConfig(GoStruct):
     ready_committed_bytes_max: int = 8 << 20
     memory_entries_max: int = 2048
     memory_bytes_max: int = 16 << 20
-    """Bounds of the in-memory tail of the log; entries not yet durable or not yet applied stay whatever they cost."""
+    """Limits on the in-memory tail of the log. Entries that are not yet durable or applied are always kept."""
     proposals_max: int = 8192
     proposals_bytes_max: int = 64 << 20
-    """Proposals not yet committed; beyond either bound a proposal ends with EnqueueTimeout at once."""
+    """Limits on uncommitted proposals. Beyond either limit, a proposal fails immediately with EnqueueTimeout."""
 
     @staticmethod
     def scaled(multiplier: int) -> RaftConfig:

@@ -49,7 +49,7 @@ from pyconsul_agent.structs.raft import (
 
 PROTOCOL_VERSION_MAX = 3
 HELD_MESSAGES_MAX = 4096
-"""Messages that wait for the disk. Only a disk that hangs collects so many, and their connections have timed out."""
+"""Limit on messages waiting for a disk write. Only a hung disk reaches it, and those requests have timed out."""
 
 
 class Raft:
@@ -69,14 +69,15 @@ class Raft:
         now: float,
         new_log_id: bytes = b"",
     ) -> None:
-        """`me` is this server's ID and advertised "ip:port" (its suffrage is not looked at).
+        """Initialize the server from its stored state.
 
-        `new_log_id` is proposed if this server leads a log without an ID. It is unique, and a later one sorts higher.
+        `me` holds this server's ID and advertised "ip:port"; its suffrage is ignored. `new_log_id` is proposed if this
+        server leads a log that has no ID. It must be unique, and newer IDs must sort higher.
         """
         hard = initial.hard_state
         s = State(config=config, me=me, rng=rng, log=Log(config, initial, reader))
-        # A received snapshot gets its name before the term that came with it is on disk: after a crash in between our
-        # term would be older than our own last entry's.
+        # A received snapshot is stored before the term that came with it. After a crash between the two writes, the
+        # stored term is older than the term of our last entry.
         s.term = max(hard.term, s.log.last_term)
         s.vote_term, s.voted_for = hard.vote_term, hard.voted_for
         s.log_id, s.new_log_id, s.yielded = hard.log_id, new_log_id, hard.yielded
@@ -91,9 +92,9 @@ class Raft:
 
     # -- inputs of peers and time -------------------------------------------------------------------------------
     def receive(self, token: int, request: RaftRequest, now: float) -> None:
-        """Take a peer's request; exactly one Reply with `token` comes out of a later Ready.
+        """Handle a peer's request. A later Ready contains exactly one Reply with `token`.
 
-        For an InstallSnapshotRequest the driver has received all `size` bytes before it calls this.
+        For an InstallSnapshotRequest, the driver must have received all `size` bytes before it calls this.
         """
         s = self._s
         if s.stopped:
@@ -120,9 +121,9 @@ class Raft:
                 election.timeout_now(s, token, request, now)
 
     def received_reply(self, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
-        """Take the answer to the Request `sequence`: the object, the peer's error text, or None when it got lost.
+        """Handle the response to the Request `sequence`: a message, the peer's error text, or None if it was lost.
 
-        Must be called once for every Request. Unknown sequences (of an earlier role) are ignored.
+        Must be called once for every Request. Unknown sequence numbers, from an earlier role, are ignored.
         """
         s = self._s
         if s.pre_vote is not None and sequence in s.pre_vote.requests:
@@ -138,7 +139,7 @@ class Raft:
             s.vote_requests.pop(sequence, None)
 
     def peer_reachable(self, server_id: str, now: float) -> None:
-        """Something was heard of this server (it dialed us, gossip says alive): what waits for it need not."""
+        """Retry pending work for a server that showed signs of life: it dialed us, or gossip reports it alive."""
         peer = self._s.peers.get(server_id)
         if peer is not None:
             replication.reachable(peer, now)
@@ -146,7 +147,10 @@ class Raft:
             election.reachable(self._s, server_id, now)
 
     def peer_refused(self, server_id: str, now: float) -> None:
-        """Evidence of death: all connections with this server ended and a new dial was refused (not timed out)."""
+        """Record evidence that a server is down: all its connections closed, and a new one was refused.
+
+        A connection attempt that times out is not such evidence.
+        """
         election.refused(self._s, server_id, now)
 
     def leader_unreachable(self, server_id: str) -> None:
@@ -154,7 +158,7 @@ class Raft:
         self._s.unreachable_leader = server_id
 
     def tick(self, now: float) -> None:
-        """Time has passed; call at `deadline` (earlier does no harm)."""
+        """Run the timers that are due. Call this at `deadline`; calling it earlier is harmless."""
         s = self._s
         if s.stopped:
             return
@@ -164,16 +168,16 @@ class Raft:
             replication.check_quorum(s, now)
 
     def expire(self, due: float) -> None:
-        """Treat the leader as long silent; the election timer fires at the `tick` at `due` (scenario files)."""
+        """Treat the leader as timed out, so that the election timer fires at `due`. Used by scenario files."""
         election.expire(self._s, due)
 
     # -- inputs of our own server -------------------------------------------------------------------------------
     def keep_trailing(self, entries: int) -> None:
-        """Leave so many entries behind the next snapshots, for slow followers."""
+        """Set how many log entries are kept after future snapshots, so that slow followers can catch up."""
         self._s.config = replace(self._s.config, trailing_logs=entries)
 
     def bootstrap(self, configuration: Configuration, now: float) -> None:
-        """Give a virgin server its first configuration (entry 1, term 1). ValueError when there is any state."""
+        """Store a new server's first configuration (entry 1, term 1). Raises ValueError if it has any state."""
         membership.bootstrap(self._s, configuration, now)
         election.bootstrapped(self._s, now)
 
@@ -185,7 +189,7 @@ class Raft:
         extensions: bytes | None = None,
         appended_at: GoTime = GoTime(),  # noqa: B008 -- frozen
     ) -> int:
-        """Propose an entry (EntryType COMMAND, BARRIER); its ticket is answered when committed and given out."""
+        """Propose a COMMAND or BARRIER entry. The returned ticket resolves once it is committed and handed out."""
         s = self._s
         ticket = s.new_ticket()
         size = len(data or b"") + len(extensions or b"")
@@ -199,19 +203,19 @@ class Raft:
         return ticket
 
     def change(self, change: Change, now: float) -> int:
-        """Change the membership; answered when the configuration entry is committed. ValueError-texts as RaftError."""
+        """Request a membership change. The returned ticket resolves when it is committed, or with a RaftError."""
         return membership.change(self._s, change, now)
 
     def transfer(self, now: float, target: str = "") -> int:
-        """Hand leadership to the server with ID `target`, or the voter that is furthest; answered when handed over."""
+        """Transfer leadership to the server with ID `target`, by default the most up-to-date voter. Return a ticket."""
         return transfer.start(self._s, target, now)
 
     def leave(self) -> None:
-        """This server is on its way out: it declines transfers, and stands only after the others could."""
+        """Mark this server as leaving: it declines leadership transfers and lets other servers campaign first."""
         self._s.leaving = True
 
     def verify(self, now: float) -> int:
-        """Prove leadership by a round of heartbeats sent after this call; `Answer.index` is the commit index then."""
+        """Confirm leadership with heartbeats sent after this call. The ticket resolves with the commit index."""
         s = self._s
         ticket = s.new_ticket()
         if s.role is not Role.LEADER:
@@ -223,24 +227,27 @@ class Raft:
         return ticket
 
     def snapshot_taken(self, meta: SnapshotMeta, now: float) -> None:
-        """The driver stored a snapshot of the state machine at `meta.index`; the log may be cut."""
+        """Record that the driver stored a snapshot at `meta.index`, which allows the log to be compacted."""
         snapshotting.taken(self._s, meta)
 
     def begin_restore(self, now: float) -> SnapshotMeta:
-        """Start a user restore on the leader: no proposals until `restored`. Gives the index, term and configuration
-        the restored snapshot must be stored under. NotLeader otherwise.
+        """Start restoring a user's snapshot, and refuse proposals until `restored` is called.
+
+        Returns the index, term and configuration to store the snapshot under. Raises NotLeader unless this server
+        leads.
         """
         return snapshotting.begin_restore(self._s)
 
     def restored(self, meta: SnapshotMeta | None, now: float) -> bool:
-        """The restored snapshot is stored as `meta` (None: it failed). True: swap the state machine in this very turn.
+        """Finish a restore. `meta` describes the stored snapshot, or is None if storing it failed.
 
-        False: leadership was lost meanwhile (or `meta` is None), so throw the stored snapshot away.
+        If this returns True, replace the state machine before yielding to the event loop. If it returns False,
+        leadership was lost or `meta` is None, and the stored snapshot must be discarded.
         """
         return snapshotting.restored(self._s, meta)
 
     def stop(self, now: float) -> None:
-        """End all tickets with LeadershipLost and stay silent from now on."""
+        """Fail the pending tickets and stop sending messages."""
         s = self._s
         become_follower(s, now)
         s.stopped = True
@@ -248,13 +255,13 @@ class Raft:
 
     # -- effects ------------------------------------------------------------------------------------------------
     def ready(self, now: float, *, room: bool = True) -> Ready | None:
-        """The next round of effects, None if there is nothing to do before `deadline`.
+        """Return the next batch of effects, or None if there is nothing to do before `deadline`.
 
-        Without `room` nothing committed is given: the state machine is behind. All else goes on; ask again once it
-        has caught up.
+        Pass `room=False` while the state machine is behind. Committed entries are then withheld, and everything else
+        continues. Call again once it has caught up.
 
-        While a Ready with `must_sync` has not been answered by `advance`, the Readies given have nothing to store,
-        no `after_sync` and no `committed`: the driver may go on answering heartbeats while the disk works.
+        Until `advance` is called for a Ready with `must_sync`, further Readies have nothing to store, no `after_sync`
+        and no `committed`. This lets the driver respond to heartbeats during a disk write.
         """
         s = self._s
         if s.role is Role.LEADER and not s.stopped:
@@ -266,7 +273,7 @@ class Raft:
                 return None
             return self._emit(before_sync=tuple(s.before))
         log = s.log
-        # Entries that wait for their group begin no transaction, but they join one.
+        # Entries held back for group commit do not start a transaction, but are included if one starts anyway.
         waits = s.role is Role.LEADER and s.released <= log.stable
         entries, install, revert = () if waits else log.unstable(), None, False
         if not (entries or log.truncate_from or log.compact_to or s.settle):
@@ -315,9 +322,9 @@ class Raft:
         s.after = [*(each for each in oldest if not isinstance(each, Reply)), *newest]
 
     def ready_to_apply(self, now: float) -> Ready | None:
-        """Of a leader with entries both to store and to hand out: the next Ready, less all that is to be stored.
+        """Return a Ready with only the committed entries and messages, if this leader also has entries to store.
 
-        That stays for `ready`, as if the disk were still busy. A driver need not ask for this.
+        The writes are left for `ready`, as if the disk were still busy. Calling this is optional.
         """
         s = self._s
         if s.role is not Role.LEADER or s.storing or s.installing or s.reverting:
@@ -329,7 +336,7 @@ class Raft:
         return self._emit(before_sync=tuple(s.before), committed=committed) if committed else None
 
     def advance(self, done: Done, now: float) -> None:
-        """The Ready with `must_sync` has been stored. Call it once for each of those and never for others."""
+        """Record that a Ready with `must_sync` is stored. Call this once for each such Ready, and for no others."""
         s = self._s
         assert s.storing, "advance without a Ready that stores something"
         s.storing = s.hard_storing = False
@@ -342,7 +349,7 @@ class Raft:
         election.count_own_vote(s, now)
 
     def _lead(self, now: float) -> None:
-        """What a leader does once per Ready, however many inputs there were (batching)."""
+        """Do the leader's work once per Ready, so that any number of inputs is handled in one batch."""
         s = self._s
         if replication.advance_commit(s):
             membership.committed(s)
@@ -359,7 +366,7 @@ class Raft:
         lease.step(s)
 
     def _committed(self) -> tuple[LogEntry, ...]:
-        """The next committed entries to hand out; only durable ones, so that no restart finds them missing."""
+        """Take the next committed entries to apply. Only durable entries qualify, so a restart cannot lose them."""
         s = self._s
         low, high = s.handed + 1, min(s.commit_index, s.log.stable)
         if low > high:
@@ -377,7 +384,7 @@ class Raft:
         return entries
 
     def _emit(self, *, flushed: bool = False, **effects: Any) -> Ready:
-        """A Ready of these effects and of what is told in any case."""
+        """Build a Ready from `effects` and the pending ticket results, events and deadline."""
         s = self._s
         result = Ready(answers=tuple(s.answers), events=tuple(s.events), deadline=self.deadline, **effects)
         s.before.clear()
@@ -388,7 +395,7 @@ class Raft:
         return result
 
     def _refusal(self, size: int) -> Exception | None:
-        """Why a proposal of `size` bytes cannot be taken now, None if it can."""
+        """Return the error with which to refuse a proposal of `size` bytes, or None if it can be accepted."""
         s = self._s
         if s.role is not Role.LEADER:
             return NotLeader()
@@ -399,7 +406,7 @@ class Raft:
         full = len(s.tickets) >= s.config.proposals_max or s.tickets_bytes + size > s.config.proposals_bytes_max
         return EnqueueTimeout() if full and s.tickets else None
 
-    # -- what others may see ------------------------------------------------------------------------------------
+    # -- read-only views ----------------------------------------------------------------------------------------
     @property
     def deadline(self) -> float | None:
         """When `tick` must be called at the latest."""
@@ -416,7 +423,7 @@ class Raft:
 
     @property
     def role(self) -> Role:
-        """Follower, candidate or leader. As in Consul, who asks for pre-votes is a candidate."""
+        """Follower, candidate or leader. As in Consul, a server that requests pre-votes counts as a candidate."""
         return self._s.role if self._s.pre_vote is None else Role.CANDIDATE
 
     @property
@@ -436,7 +443,7 @@ class Raft:
 
     @property
     def refusals(self) -> Mapping[str, Refusal]:
-        """Who refused us a vote since a leader was last known, by ID."""
+        """The servers that refused us a vote since a leader was last known, by ID."""
         return self._s.refusals
 
     @property
@@ -446,7 +453,7 @@ class Raft:
 
     @property
     def caught_up_at(self) -> int:
-        """The first commit index since the start that was known to be the cluster's; 0 until then."""
+        """The first commit index since startup that was known to be current in the cluster, or 0."""
         return self._s.caught_up_at
 
     @property
@@ -471,7 +478,7 @@ class Raft:
 
     @property
     def configuration(self) -> Configuration:
-        """The latest configuration, committed or not; without servers before bootstrap or first contact."""
+        """The latest configuration, committed or not. It is empty until a bootstrap or a leader provides one."""
         return self._s.latest
 
     @property
@@ -486,11 +493,11 @@ class Raft:
 
     @property
     def uncommitted_configurations(self) -> int:
-        """How many configurations are in effect or replaced without being committed (at most 1 on a leader)."""
+        """The number of uncommitted configuration entries in the log (at most 1 on a leader)."""
         return sum(index > self._s.commit_index for index, _ in self._s.configurations)
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index` (a snapshot needs it); None where the log has none."""
+        """Return the term of the entry at `index`, or None if the log does not have that entry."""
         return self._s.log.term(index)
 
     @property
@@ -500,7 +507,7 @@ class Raft:
 
     @property
     def unproven(self) -> int:
-        """Index of a user's restored snapshot that may yet be taken back, 0 if there is none."""
+        """The index of a restored user snapshot that may still be reverted, or 0 if there is none."""
         return self._s.unproven
 
     @property
@@ -523,7 +530,7 @@ class Raft:
         return identity.foreign_servers(self._s, now)
 
     def is_replica(self, server_id: str, now: float) -> bool:
-        """Of a leader: whether that server follows it, and has a complete log that matches the leader's."""
+        """Return whether that server follows this leader, and has a complete log that matches the leader's."""
         return replication.is_replica(self._s, server_id, now)
 
     def write_pending_s(self, now: float) -> float:
@@ -532,15 +539,16 @@ class Raft:
         return now - s.storing_since if s.storing and s.installing is None and not s.reverting else 0.0
 
     def last_contact(self, now: float) -> float | None:
-        """Seconds since the leader was heard (0 for the leader itself), None: never."""
+        """Return the seconds since the last contact with the leader: 0 on the leader, None if there was none."""
         if self._s.role is Role.LEADER:
             return 0.0
         return None if self._s.last_contact is None else now - self._s.last_contact
 
     def follower_contact(self, now: float) -> float | None:
-        """Of a leader: seconds since it heard that voter least recently, of those within its lease. None without any.
+        """Return the longest time, in seconds, since this leader heard from a voter. Used only for metrics.
 
-        For metrics only.
+        Voters that have been silent for longer than the leader lease timeout are ignored. Returns None if no voter
+        remains, or if this server is not the leader.
         """
         s = self._s
         if s.role is not Role.LEADER:
@@ -554,8 +562,8 @@ class Raft:
         return self._s.transfer is not None
 
     def lease_valid(self, now: float) -> bool:
-        """Whether this leader may answer a default read without a round (promise P3).
+        """Return whether this leader may serve a default-mode read without a heartbeat round (promise P3).
 
-        Ask in the turn of the loop that reads the state for the answer.
+        Do not yield to the event loop between this call and reading the state.
         """
         return lease.valid(self._s, now)

@@ -1,9 +1,10 @@
-"""Leader election: timers, pre-votes, candidacy, votes. Implements docs/internals/raft.md 4.2 to 4.4.
+"""Leader election: timers, pre-votes, candidacy and votes. Implements docs/internals/raft.md 4.2 to 4.4.
 
-Ours, beside the reference: votes are refused in a leader's name for one heartbeat timeout only (not until the random
-timer fires), a follower's timer counts from the last contact, a dead leader is forgotten on evidence, a fresh
-bootstrap campaigns at once, the first elections without a winner are repeated soon, and a candidate waits for its own
-disk before it stands again. The first leader after a recovery needs the vote of every survivor.
+This differs from hashicorp/raft in several ways. A known leader blocks votes for only one heartbeat timeout, not until
+the randomized timer fires. A follower's timer starts at the last contact. A leader is forgotten early on evidence that
+it is down. A newly bootstrapped server campaigns immediately. The first elections without a winner are retried quickly.
+A candidate waits for its own disk before it campaigns again. The first leader after a recovery needs the vote of every
+survivor.
 """
 
 from __future__ import annotations
@@ -29,12 +30,15 @@ from pyconsul_agent.structs.raft import (
 )
 
 EVIDENCE_DELAY_S = 0.005
-"""For the last message of a leader, which reaches its followers at slightly different times."""
+"""Allows for a leader's last message reaching its followers at slightly different times."""
 TURN_S = 0.05
-"""Between the candidacies of those who saw the same death."""
+"""The interval between the campaigns of followers that detected the same leader failure."""
 SILENCE_SPREAD = 0.15
-"""By how much of the heartbeat time-out followers differ in giving up a silent leader. A follower that still has a
-leader refuses its vote, so the election waits for the slowest of a quorum. Pre-votes settle a tie."""
+"""The random spread of the followers' timers, as a fraction of the heartbeat timeout.
+
+A follower that still has a leader refuses to vote, so an election waits for the slowest member of a quorum. Pre-votes
+break ties.
+"""
 LEAVER_DELAY_S = 0.5
 QUICK_DELAY_S = 0.2
 BOOTSTRAP_DELAY_S = 0.3
@@ -46,19 +50,19 @@ until its connection times out after 10 s."""
 
 
 def tick(s: State, now: float) -> None:
-    """Fire the follower's and the candidate's timer."""
+    """Handle the election timer of a follower or candidate."""
     if s.forget_at is not None and now >= s.forget_at:
         s.trusted_contact = None
         clear_leader(s)
     if s.role is Role.LEADER or now < s.timer_at:
         return
     if s.role is Role.CANDIDATE and s.leader_address:
-        become_follower(s, now)  # we stood for a transfer, and another has won this term
+        become_follower(s, now)  # we campaigned for a transfer, but another server won this term
         return
     if _campaigns(s):
         if s.hard_dirty or s.hard_storing:
-            # The disk has not taken our vote yet, so nobody was asked. Another term would only give it more to write:
-            # on a disk that is slower than this timer no election would ever end.
+            # Our vote is not durable yet, so no request has been sent. A new term would only add another write, and
+            # with a disk that is slower than this timer no election would ever finish.
             s.timer_at = _soon(s, now)
             return
         s.event("raft_election_again")
@@ -69,7 +73,7 @@ def tick(s: State, now: float) -> None:
         s.timer_at = max(contact + timeout * (1.0 + SILENCE_SPREAD * s.rng.random()), now)
         return
     if contact is not None and (s.hard_dirty or s.hard_storing) and now - contact < STALLED_PATIENCE_S:
-        s.timer_at = _soon(s, now)  # we could not stand anyway, and our agent can still forward to the leader
+        s.timer_at = _soon(s, now)  # we cannot campaign yet, and our agent can still forward to the leader
         return
     last_leader = s.leader_address
     clear_leader(s)
@@ -80,11 +84,11 @@ def tick(s: State, now: float) -> None:
             s.event("raft_no_peers")
         return
     if s.leaving and not s.deferred:
-        # Later, not never: ours may be the only log that can win, or all may be leaving.
+        # Only postpone the campaign: ours may be the only log that can win, or all servers may be leaving.
         s.deferred = True
         s.timer_at = now + (LEAVER_DELAY_S if s.quick_tries else timeout)
         return
-    # Others who noticed may split the votes with us: that must not cost an election timeout, up to 10 s by default.
+    # Other followers may campaign too and split the vote. Retry quickly: an election timeout is up to 10 s by default.
     s.quick_tries = QUICK_TRIES
     _campaign(s, now, last_leader=last_leader)
 
@@ -98,25 +102,28 @@ def _soon(s: State, now: float) -> float:
 
 
 def expire(s: State, due: float) -> None:
-    """As if the leader had been silent for long."""
+    """Discard the last leader contact, and set the election timer to `due`."""
     s.trusted_contact = s.forget_at = None
     s.bound_until = float("-inf")
     s.timer_at = due
 
 
 def may_stand(s: State) -> bool:
-    """A voter whose log is not being replaced right now, and that has not given way to another cluster."""
+    """Return whether we may campaign: as a voter that is not replacing its log and has not yielded to
+    another cluster.
+    """
     if s.yielded:
         return False
     return (is_voter(s.latest, s.me.id) or _leaves_undecided(s)) and not (s.installing or s.reverting or s.stopped)
 
 
 def _leaves_undecided(s: State) -> bool:
-    """A voter of the committed configuration whose own removal or demotion is appended but not committed.
+    """Return whether we vote in the committed configuration, and our removal or demotion is not yet committed.
 
-    Its log may be longer than that of those who remain, so nobody could win without it (Ongaro's thesis, 4.2.2). The
-    reference stays silent and with two voters waits for ever. Its own vote does not count for the quorum.
-    After a restart the commit index is unknown: then a candidate that lacks the removal is the sign.
+    Our log may be longer than those of the remaining voters, so we may be the only server that can win (Ongaro's
+    thesis, 4.2.2). hashicorp/raft does not campaign in this case, and with two voters waits forever. Our own vote does
+    not count toward the quorum. After a restart the commit index is unknown, so we rely on having seen a candidate that
+    lacks the removal.
     """
     if len(s.configurations) < 2 or s.latest_index <= s.commit_index:
         return False
@@ -130,7 +137,7 @@ def _note_lack(s: State, request: RequestVoteRequest | RequestPreVoteRequest) ->
 
 
 def _campaign(s: State, now: float, *, last_leader: str = "", from_transfer: bool = False) -> None:
-    """One attempt to be elected, and the timer for the next."""
+    """Start one election attempt, and set the timer for the next."""
     if not may_stand(s):
         if _campaigns(s):
             become_follower(s, now)
@@ -139,9 +146,9 @@ def _campaign(s: State, now: float, *, last_leader: str = "", from_transfer: boo
     clear_leader(s)
     s.from_transfer = from_transfer
     if not is_voter(s.latest, s.me.id):
-        s.timer_at = now + 2 * s.random_timeout(s.config.election_timeout_s)  # those who stay go first
+        s.timer_at = now + 2 * s.random_timeout(s.config.election_timeout_s)  # the remaining voters go first
     elif s.quick_tries > 0:
-        # Nobody leads for certain, and some may not be up yet or the votes were split: knock often, for a while.
+        # There is no leader, and some servers may still be starting or the vote was split. Retry quickly for a while.
         s.quick_tries -= 1
         s.timer_at = _soon(s, now)
     else:
@@ -191,7 +198,7 @@ def _ask_pre_votes(s: State) -> None:
 
 
 def pre_vote_reply(s: State, pre_vote: PreVote, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
-    """Count an answer of this round. A voter that knows no pre-votes counts as willing if it answers at all."""
+    """Count a response in this pre-vote round. Any response from a voter without pre-vote support counts as a grant."""
     voter, asked = pre_vote.requests.pop(sequence), s.term + 1
     if isinstance(reply, RequestPreVoteResponse):
         if reply.weak_vote:
@@ -211,7 +218,7 @@ def pre_vote_reply(s: State, pre_vote: PreVote, sequence: int, reply: RaftRespon
 
 
 def _catch_up(s: State, term: int, now: float) -> None:
-    """Another is in a later term, which may have no leader either. Pre-votes disturb none: ask again soon."""
+    """Adopt a higher term. It may have no leader either, so retry soon if pre-votes make that harmless."""
     again = s.config.pre_vote and _campaigns(s)
     become_follower(s, now, term)
     if again:
@@ -219,7 +226,7 @@ def _catch_up(s: State, term: int, now: float) -> None:
 
 
 def _stand(s: State) -> None:
-    """Begin a term and ask for votes."""
+    """Start a new term and request votes."""
     clear_leader(s)
     s.role = Role.CANDIDATE
     set_term(s, s.term + 1)
@@ -242,14 +249,14 @@ def _stand(s: State) -> None:
 
 
 def count_own_vote(s: State, now: float) -> None:
-    """Our vote for ourselves counts once it is durable."""
+    """Count our vote for ourselves, once it is durable."""
     if s.role is Role.CANDIDATE and not s.hard_dirty and s.vote_term == s.term and s.voted_for == s.address_bytes:
         s.votes.add(s.me.id)
         _count(s, now)
 
 
 def vote_reply(s: State, sequence: int, reply: RequestVoteResponse, now: float) -> None:
-    """Count an answer to a RequestVote of this very election; others are not known by their sequence any more."""
+    """Count a RequestVote response. A response from an earlier election can only raise our term."""
     voter = s.vote_requests.pop(sequence, None)
     if voter is not None and not reply.granted:
         s.refusals[voter] = Refusal(s.term, reply.term, is_weak=bool(reply.weak_vote))
@@ -277,7 +284,7 @@ def _count(s: State, now: float) -> None:
 
 
 def vote_request(s: State, token: int, request: RequestVoteRequest, now: float) -> None:
-    """Section 4.4, in its order."""
+    """Handle a RequestVote, following the steps of section 4.4."""
     candidate = request.addr or request.candidate or b""
     candidate_id = (request.id or b"").decode("utf-8", "replace")
     _note_lack(s, request)
@@ -301,11 +308,11 @@ def _weakness(s: State, request: RequestVoteRequest | RequestPreVoteRequest) -> 
 def _decide(
     s: State, request: RequestVoteRequest, candidate: bytes, candidate_id: str, now: float
 ) -> tuple[bool, bool]:
-    """(granted, whether the answer may leave without a write)."""
+    """Decide on a vote. Return whether it is granted, and whether the response can be sent without a disk write."""
     address = candidate.decode("utf-8", "replace")
     known = _find(s, candidate_id) if candidate_id else None
     if not candidate or (candidate_id and servers_of(s.latest) and known is None):
-        # A vote for nobody would look like none on disk, and could be given twice.
+        # A vote for an empty address is stored like no vote at all, so we could vote twice in this term.
         return _deny(s, address, "it is not in the configuration")
     if not request.leadership_transfer and (protected(s, address, now) or bound(s, address, now)):
         if not s.leader_address:
@@ -331,10 +338,10 @@ def _decide(
 
 
 def _find(s: State, candidate_id: str) -> Server | None:
-    """A candidate as the latest configuration has it that knows it, back to the newest that is surely committed.
+    """Find a candidate in the newest configuration that lists it, searching back to the last committed one.
 
-    Its removal may be one that a former leader appended here alone: with another voter down, nobody but this candidate
-    may be able to win, and only with our vote.
+    A former leader may have replicated the candidate's removal only to us. If another voter is down, this candidate may
+    be the only one that can win, and it needs our vote.
     """
     found = (find(configuration, candidate_id) for _, configuration in reversed(s.configurations))
     return next((server for server in found if server is not None), None)
@@ -346,7 +353,7 @@ def _deny(s: State, address: str, reason: str) -> tuple[bool, bool]:
 
 
 def protected(s: State, candidate: str, now: float) -> bool:
-    """Whether a leader other than `candidate` is known and was heard within one heartbeat timeout."""
+    """Return whether we heard from a leader other than `candidate` within the last heartbeat timeout."""
     if not s.leader_address or s.leader_address == candidate:
         return False
     if s.role is Role.LEADER:
@@ -355,7 +362,7 @@ def protected(s: State, candidate: str, now: float) -> bool:
 
 
 def bound(s: State, candidate: str, now: float) -> bool:
-    """Whether a leader that we accepted (perhaps before a restart) may still count on us for its read lease."""
+    """Return whether another leader's read lease may still depend on us, even from before a restart."""
     return now < s.bound_until and s.leader_address != candidate
 
 
@@ -364,7 +371,7 @@ def _log_is_up_to_date(s: State, term: int, index: int) -> bool:
 
 
 def pre_vote_request(s: State, token: int, request: RequestPreVoteRequest, now: float) -> None:
-    """Say whether we would vote; our term and vote stay."""
+    """Respond whether we would vote for the candidate, without changing our term or vote."""
     address = (request.addr or b"").decode("utf-8", "replace")
     candidate_id = (request.id or b"").decode("utf-8", "replace")
     known = _find(s, candidate_id)
@@ -387,7 +394,7 @@ def pre_vote_request(s: State, token: int, request: RequestPreVoteRequest, now: 
 
 
 def _take_turns(s: State, request: RequestPreVoteRequest, rival: str, now: float, *, granted: bool) -> None:
-    """Two want to be elected. So that votes are not split, the newer log goes first, then the lower ID."""
+    """Avoid a split vote between two candidates: the newer log campaigns first, and the lower ID breaks a tie."""
     theirs, ours = (request.last_log_term, request.last_log_index), (s.log.last_term, s.log.last)
     if granted:
         s.timer_at = max(s.timer_at, _soon(s, now))
@@ -398,24 +405,25 @@ def _take_turns(s: State, request: RequestPreVoteRequest, rival: str, now: float
 
 
 def timeout_now(s: State, token: int, request: TimeoutNowRequest, now: float) -> None:
-    """Stand at once, with the flag that overrides stickiness, for this one election."""
+    """Handle a TimeoutNow: campaign immediately, with the flag that lets voters ignore their current leader."""
     sender = (request.addr or b"").decode("utf-8", "replace")
-    if s.leaving and sender:  # raft 1.3 would ask nobody else: there we take over, and hand on
+    if s.leaving and sender:  # raft 1.3 would not try another server, so we accept from it and transfer again
         s.reply(token, TimeoutNowResponse(**messages.header(s)), LEAVING)
         return
-    # A delayed one of an earlier leader must not depose the present one (raft 1.3 does not say who sends: obey).
+    # A delayed request from an earlier leader must not depose the current one. Raft 1.3 omits the sender, so we obey
+    # it.
     outdated = bool(sender and s.leader_address and sender != s.leader_address)
     if s.role is not Role.LEADER and may_stand(s) and not outdated:
         _campaign(s, now, last_leader=s.leader_address, from_transfer=True)
-    # The answer may leave before our vote is durable, it tells of neither term nor vote.
+    # The response may be sent before our vote is durable, because it contains neither term nor vote.
     s.reply(token, TimeoutNowResponse(**messages.header(s)))
 
 
 def refused(s: State, server_id: str, now: float) -> None:
-    """The server's process is gone. If it led us: forget it and stand soon, in the order of IDs.
+    """Handle evidence that a server is down. If it was our leader, forget it and campaign soon, in ID order.
 
-    Its lease counts from before our last contact, so nothing is forgotten until that has run out: a wrong suspicion
-    then cannot make its default reads stale (promise P3).
+    Its read lease started before our last contact, and we keep the leader until that lease has expired. A false
+    suspicion therefore cannot make its default reads stale (promise P3).
     """
     if not s.config.evidence_elections or s.role is not Role.FOLLOWER or not s.leader_id or s.leader_id != server_id:
         return
@@ -423,8 +431,9 @@ def refused(s: State, server_id: str, now: float) -> None:
         return
     safe = max(now, s.bound_until)
     s.forget_at = safe
-    s.quick_tries = QUICK_TRIES  # several who saw it may split the votes: do not wait a whole election timeout then
-    # The others are bound too. They heard it last before its death, and at most one heartbeat after us.
+    s.quick_tries = QUICK_TRIES  # several followers may split the vote, so retry quickly
+    # The other followers must also wait for the lease. Their last contact was before the failure, and at most one
+    # heartbeat after ours.
     all_free = max(safe, min(now + s.config.read_lease_s, s.bound_until + 2 * replication.HEARTBEAT_S))
     turn = sum(server.id < s.me.id for server in s.voting() if server.id != server_id)
     s.timer_at = all_free + EVIDENCE_DELAY_S + turn * TURN_S
@@ -434,20 +443,20 @@ def refused(s: State, server_id: str, now: float) -> None:
 
 
 def reachable(s: State, server_id: str, now: float) -> None:
-    """A voter that could not be asked before is there: it may be the one whose vote is missing."""
+    """Retry the election soon, because a server that may hold the missing vote is reachable again."""
     if _campaigns(s) and not s.quick_tries and find(s.latest, server_id) is not None:
         s.quick_tries = TRIES_AT_RETURN
         s.timer_at = min(s.timer_at, _soon(s, now))
 
 
 def started(s: State, now: float) -> None:
-    """The only voter has nobody to hear from: it stands once no lease can rest on what it promised before."""
+    """Schedule a sole voter's campaign for the moment when any lease from before its restart has expired."""
     if s.config.fast_bootstrap and [server.id for server in voters(s.latest)] == [s.me.id]:
         s.timer_at = max(now, s.bound_until)
 
 
 def bootstrapped(s: State, now: float) -> None:
-    """A virgin cluster has no leader to wait for: the lowest ID stands at once, the others a little later."""
+    """Schedule a new cluster's first election: the lowest ID campaigns immediately, the others slightly later."""
     s.timer_at = now + s.random_timeout(s.config.heartbeat_timeout_s)
     if not s.config.fast_bootstrap or not is_voter(s.latest, s.me.id):
         return

@@ -1,7 +1,7 @@
-"""A follower's answer to AppendEntries and InstallSnapshot. Implements docs/internals/raft.md 4.5 and 4.8.
+"""A follower's handling of AppendEntries and InstallSnapshot. Implements docs/internals/raft.md 4.5 and 4.8.
 
-Ours, beside the reference: the commit index never passes the last entry that this very request vouches for (the
-reference takes the follower's last index, which may be a leftover of another leader).
+The commit index never passes the last entry that the current request confirms. hashicorp/raft uses the follower's last
+index instead, which may belong to an entry left by another leader.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ UNPROVEN = "a restored snapshot here was never replicated"
 
 
 def append_entries(s: State, token: int, request: AppendEntriesRequest, now: float) -> None:
-    """Section 4.5, in its order."""
+    """Handle an AppendEntries request, following the steps of section 4.5."""
     last = s.log.last  # as it was when the request came in
     if not _follow(s, request.term, request.addr or request.leader or b"", request.id or b"", now):
         s.reply(token, _response(s, last, success=False))
@@ -39,7 +39,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         s.reply(token, _response(s, last, success=True))
         return
     if s.installing is not None or s.reverting:
-        s.reply(token, _response(s, last, success=False))  # our log is about to be replaced: come again
+        s.reply(token, _response(s, last, success=False))  # our log is being replaced, so the leader must retry
         return
     entries = request.entries or ()
     problem, configurations = _check(s, request, entries)
@@ -55,7 +55,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         s.reply(token, _response(s, last, success=False, no_retry_backoff=True))
         return
     if shared is None:
-        # What we hold below the snapshot may differ from the leader's: to say yes would count entries we do not have.
+        # Our log before the snapshot may differ from the leader's. Accepting would acknowledge entries that we lack.
         s.reply(token, _response(s, last, success=False), UNPROVEN)
         return
     if not _store(s, entries, configurations):
@@ -79,7 +79,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
 
 
 def _follow(s: State, term: int, address: bytes, server_id: bytes, now: float) -> bool:
-    """Accept the sender as leader of `term` if it can be that."""
+    """Accept the sender as the leader of `term`. Return False if that term is stale, or if we lead it."""
     if term < s.term or (term == s.term and s.role is Role.LEADER):
         return False
     if term > s.term or (s.role is not Role.FOLLOWER and not s.from_transfer):
@@ -95,7 +95,7 @@ def _is_heartbeat(request: AppendEntriesRequest) -> bool:
 def _check(
     s: State, request: AppendEntriesRequest, entries: tuple[LogEntry, ...]
 ) -> tuple[str, dict[int, Configuration]]:
-    """What is wrong with the entries ("" if nothing), and the configurations among them."""
+    """Validate the entries. Return an error text (empty if they are valid) and the configurations among them."""
     configurations: dict[int, Configuration] = {}
     index, term = request.prev_log_entry, request.prev_log_term
     for entry in entries:
@@ -113,18 +113,18 @@ def _check(
 
 
 def _has(s: State, index: int, term: int) -> bool:
-    """Whether our log agrees with the sender's up to `index`."""
+    """Return whether our log matches the sender's up to `index`."""
     if index == 0:
         return True
     if index < s.log.first and index <= s.log.snapshot_index and index != s.log.snapshot_index:
-        return True  # compacted, so committed, so equal in every leader's log
+        return True  # compacted entries are committed, so every leader has them
     return s.log.term(index) == term
 
 
 def _shares_restored(s: State, request: AppendEntriesRequest, entries: tuple[LogEntry, ...]) -> bool | None:
-    """Whether the leader's log has the end of our restored snapshot; None when this request does not tell.
+    """Return whether the leader's log contains the end of our restored snapshot, or None if the request cannot tell.
 
-    Terms in a log never sink: one above the snapshot's, at or before its index, means that it is not there.
+    Terms never decrease along a log. A higher term at or before the snapshot's index proves that the leader lacks it.
     """
     index, term = s.unproven, s.log.snapshot_term
     if request.prev_log_entry > index:
@@ -142,13 +142,13 @@ def _shares_restored(s: State, request: AppendEntriesRequest, entries: tuple[Log
 
 
 def _revert(s: State, now: float) -> None:
-    """Take back a restored snapshot that was never committed: this leader was elected without it."""
+    """Revert a restored snapshot that was never committed, because this leader was elected without it."""
     s.reverting = True
     heard_leader(s, now)
 
 
 def _store(s: State, entries: tuple[LogEntry, ...], configurations: dict[int, Configuration]) -> bool:
-    """Append what is new; truncate only on a conflict. False when that would take back a committed entry."""
+    """Append the new entries, truncating only on a conflict. Return False if a committed entry conflicts."""
     for position, entry in enumerate(entries):
         if entry.index <= s.log.last:
             if entry.index < s.log.first or s.log.term(entry.index) == entry.term:
@@ -179,7 +179,10 @@ def _response(s: State, last_log: int, *, success: bool, no_retry_backoff: bool 
 
 # -- snapshots --------------------------------------------------------------------------------------------------
 def install_snapshot(s: State, token: int, request: InstallSnapshotRequest, now: float) -> None:
-    """Section 4.8. A snapshot of what we have anyway is acknowledged and dropped: the state machine never goes back."""
+    """Handle an InstallSnapshot request (section 4.8).
+
+    A snapshot of entries that we already have is acknowledged and discarded, so the state machine never moves backward.
+    """
     if not 0 <= request.snapshot_version <= SNAPSHOT_VERSION_MAX:
         refuse_snapshot(s, token, f"unsupported snapshot version {request.snapshot_version}")
         return
@@ -198,11 +201,11 @@ def install_snapshot(s: State, token: int, request: InstallSnapshotRequest, now:
     heard_leader(s, now)
     if s.unproven and (index < s.unproven or (index == s.unproven and term != s.log.snapshot_term)):
         if request.term > s.log.snapshot_term:
-            _revert(s, now)  # a leader that had ours would send it, or a later one
+            _revert(s, now)  # a leader that had our snapshot would send it or a later one
         refuse_snapshot(s, token, UNPROVEN)
         return
     if index <= s.commit_index or s.log.term(index) == term:
-        # By log matching we hold all of it; that it is in a snapshot says that it is committed.
+        # By the log matching property we have all its entries, and being in a snapshot proves them committed.
         if index > s.commit_index:
             s.commit_index = index
             membership.committed(s)
@@ -226,7 +229,7 @@ def _configuration_of(request: InstallSnapshotRequest) -> tuple[Configuration, i
 
 
 def installed(s: State, done: Done, now: float) -> None:
-    """The driver replaced log and state machine, or could not."""
+    """Finish an InstallSnapshot after the driver has replaced the log and the state machine, or failed to."""
     assert s.installing is not None
     token, meta, unproven = s.installing.effect.token, s.installing.effect.meta, s.installing.effect.unproven
     s.installing = None
@@ -247,7 +250,7 @@ def installed(s: State, done: Done, now: float) -> None:
 
 
 def refuse_snapshot(s: State, token: int, error: str = "") -> None:
-    """Nothing changes; the driver drops the stream it holds under `token`."""
+    """Refuse a snapshot without changing any state. The driver discards the stream that it holds under `token`."""
     s.reply(token, _installed(s, success=False), error)
 
 

@@ -28,7 +28,9 @@ UNREACHABLE = "the other servers cannot connect to its server port"
 
 
 def step(s: State, now: float) -> None:
-    """Time the disk, and start a leadership transfer if another server would do better."""
+    """Measure disk latency, and start a leadership transfer if this leader's disk is slow or its port is
+    unreachable.
+    """
     if _slow_writes_s(s, now) >= max(STALL_S, s.config.leader_lease_timeout_s):
         _hand_over(s, SLOW_DISK, now)
     elif s.fitness.has_complaints and _is_unreachable(s, now):

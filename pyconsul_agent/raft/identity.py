@@ -69,7 +69,7 @@ def committed(s: State, entries: Iterable[LogEntry]) -> None:
 
 
 def adopt(s: State, log_id: bytes | None) -> None:
-    """Keep the ID of a log that matches ours, unless we have one."""
+    """Adopt the ID of a log that matches ours, unless we already have one."""
     if log_id and not s.log_id:
         s.log_id = log_id
         s.standing_dirty = True
@@ -77,7 +77,7 @@ def adopt(s: State, log_id: bytes | None) -> None:
 
 # -- refusing others --------------------------------------------------------------------------------------------
 def digest_of(entry: LogEntry) -> EntryDigest:
-    """Return what tells two entries with the same index and term apart."""
+    """Return a digest that distinguishes two entries with the same index and term."""
     at = entry.appended_at
     time_ns = 0 if at.is_zero else at.unix_seconds * NANOSECONDS_PER_SECOND + at.nanoseconds
     return EntryDigest(checksum=zlib.crc32(entry.data or b"", entry.type), time_ns=time_ns)
@@ -94,7 +94,7 @@ def stored_digest(s: State, index: int) -> EntryDigest | None:
 
 
 def refusal(s: State, request: RaftRequest, now: float) -> str:
-    """Return why a request must not be processed at all, or an empty text."""
+    """Return the reason to reject a request without processing it, or an empty string."""
     if s.log_id and request.log_id and request.log_id != s.log_id:
         return _refuse(s, request, now)
     if not isinstance(request, AppendEntriesRequest | InstallSnapshotRequest):
@@ -159,7 +159,7 @@ def _refuse(s: State, request: RaftRequest, now: float) -> str:
 
 
 def met_foreign(s: State, server_id: str, address: str, now: float) -> None:
-    """Record that a server has the log of another cluster, and report it if that is news."""
+    """Record that a server has the log of another cluster, and log an event unless that was already known."""
     if server_id not in foreign_servers(s, now):
         s.event("raft_foreign_log", peer_id=server_id, address=address)
     s.foreign.pop(server_id, None)
@@ -195,10 +195,10 @@ def _weigh_claim(s: State, request: RaftRequest, claim: Claim, now: float) -> No
 
 
 def _is_outranked(s: State, request: RaftRequest, claim: Claim) -> bool:
-    """Whether the sender's cluster is ahead in two of: more voters, an older log, a longer log.
+    """Return whether the sender's cluster wins on two of three criteria: more voters, an older log, a longer log.
 
-    No single one is safe. A lone production server may meet a new test cluster, a stray founder may have a wrong clock,
-    and it may have taken many writes.
+    No single criterion is safe. A lone production server may meet a new test cluster, and a server that bootstrapped by
+    mistake may have a wrong clock or may have accepted many writes.
     """
     has_more_voters = claim.voters > len(s.voting())
     is_older = bool(request.log_id and s.log_id) and (request.log_id or b"") < s.log_id

@@ -1,8 +1,8 @@
-"""Proof of leadership for reads: the lease (promise P3) and rounds asked for by `verify`.
+"""Proof of leadership for reads: the read lease (promise P3), and the heartbeat rounds that `verify` requests.
 
-A heartbeat sent at t and accepted by a follower binds it: it will not vote for another for a heartbeat timeout after
-t, and forgets us on evidence only when `read_lease_s` after t is over. So with a quorum accepting, nobody else leads
-before t + read_lease_s. A TimeoutNow breaks that promise for the rest of its term.
+A follower that accepts a heartbeat sent at time t does not vote for another server for one heartbeat timeout after t.
+Even with evidence that the leader is down, it waits until t + `read_lease_s`. So if a quorum accepts the heartbeat, no
+other server can lead before t + `read_lease_s`. Sending a TimeoutNow voids this guarantee for the rest of the term.
 """
 
 from __future__ import annotations
@@ -15,26 +15,27 @@ from pyconsul_agent.raft.types import LEADING
 
 
 def acknowledged(peer: Peer, sequence: int, sent_at: float) -> None:
-    """The peer accepted us as leader when it got the request `sequence` that left at `sent_at`."""
+    """Record that the peer accepted us as leader in the request `sequence`, which was sent at `sent_at`."""
     peer.leased_at = max(peer.leased_at, sent_at)
     peer.acknowledged = max(peer.acknowledged, sequence)
 
 
 def own_entry_committed(s: State) -> bool:
-    """Before that our commit index may be older than what an earlier leader acknowledged.
+    """Return whether this leader has committed an entry of its own term.
 
-    While a restored snapshot is unproven, it is not known either: what is below it may be lost, or it.
+    Until then, its commit index may be behind what an earlier leader acknowledged. The result is also False while a
+    restored snapshot is unproven, because either the snapshot or the entries before it may still be lost.
     """
     return s.role is LEADING and s.commit_index >= s.term_start and not s.unproven
 
 
 def valid(s: State, now: float) -> bool:
-    """Whether a read may be answered: all that was acknowledged is known, and nobody else leads."""
+    """Return whether a read may be served: we know every acknowledged write, and no other server can be leader."""
     return own_entry_committed(s) and has_no_rival(s, now)
 
 
 def has_no_rival(s: State, now: float) -> bool:
-    """Of a leader: whether nobody else can have been elected yet."""
+    """Return whether this leader can be sure that no other server has been elected."""
     if s.lease_void or s.transfer is not None or s.stopped:
         return False
     term, configuration, end = s.lease_end
@@ -45,7 +46,7 @@ def has_no_rival(s: State, now: float) -> bool:
 
 
 def _end(s: State, now: float) -> float:
-    """When the lease ends, by the heartbeats accepted so far. Later ones can only extend it."""
+    """Return when the lease expires, given the heartbeats accepted so far. Later heartbeats can only extend it."""
     if _alone(s):
         return math.inf
     since = quorum_value([now if server.id == s.me.id else s.peers[server.id].leased_at for server in s.voting()])
@@ -53,7 +54,7 @@ def _end(s: State, now: float) -> float:
 
 
 def step(s: State) -> None:
-    """Answer the rounds that a quorum has proved."""
+    """Resolve the `verify` tickets for which a quorum has confirmed our leadership."""
     if not s.verifies or not own_entry_committed(s):
         return
     top = s.sequence

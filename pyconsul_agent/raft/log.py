@@ -16,7 +16,7 @@ from pyconsul_agent.structs.raft import LogEntry
 
 
 def size_of(entry: LogEntry) -> int:
-    """Bytes an entry is counted with."""
+    """Return the number of bytes that an entry counts toward size limits."""
     return len(entry.data or b"") + len(entry.extensions or b"") + 64
 
 
@@ -54,11 +54,11 @@ class Log:
         """Entries up to here are durable. It grows with `stored` and `reset`, and falls only with a truncation."""
         self.offset = self.last + 1
         self._storing = self.stable
-        """What becomes stable when the Ready under way is stored: `stable <= _storing <= last`."""
+        """The value of `stable` once the current Ready is stored: `stable <= _storing <= last`."""
 
     # -- reading ------------------------------------------------------------------------------------------------
     def term(self, index: int) -> int | None:
-        """The term at `index` (0 at 0), None where neither an entry nor the snapshot's end is."""
+        """Return the term at `index` (0 for index 0), or None if it is neither an entry nor the snapshot's index."""
         if index >= self.offset:
             return self._entries[index - self.offset].term if index <= self.last else None
         if index == self.last:
@@ -70,7 +70,7 @@ class Log:
         return self.reader.term(index)
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[LogEntry]:
-        """Entries low..high (both must exist), at least one, cut after `bytes_max` bytes."""
+        """Return entries `low`..`high`, which must exist, limited to `bytes_max` bytes but at least one entry."""
         assert self.first <= low <= high <= self.last, (self.first, low, high, self.last)
         if low < self.offset:
             return self.reader.entries(low, min(high, self.offset - 1), bytes_max)
@@ -86,13 +86,13 @@ class Log:
         return chunk
 
     def bytes_of(self, entries: Sequence[LogEntry]) -> int:
-        """What entries that `entries` gave are counted with."""
+        """Return the total `size_of` for a run of entries that `entries` returned."""
         if not entries or entries[0].index < self.offset:
             return sum(map(size_of, entries))
         return sum(self._sizes[entries[0].index - self.offset : entries[-1].index + 1 - self.offset])
 
     def unstable(self) -> tuple[LogEntry, ...]:
-        """Entries that are not durable yet."""
+        """Return the entries that are not durable yet."""
         return tuple(self._entries[self.stable + 1 - self.offset :]) if self.last > self.stable else ()
 
     # -- writing ------------------------------------------------------------------------------------------------
@@ -128,11 +128,11 @@ class Log:
         self._storing = min(self._storing, self.last)
 
     def storing(self) -> None:
-        """The present tail was handed to the driver."""
+        """Record that all current entries were passed to the driver for storing."""
         self._storing = self.last
 
     def stored(self, index: int) -> None:
-        """The driver says that everything up to `index` is durable (what was truncated since is not counted)."""
+        """Mark entries up to `index` as durable, except those truncated since the write began."""
         self.stable = max(self.stable, min(index, self._storing))
 
     def compact(self, index: int) -> None:
@@ -146,7 +146,7 @@ class Log:
         self.compact_to = index
 
     def reset(self, index: int, term: int) -> None:
-        """Become empty after a snapshot that ends at (index, term)."""
+        """Empty the log, so that it continues after a snapshot that ends at (index, term)."""
         self._entries.clear()
         self._sizes.clear()
         self._bytes = 0
@@ -157,7 +157,7 @@ class Log:
         self.truncate_from = self.compact_to = None
 
     def trim(self, index: int) -> None:
-        """Let go of memory for durable entries up to `index` (applied ones) when over the bounds."""
+        """Evict durable entries up to `index`, the last applied one, from memory if the limits are exceeded."""
         keep = self._config
         if len(self._entries) <= keep.memory_entries_max and self._bytes <= keep.memory_bytes_max:
             return

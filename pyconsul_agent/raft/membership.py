@@ -1,7 +1,7 @@
-"""Raft membership changes: one at a time, in effect when appended (docs/internals/raft.md section 5).
+"""Raft membership changes: one at a time, effective when appended (docs/internals/raft.md section 5).
 
-A change waits in a queue until the leader's own Noop and every earlier configuration are committed (Ongaro's fix to
-single-server changes). Ours: nobody is removed as long as those who would remain, and answer, are no quorum.
+A change is queued until the leader's no-op entry and every earlier configuration are committed (Ongaro's fix to
+single-server changes). Unlike in hashicorp/raft, a voter is removed only if a quorum of the remaining voters responds.
 """
 
 from __future__ import annotations
@@ -25,32 +25,32 @@ from pyconsul_agent.wire import msgpack
 
 # -- configurations follow the log ------------------------------------------------------------------------------
 def took_effect(s: State, index: int, configuration: Configuration) -> None:
-    """A configuration entry was appended."""
+    """Put a newly appended configuration entry into effect."""
     assert index > s.latest_index, (index, s.latest_index)
     s.configurations.append((index, configuration))
     s.no_peers_told = False
 
 
 def truncated(s: State, index: int) -> None:
-    """Entries from `index` on are gone: fall back to the configuration before."""
+    """Revert to the configuration before `index`, after the log was truncated there."""
     while s.configurations and s.configurations[-1][0] >= index:
         s.configurations.pop()
 
 
 def committed(s: State) -> None:
-    """The commit index moved: forget the configurations that it has replaced."""
+    """Forget the configurations that a newer committed one has replaced."""
     while len(s.configurations) > 1 and s.configurations[1][0] <= s.commit_index:
         s.configurations.pop(0)
 
 
 def committed_configuration(s: State) -> tuple[int, Configuration]:
-    """(index, configuration) of the newest committed one; (0, empty) if none is."""
+    """Return the index and value of the newest committed configuration, or 0 and an empty one."""
     known = [pair for pair in s.configurations if pair[0] <= s.commit_index]
     return known[-1] if known else (0, Configuration())
 
 
 def validate(configuration: Configuration) -> None:
-    """RaftError for a configuration that cannot work."""
+    """Raise RaftError if the configuration has no voter, or an empty or duplicate ID or address."""
     ids: set[str] = set()
     addresses: set[str] = set()
     for server in servers_of(configuration):
@@ -70,7 +70,7 @@ def validate(configuration: Configuration) -> None:
 
 # -- bootstrap --------------------------------------------------------------------------------------------------
 def bootstrap(s: State, configuration: Configuration, now: float) -> None:
-    """Entry 1 of term 1 on a virgin server."""
+    """Append the first configuration to a new server's log, as entry 1 of term 1."""
     if s.term or s.log.last or s.configurations or s.snapshot:
         raise ValueError("bootstrap only works on new clusters")
     try:
@@ -87,7 +87,7 @@ def bootstrap(s: State, configuration: Configuration, now: float) -> None:
 
 # -- changes ----------------------------------------------------------------------------------------------------
 def change(s: State, wanted: Change, now: float) -> int:
-    """Queue a change."""
+    """Queue a membership change and return its ticket."""
     ticket = s.new_ticket()
     if s.role is not Role.LEADER:
         s.answer(ticket, 0, NotLeader())
@@ -129,10 +129,10 @@ def _may_start(s: State) -> bool:
 
 
 def _can_decide(s: State, configuration: Configuration, now: float) -> bool:
-    """Whether a quorum of these voters answers us.
+    """Return whether a quorum of this configuration's voters is responding to us.
 
-    A removal is in force as soon as it is appended. If it then lacks the word of one that is down, the cluster waits
-    for that one, even when the removed server comes back and would have been enough.
+    A removal takes effect as soon as it is appended. If the new quorum needs a server that is down, the cluster has to
+    wait for it, even if the removed server returns and would have completed the old quorum.
     """
     voting = voters(configuration)
     there = [server for server in voting if server.id == s.me.id or replication.answers(s, server.id, now)]
@@ -140,13 +140,13 @@ def _can_decide(s: State, configuration: Configuration, now: float) -> bool:
 
 
 def leave_if_removed(s: State, now: float) -> None:
-    """A leader that is no voter of the committed configuration has led to its own end."""
+    """Step down if this leader is not a voter in the committed configuration."""
     if s.latest_index <= s.commit_index and not is_voter(s.latest, s.me.id):
         become_follower(s, now)
 
 
 def next_configuration(current: Configuration, current_index: int, wanted: Change) -> Configuration:
-    """`current` with one change made (order kept). Raises RaftError when it is outdated or cannot work."""
+    """Return `current` with one change applied, in the same order. Raises RaftError if it is outdated or invalid."""
     if wanted.previous_index and wanted.previous_index != current_index:
         raise RaftError(f"configuration changed since {wanted.previous_index} (latest is {current_index})")
     servers = list(servers_of(current))
@@ -183,7 +183,7 @@ def _put(
 
 
 def restart_allowed(s: State) -> None:
-    """RestoredWhileCommitting unless the configuration is settled (a user restore needs that)."""
+    """Raise RestoredWhileCommitting unless the latest configuration is committed, as a user restore requires."""
     if s.latest_index > s.commit_index:
         raise RestoredWhileCommitting(
             f"cannot restore snapshot now, wait until the configuration entry at {s.latest_index} has been applied"

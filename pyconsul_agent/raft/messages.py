@@ -25,7 +25,7 @@ from pyconsul_agent.wire import msgpack
 
 
 class Header(TypedDict):
-    """What stands in every request and response."""
+    """The fields that every request and response has."""
 
     protocol_version: int
     id: bytes
@@ -34,7 +34,7 @@ class Header(TypedDict):
 
 
 def header(s: State) -> Header:
-    """Ours; `id` and `addr` are read by raft 1.7 and harmless to 1.3."""
+    """Return this server's header. Raft 1.7 reads `id` and `addr`, and raft 1.3 ignores them."""
     return {
         "protocol_version": s.config.protocol_version,
         "id": s.me.id.encode(),
@@ -44,7 +44,7 @@ def header(s: State) -> Header:
 
 
 def heartbeat(s: State, *, with_claim: bool = False) -> AppendEntriesRequest:
-    """Only term and leader, so that the receiver answers without queueing (section 1)."""
+    """Build a heartbeat. It has no log position, so the receiver responds without queueing it (section 1)."""
     return AppendEntriesRequest(
         **header(s),
         term=s.term,
@@ -56,7 +56,7 @@ def heartbeat(s: State, *, with_claim: bool = False) -> AppendEntriesRequest:
 def append(
     s: State, previous: int, previous_term: int, entries: Sequence[LogEntry], digest: EntryDigest | None = None
 ) -> AppendEntriesRequest:
-    """Entries after (previous, previous_term), perhaps none, and our commit index."""
+    """Build a request with our commit index and the entries, if any, that follow (previous, previous_term)."""
     return AppendEntriesRequest(
         **header(s),
         term=s.term,
@@ -70,7 +70,7 @@ def append(
 
 
 def install_snapshot(s: State, meta: SnapshotMeta) -> InstallSnapshotRequest:
-    """The head of a snapshot stream; `peers` is the old list, for receivers of version 0."""
+    """Build the request that precedes a snapshot stream. `peers` is the legacy list for version 0 receivers."""
     return InstallSnapshotRequest(
         **header(s),
         term=s.term,
@@ -86,12 +86,12 @@ def install_snapshot(s: State, meta: SnapshotMeta) -> InstallSnapshotRequest:
 
 
 def timeout_now(s: State) -> TimeoutNowRequest:
-    """Ask the receiver to stand at once."""
+    """Build a request that makes the receiver start an election immediately."""
     return TimeoutNowRequest(**header(s))
 
 
 def configuration_in(entry: LogEntry) -> Configuration | None:
-    """The configuration that an entry carries, None for other entries. Raises DecodeError."""
+    """Return the configuration in an entry, or None for other entry types. Raises DecodeError."""
     if entry.type == EntryType.CONFIGURATION:
         return msgpack.decode(Configuration, entry.data or b"")
     if entry.type in (EntryType.ADD_PEER_DEPRECATED, EntryType.REMOVE_PEER_DEPRECATED):
@@ -100,7 +100,7 @@ def configuration_in(entry: LogEntry) -> Configuration | None:
 
 
 def old_peers(data: bytes) -> Configuration:
-    """The peer list of protocol 0 and 1: an array of "ip:port"; the ID is the address. Raises DecodeError."""
+    """Decode a peer list of protocols 0 and 1: an array of "ip:port", which are also the IDs. Raises DecodeError."""
     listed = msgpack.decode(list[str], data)
     if not isinstance(listed, list):
         raise DecodeError("peer list is no array")

@@ -1,4 +1,4 @@
-"""Majorities: pure arithmetic over a configuration. It knows no state and no messages."""
+"""Majority arithmetic over a Raft configuration, independent of server state and messages."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ N = TypeVar("N", int, float)
 
 
 def servers_of(configuration: Configuration) -> tuple[Server, ...]:
-    """Its servers; nil counts as none."""
+    """Return the servers of a configuration, treating a nil list as empty."""
     return configuration.servers or ()
 
 
 def voters(configuration: Configuration) -> list[Server]:
-    """The voting servers, in the order of the configuration."""
+    """Return the voting servers, in configuration order."""
     return [server for server in servers_of(configuration) if server.suffrage == Suffrage.VOTER]
 
 
 def is_voter(configuration: Configuration, server_id: str) -> bool:
-    """Whether that server votes."""
+    """Return whether the server is a voter in this configuration."""
     return any(server.id == server_id for server in voters(configuration))
 
 
 def find(configuration: Configuration, server_id: str) -> Server | None:
-    """The server with that ID, voter or not."""
+    """Return the voter or non-voter with this ID, or None."""
     return next((server for server in servers_of(configuration) if server.id == server_id), None)
 
 
 def quorum_size(count: int) -> int:
-    """How many of `count` voters decide."""
+    """Return the size of a majority of `count` voters."""
     return count // 2 + 1
 
 
 def quorum_value(values: Iterable[N]) -> N:
-    """The highest value that a majority has reached (at least one value is needed)."""
+    """Return the highest value that a majority has reached. `values` must not be empty."""
     ordered = sorted(values, reverse=True)
     return ordered[quorum_size(len(ordered)) - 1]

@@ -36,7 +36,7 @@ BACKOFF_FAILURES_MAX = 12
 
 # -- reign ------------------------------------------------------------------------------------------------------
 def start(s: State, now: float) -> None:
-    """Begin to lead: peers first, then the Noop that lets us commit."""
+    """Become the leader: set up the peers, then append the no-op entry that lets this term commit."""
     assert s.role is Role.CANDIDATE and not s.hard_dirty, s.role
     s.role = Role.LEADER
     s.from_transfer = False
@@ -54,7 +54,7 @@ def start(s: State, now: float) -> None:
 def append(
     s: State, kind: int, data: bytes | None, extensions: bytes | None = None, appended_at: GoTime | None = None
 ) -> LogEntry:
-    """Append an entry of our own term to our log; `flush` and the next Ready spread it."""
+    """Append an entry in our term to the log. `flush` sends it to the peers, and the next Ready stores it."""
     assert s.role is Role.LEADER
     entry = LogEntry(
         index=s.log.last + 1,
@@ -69,7 +69,10 @@ def append(
 
 
 def sync_peers(s: State, now: float, appended: int = 0) -> None:
-    """Make `peers` those of the latest configuration (the entry `appended`); who left it gets its removal, once."""
+    """Update `peers` to match the latest configuration, whose entry is at index `appended`.
+
+    A removed server stays a peer briefly, so that it can receive its own removal.
+    """
     members = {server.id: server for server in servers_of(s.latest) if server.id != s.me.id}
     for server_id, server in members.items():
         peer = s.peers.get(server_id)
@@ -86,7 +89,7 @@ def sync_peers(s: State, now: float, appended: int = 0) -> None:
 
 
 def advance_commit(s: State) -> bool:
-    """Commit what a quorum of voters holds durably, if it reaches into our own term. Whether that was news."""
+    """Commit up to the highest entry of our term that a quorum has stored. Return whether anything was committed."""
     voting = s.voting()
     if not voting:
         return False
@@ -105,10 +108,10 @@ def advance_commit(s: State) -> bool:
 
 # -- sending ----------------------------------------------------------------------------------------------------
 def release(s: State) -> None:
-    """Group commit: let new entries out, unless many are under way whose commit does not depend on them.
+    """Release new entries for sending, unless many earlier ones are in flight and can commit without them.
 
-    A sync and a message cost far more than an entry. Those that wait leave when the others are committed, or when they
-    fill a request.
+    This is group commit: a disk sync and a message cost far more than an entry. Held entries are released when the
+    earlier ones commit, or when they fill a request.
     """
     is_busy = s.released - s.commit_index >= s.config.group_after
     can_commit = s.released >= max(s.term_start, s.latest_index) and not s.unproven and not s.restoring
@@ -117,7 +120,7 @@ def release(s: State) -> None:
 
 
 def flush(s: State, now: float) -> None:
-    """Send every peer what is due."""
+    """Send each peer the heartbeats and entries that are due."""
     wanted = s.verifies[-1][1] if s.verifies else -1
     _choose_resting(s, now)
     for peer in list(s.peers.values()):
@@ -131,9 +134,9 @@ def flush(s: State, now: float) -> None:
 
 
 def _choose_resting(s: State, now: float) -> None:
-    """Under concurrent load, voters that no quorum needs get entries and proofs in fewer, larger requests.
+    """Choose the voters that get fewer, larger requests under concurrent load because the quorum does not need them.
 
-    Those that are furthest make the quorum. If one of them slows down, another overtakes it after one pause.
+    The most up-to-date voters form the quorum. If one of them slows down, another overtakes it after one pause.
     """
     config = s.config
     if s.log.last - s.commit_index >= config.group_after or len(s.verifies) > 1:
@@ -152,13 +155,13 @@ def _choose_resting(s: State, now: float) -> None:
 
 
 def _knows_removal(peer: Peer) -> bool:
-    """Whether a removed server has its removal and was told that it is committed, so that it stays silent."""
+    """Return whether a removed server has its removal and was sent the commit for it, so that it will not campaign."""
     return peer.match >= peer.leaving_index and peer.commit_sent >= peer.leaving_index
 
 
 def _flush_heartbeat(s: State, peer: Peer, wanted: int, now: float) -> None:
     due = now >= peer.heartbeat_at and len(peer.heartbeats) < HEARTBEATS_IN_FLIGHT_MAX
-    # Proof of leadership: one more at once, unless one that was sent after the question is already out.
+    # To confirm leadership, send an extra heartbeat now, unless one was already sent after the `verify` call.
     newest = max(peer.heartbeats, default=peer.acknowledged)
     proof = newest <= wanted and not peer.heartbeats and peer.heartbeat_failures == 0
     if not (due or proof):
@@ -232,9 +235,9 @@ def _forget(s: State, peer: Peer) -> None:
     s.peers.pop(peer.server.id, None)
 
 
-# -- answers ----------------------------------------------------------------------------------------------------
+# -- responses --------------------------------------------------------------------------------------------------
 def replied(s: State, sequence: int, reply: RaftResponse | str | None, now: float) -> bool:
-    """Take an answer to one of this reign's requests; False when `sequence` is none of them."""
+    """Handle a response to a request of this leadership term. Return False if `sequence` is unknown."""
     for peer in s.peers.values():
         if sequence in peer.heartbeats:
             _heartbeat_replied(s, peer, sequence, _unless_refused(s, peer, reply, now), now)
@@ -246,7 +249,7 @@ def replied(s: State, sequence: int, reply: RaftResponse | str | None, now: floa
 
 
 def _unless_refused(s: State, peer: Peer, reply: RaftResponse | str | None, now: float) -> RaftResponse | str | None:
-    """Treat the response of a server that does not accept us as lost: it is no contact with a member of our quorum."""
+    """Treat the response of a server that rejects us as lost, so that it does not count as contact with the quorum."""
     if not isinstance(reply, str):
         return reply
     if reply == ANOTHER_LOG:
@@ -270,7 +273,7 @@ def _heartbeat_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse 
         peer.log_state, peer.cannot_connect = reply.log_state, reply.cannot_connect
         s.fitness.has_complaints |= reply.cannot_connect
         if reply.log_state != LogState.COMPLETE and not peer.appends:
-            peer.commit_known = peer.commit_sent = 0  # a request with the commit index finds out what it lacks
+            peer.commit_known = peer.commit_sent = 0  # resend the commit index to find out which entries it lacks
 
 
 def _append_replied(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
@@ -312,9 +315,9 @@ def _logs_match(s: State, peer: Peer, reply: AppendEntriesResponse) -> None:
 
 
 def _outranked(s: State, term: int, now: float) -> None:
-    """A peer is in a higher term: a server that was cut off, or removed, and stood in vain until it met us again.
+    """Step down for a peer's higher term, typically from failed campaigns while it was partitioned or removed.
 
-    While nobody else can lead, the others elect us again as soon as we ask, and nobody else before they forget us.
+    If our lease still holds, campaign immediately: the followers will re-elect us, and cannot elect another server yet.
     """
     stands = lease.has_no_rival(s, now)
     become_follower(s, now, term)
@@ -361,13 +364,13 @@ def _leave_pipeline(s: State, peer: Peer) -> None:
 
 
 def answers(s: State, server_id: str, now: float) -> bool:
-    """Whether this server follows us, as far as its last answers tell."""
+    """Return whether this server's recent responses show that it follows us."""
     peer = s.peers.get(server_id)
     return peer is not None and not peer.heartbeat_failures and now - peer.leased_at < s.config.heartbeat_timeout_s
 
 
 def is_replica(s: State, server_id: str, now: float) -> bool:
-    """Whether this server follows us, has accepted our log, and lacks nothing that it has ever acknowledged."""
+    """Return whether this server follows us, has accepted our log, and has lost no entry that it acknowledged."""
     if not answers(s, server_id, now):
         return False
     peer = s.peers[server_id]
@@ -375,20 +378,20 @@ def is_replica(s: State, server_id: str, now: float) -> bool:
 
 
 def contact(peer: Peer, now: float) -> None:
-    """The peer lives: try again at once whatever waited for it."""
+    """Record a response from the peer, and end its backoff."""
     peer.contact = now
     reachable(peer, now)
 
 
 def reachable(peer: Peer, now: float) -> None:
-    """End its back-off. It counts as reachable, not as an answer (no quorum comes from this)."""
+    """End the peer's backoff. This does not count as a response, so it does not contribute to a quorum."""
     peer.failures = 0
     peer.retry_at = min(peer.retry_at, now)
     _heartbeats_resume(peer, now)
 
 
 def heard_from(s: State, request: RaftRequest, now: float) -> None:
-    """A peer asks us something: it is back. Raft 1.3 tells no ID, only a candidate or leader its address."""
+    """End the backoff of a peer that sent us a request. Raft 1.3 sends no ID, so the address is matched too."""
     address = request.addr or getattr(request, "candidate", None) or getattr(request, "leader", None) or b""
     for peer in s.peers.values():
         same = peer.server.address.encode() == address or peer.server.id.encode() == request.id
@@ -399,18 +402,21 @@ def heard_from(s: State, request: RaftRequest, now: float) -> None:
 def _heartbeats_resume(peer: Peer, now: float) -> None:
     if peer.heartbeat_failures:
         peer.heartbeat_failures = 0
-        peer.commit_known = peer.commit_sent = 0  # it may have restarted, and no heartbeat tells the commit index
+        peer.commit_known = peer.commit_sent = 0  # it may have restarted, and heartbeats carry no commit index
         peer.heartbeat_at = min(peer.heartbeat_at, now)
 
 
 def backoff(s: State, failures: int) -> float:
-    """10 ms doubling, at most half a heartbeat timeout: a peer that returns hears us before it stands for election."""
+    """Return the retry delay, which doubles from 10 ms up to half a heartbeat timeout.
+
+    The cap ensures that a returning peer hears from us before it starts an election.
+    """
     exponent = max(min(failures, BACKOFF_FAILURES_MAX) - 2, 0)
     return backoff_s(exponent, BACKOFF_BASE_S, s.config.heartbeat_timeout_s / 2)
 
 
 def deadline(s: State) -> float:
-    """When `flush` has something to do again."""
+    """Return the next time at which `flush` has work to do."""
     due = float("inf")
     for peer in s.peers.values():
         if peer.leaving_index:
@@ -429,7 +435,7 @@ def deadline(s: State) -> float:
 
 
 def quorum_contact(s: State, now: float) -> float:
-    """The time at which a quorum of voters (we count as now) was last heard."""
+    """Return the time of the last contact with a quorum of voters, using `now` for this server."""
     voting = s.voting()
     if not voting:
         return now
@@ -437,8 +443,8 @@ def quorum_contact(s: State, now: float) -> float:
 
 
 def check_quorum(s: State, now: float) -> None:
-    """Step down when no quorum answered within the leader lease timeout."""
-    # Compared as `Raft.deadline` computes it: rounded otherwise, a tick at the deadline could find nothing to do.
+    """Step down if no quorum has responded within the leader lease timeout."""
+    # Use the same arithmetic as `Raft.deadline`. With different rounding, a tick at the deadline could do nothing.
     if now >= quorum_contact(s, now) + s.config.leader_lease_timeout_s:
         s.event("raft_lease_lost")
         become_follower(s, now)

@@ -12,7 +12,7 @@ from pyconsul_agent.raft.types import Role
 
 
 def set_term(s: State, term: int) -> None:
-    """Take a higher term (durable before anything tells of it)."""
+    """Adopt a higher term. Messages that carry it are held until it is durable."""
     assert term > s.term, (term, s.term)
     s.term = term
     s.hard_dirty = True
@@ -20,13 +20,13 @@ def set_term(s: State, term: int) -> None:
 
 
 def clear_leader(s: State) -> None:
-    """Forget the leader; every role assignment does."""
+    """Forget the current leader."""
     s.leader_address = s.leader_id = ""
     s.forget_at = None
 
 
 def set_leader(s: State, address: bytes, server_id: bytes) -> None:
-    """A leader of the current term spoke."""
+    """Record the sender of a request as the leader of the current term."""
     text = address.decode("utf-8", "replace")
     if text != s.leader_address or not s.leader_id:
         s.leader_address = text
@@ -35,7 +35,7 @@ def set_leader(s: State, address: bytes, server_id: bytes) -> None:
 
 
 def heard_leader(s: State, now: float) -> None:
-    """The leader's request was accepted: its reign goes on."""
+    """Record that we accepted a request from the leader, which renews its lease and cancels our campaign."""
     s.last_contact = s.trusted_contact = now
     s.bound_until = now + s.config.read_lease_s
     s.forget_at = None
@@ -46,7 +46,7 @@ def heard_leader(s: State, now: float) -> None:
 
 
 def become_follower(s: State, now: float, term: int | None = None) -> None:
-    """Follow from now on, in `term` if it is given and higher. Ends what a candidate or leader had under way."""
+    """Become a follower, in `term` if that is higher than ours, and abort any work as candidate or leader."""
     previous = s.role
     if term is not None and term > s.term:
         set_term(s, term)
@@ -76,7 +76,7 @@ def _end_reign(s: State) -> None:
         if waiting.index > last_kept:
             s.answer(waiting.ticket, waiting.index, LeadershipLost())
     s.tickets.clear()
-    s.tickets.extend(kept)  # committed: they end well when their entries go out
+    s.tickets.extend(kept)  # these are committed, and succeed when their entries are handed out
     s.tickets_bytes = sum(waiting.size for waiting in kept)
     for ticket, *_ in s.changes:
         s.answer(ticket, 0, NotLeader())

@@ -1,15 +1,16 @@
 """Log compaction after a snapshot, and the restore of a user's snapshot (docs/internals/raft.md section 7).
 
-Receiving a leader's snapshot is in `follower`, sending ours in `replication`.
+`follower` receives a leader's snapshot, and `replication` sends ours.
 
-A restored snapshot stands at an index R beyond our log, in our term. To the rules it is an entry there that only a
-snapshot can carry: who has it counts as having (R, term) as the end of its log in elections, and it is committed when a
-quorum has it (`State.unproven` is R until then). As any entry it can lose: if its leader dies before, one may be
-elected that never saw it. So whoever takes an unproven snapshot (its leader, and followers of ours whom the leader
-tells that it is) keeps the log and the snapshot that it replaces, durably beside a mark. The mark goes when a leader's
-commit index passes R (`settle`). When a leader of a later term shows that its log does not have (R, term), the snapshot
-goes instead and the server is what it was before (`revert`). So a crash at any point leaves the old state or the new
-one.
+A restored snapshot is placed at an index R beyond our log, in our term. The protocol treats it as an entry that can
+only be replicated as a snapshot. In elections, a server that has it counts (R, term) as the end of its log. It is
+committed when a quorum has it, and `State.unproven` is R until then.
+
+Like any uncommitted entry it can be lost: if the leader fails first, a server that never saw it may be elected. So the
+leader, and every pyconsul follower that receives the snapshot flagged as unproven, durably keeps the previous log and
+snapshot together with a marker. The marker is removed when a leader's commit index passes R (`settle`). If a leader of
+a later term shows that its log lacks (R, term), the snapshot is removed instead and the server returns to its previous
+state (`revert`). A crash at any point therefore leaves either the old state or the new one.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from pyconsul_agent.structs.raft import SnapshotMeta
 
 
 def taken(s: State, meta: SnapshotMeta) -> None:
-    """A snapshot at `meta.index` is durable: keep `trailing_logs` entries for slow followers, drop the rest."""
+    """Compact the log after a snapshot is durable, keeping `trailing_logs` entries for slow followers."""
     if meta.index <= s.log.snapshot_index:
-        return  # a newer one was installed meanwhile
+        return  # a newer snapshot was installed while this one was being written
     assert meta.index <= s.handed, (meta.index, s.handed)
     assert s.log.term(meta.index) == meta.term, (meta.index, meta.term)
     s.snapshot = meta
@@ -34,7 +35,7 @@ def taken(s: State, meta: SnapshotMeta) -> None:
 
 
 def begin_restore(s: State) -> SnapshotMeta:
-    """Where the restored snapshot goes: one index after everything (or higher), in our term, with our configuration."""
+    """Start a restore, and return the snapshot's metadata: the lowest usable index, our term and our configuration."""
     if s.role is not Role.LEADER or s.transfer is not None or not lease.own_entry_committed(s):
         raise NotLeader()
     if s.restoring:
@@ -50,7 +51,7 @@ def begin_restore(s: State) -> SnapshotMeta:
 
 
 def restored(s: State, meta: SnapshotMeta | None) -> bool:
-    """The log becomes empty after the restored snapshot; followers will need that snapshot."""
+    """Finish a restore by emptying the log, so that followers need the snapshot. Return False if it was aborted."""
     if not s.restoring or s.role is not Role.LEADER:
         return False
     s.restoring = False
@@ -68,7 +69,7 @@ def restored(s: State, meta: SnapshotMeta | None) -> bool:
 
 
 def load(s: State, initial: InitialState) -> None:
-    """Start from what storage has."""
+    """Initialize the snapshot, configurations and commit index from the stored state."""
     snapshot = initial.snapshot
     s.snapshot = snapshot
     s.configurations = []
@@ -84,7 +85,7 @@ def load(s: State, initial: InitialState) -> None:
 
 
 def reverted(s: State, initial: InitialState) -> None:
-    """Storage has thrown the restored snapshot away; `initial` is what was before it."""
+    """Reload the state from `initial`, after storage has discarded the restored snapshot."""
     s.reverting = s.revert_given = s.settle = False
     lost = s.unproven
     s.log = Log(s.config, initial, s.log.reader)

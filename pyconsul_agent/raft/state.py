@@ -33,11 +33,11 @@ class Sent(MutableRecord):
     """An AppendEntries or InstallSnapshot request in flight."""
 
     previous: int
-    """Index of the entry before those that it carries. Of a snapshot: the snapshot's index."""
+    """Index of the entry before those in the request. For a snapshot, the snapshot's index."""
     last: int
     """The peer's log matches ours up to here if it accepts. `last == previous` when no entries are carried."""
     commit: int
-    """The commit index that it tells; 0 for a snapshot."""
+    """The commit index in the request, or 0 for a snapshot."""
     at: float
     """Send time. An acceptance extends the lease from here, not from its arrival."""
     size: int = 0
@@ -52,8 +52,10 @@ class Peer(MutableRecord):
     """Index of the next entry to send: `1 <= next <= log.last + 1`. It advances on sending while `pipelining`, else on
     acceptance. A refusal or failure moves it back, a refusal even to `match` or below."""
     contact: float
-    """When it last answered anything, an error included; at first, when it became a peer. The leader steps down when no
-    quorum has answered within `leader_lease_timeout_s`."""
+    """When the peer last responded, even with an error; initially, when it became a peer.
+
+    The leader steps down if no quorum has responded within `leader_lease_timeout_s`.
+    """
     heartbeat_at: float
     """When the next regular heartbeat is due."""
     match: int = 0
@@ -71,9 +73,9 @@ class Peer(MutableRecord):
     heartbeats: dict[int, float] = field(default_factory=dict)
     """Sequence -> send time of the heartbeats in flight; at most `HEARTBEATS_IN_FLIGHT_MAX`."""
     failures: int = 0
-    """Requests of `appends` that led to a back-off since the last acceptance or sign of life; sets its length."""
+    """Failed `appends` requests since the last success or sign of life. Determines the length of the backoff."""
     retry_at: float = 0.0
-    """End of the back-off: while probing, neither entries nor a snapshot leave before it."""
+    """When the backoff ends. While probing, no entries or snapshot are sent before this time."""
     heartbeat_failures: int = 0
     """Heartbeats lost since the last sign of life. While it is not 0, no extra heartbeat is sent for `verifies`."""
     commit_known: int = 0
@@ -88,17 +90,17 @@ class Peer(MutableRecord):
     acknowledged: int = 0
     """Highest sequence that it accepted as our follower. Never decreases; `verifies` are proven by it."""
     served_at: float = float("-inf")
-    """When it was last sent entries or asked for a proof."""
+    """When the peer was last sent entries, or a heartbeat to confirm leadership."""
     rests_until: float = 0.0
-    """Until when it gets nothing but regular heartbeats; 0 if it is served at once."""
+    """The peer receives only regular heartbeats until this time. 0 if requests to it are not delayed."""
     leaving_index: int = 0
     """0 for a server of the latest configuration. Else the index of its removal: it gets no more heartbeats, and is
     dropped once it has that entry and was sent its commit, when a request fails, or at `leaving_until`."""
     leaving_until: float = 0.0
-    """Has a meaning only while `leaving_index` is set."""
+    """When to drop a removed peer. Only meaningful while `leaving_index` is set."""
     log_state: int = LogState.COMPLETE
     cannot_connect: bool = False
-    """As in its last response to a heartbeat."""
+    """Whether the peer's last heartbeat response reported that it cannot connect to our server port."""
     lacks_log_id: bool = False
     """It has accepted our entries in this term, and had no log ID then."""
     is_foreign: bool = False
@@ -130,12 +132,12 @@ class Ticket(MutableRecord):
 
 
 class PreVote(MutableRecord):
-    """A round of pre-votes for the term after ours. Nothing of it is durable."""
+    """A round of pre-votes for the next term. It is never stored."""
 
     granted: set[str]
-    """IDs of those who would vote for us, our own included."""
+    """IDs of the servers that would vote for us, including our own."""
     requests: dict[int, str]
-    """Sequence -> voter's ID, of those whose answers still count."""
+    """Sequence -> voter's ID, for the requests whose responses still count."""
     weak: dict[str, int] = field(default_factory=dict)
     """Voter's ID -> LogState, for those in `granted` that may have lost entries."""
 
@@ -150,16 +152,16 @@ class Transfer(MutableRecord):
     """When the transfer fails. A change of target does not extend it."""
     sequence: int = 0
     others: list[str] = field(default_factory=list)
-    """Who is asked next if the target is leaving."""
+    """IDs of the voters to try next if the target is leaving."""
 
 
 class Installing(MutableRecord):
-    """A received snapshot on its way into the state machine."""
+    """A received snapshot that is being installed."""
 
     effect: InstallSnapshot
     request: InstallSnapshotRequest
     given: bool = False
-    """A Ready has handed `effect` to the driver; the next `advance` tells the outcome."""
+    """Whether a Ready has passed `effect` to the driver. The next `advance` reports the outcome."""
 
 
 class State(MutableRecord):
@@ -180,8 +182,10 @@ class State(MutableRecord):
     voted_for: bytes = b""
     """That candidate's address; empty before the first vote. It binds us only while `vote_term == term`."""
     voted_id: str | None = None
-    """That candidate's ID, since its address may be another's by now. Not stored: it is None after a restart, and then
-    even the same candidate is refused for the rest of `vote_term`."""
+    """That candidate's ID, since another server may have taken over its address.
+
+    It is not stored. After a restart it is None, and even the same candidate is refused for the rest of `vote_term`.
+    """
     hard_dirty: bool = False
     """Term or vote have changed since a Ready last took them."""
     hard_storing: bool = False
@@ -218,12 +222,12 @@ class State(MutableRecord):
     trusted_contact: float | None = None
     """The same time for the election rules, which reset it to None when they give up on the leader early."""
     bound_until: float = float("-inf")
-    """Until then a leader's read lease may rest on our promise: no vote for others, no evidence against it."""
+    """Until this time a leader's read lease may depend on us, so we neither vote for others nor drop that leader."""
     commit_index: int = 0
     """Highest index known to be committed. Not stored: it starts at the snapshot's index, and decreases only when a
     restore is reverted. It includes an `unproven` snapshot, so peers are told `committed` instead."""
     caught_up_at: int = 0
-    """The first commit index since the start that was known to be the cluster's; 0 until then."""
+    """The first commit index since startup that was known to be current in the cluster, or 0."""
     handed: int = 0
     """Highest index that the state machine was given, in `Ready.committed` or as a snapshot."""
     timer_at: float = 0.0
@@ -237,11 +241,11 @@ class State(MutableRecord):
     """Campaigns left that are repeated after `election.QUICK_DELAY_S` instead of an election timeout. Set to 0 when a
     leader is heard or we become one."""
     lacked: int = 0
-    """Index of the latest configuration when a candidate last turned out not to have it."""
+    """Index of our latest configuration at the last time that a candidate was found to lack it."""
     leaving: bool = False
     """Set by `Raft.leave` and never cleared: we decline transfers, and let others stand first."""
     deferred: bool = False
-    """Being about to leave, we have let the others stand first since a leader was last heard."""
+    """Whether this leaving server has already postponed a campaign since it last heard from a leader."""
     installing: Installing | None = None
     """While it is set, we refuse entries and further snapshots, and do not stand for election."""
     foreign: dict[str, float] = field(default_factory=dict)
@@ -256,13 +260,13 @@ class State(MutableRecord):
     pre_vote: PreVote | None = None
     """The latest round, until a leader is heard, a vote is given or the term changes. `role` stays what it was."""
     votes: set[str] = field(default_factory=set)
-    """IDs of those who voted for us in `term`; our own only once it is durable. Empty unless we are a candidate."""
+    """IDs of the servers that voted for us in `term`; our own only once it is durable. Empty unless a candidate."""
     weak_votes: dict[str, int] = field(default_factory=dict)
     """Voter's ID -> LogState, for the others in `votes` that may have lost entries."""
     vote_requests: dict[int, str] = field(default_factory=dict)
     """Sequence -> voter's ID, of this election only."""
     refusals: dict[str, Refusal] = field(default_factory=dict)
-    """Voter's ID -> its last refusal since a leader was known; to explain, no rule looks at it."""
+    """Voter's ID -> its last refusal since a leader was known. Used only for diagnostics."""
     from_transfer: bool = False
     """This campaign began with a TimeoutNow: it has no pre-vote, and voters grant it although they have a leader."""
     # leader
@@ -273,7 +277,7 @@ class State(MutableRecord):
     proposed_in_term: int = 0
     """The last term in which we proposed a log ID."""
     busy_at: float = float("-inf")
-    """When several entries or proofs last waited for a quorum together."""
+    """When several entries or `verify` calls were last waiting for a quorum at the same time."""
     released: int = 0
     """Highest index that may go to peers: `released <= log.last` while we lead. Later entries form the next group."""
     peers: dict[str, Peer] = field(default_factory=dict)
@@ -284,8 +288,10 @@ class State(MutableRecord):
     tickets_bytes: int = 0
     """The sum of `size` over `tickets`."""
     changes: deque[tuple[int, Change, float]] = field(default_factory=deque)
-    """Membership changes that are not in the log yet, oldest first; at most `CHANGES_QUEUED_MAX`, none unless we lead.
-    Each is (ticket, change, until when it may wait for answers of those who would remain)."""
+    """Membership changes that are not in the log yet, oldest first; at most `CHANGES_QUEUED_MAX`, and only on a leader.
+
+    Each is (ticket, change, deadline for a quorum of the remaining voters to respond).
+    """
     verifies: deque[tuple[int, int]] = field(default_factory=deque)
     """(ticket, `sequence` when it was asked), oldest first; at most `VERIFIES_MAX`, none unless we lead. One is proven
     when a quorum has acknowledged a higher sequence."""
@@ -297,23 +303,25 @@ class State(MutableRecord):
     restoring: bool = False
     """We lead and are between `begin_restore` and `restored`: proposals are refused, membership changes wait."""
     unproven: int = 0
-    """Index of a user's restored snapshot that no quorum is known to have, 0 if there is none. Nothing up to there may
-    be taken for committed."""
+    """Index of a restored user snapshot that no quorum is known to have, or 0.
+
+    Entries up to this index must not be treated as committed.
+    """
     settle: bool = False
-    """The restored snapshot is committed now; storage is to be told."""
+    """The restored snapshot has been committed, and the next Ready must report that to storage."""
     reverting: bool = False
-    """A leader without the restored snapshot was elected: we go back to what was before it."""
+    """A leader without the restored snapshot was elected, so we are reverting to the state before the restore."""
     revert_given: bool = False
     """A Ready has handed the revert to the driver; implies `reverting`."""
     # output, and caches
     sequence: int = 0
     """The number of the last request. It only grows, across terms too, so it orders requests by when they were made."""
     ticket: int = 0
-    """The last ticket given out. Each is answered once."""
+    """The last ticket issued. Each ticket is resolved exactly once."""
     before: list[Outgoing] = field(default_factory=list)
-    """Messages that may leave at once: the next `Ready.before_sync`."""
+    """Messages that can be sent immediately: the next `Ready.before_sync`."""
     after: list[Outgoing] = field(default_factory=list)
-    """Messages that may leave only when all that preceded them is durable."""
+    """Messages that can be sent only after all earlier changes are durable."""
     answers: list[Answer] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     lease_end: tuple[int, Configuration | None, float] = (0, None, 0.0)
@@ -329,17 +337,17 @@ class State(MutableRecord):
 
     @property
     def latest_index(self) -> int:
-        """Its index, 0 without one."""
+        """The index of the latest configuration, or 0 if there is none."""
         return self.configurations[-1][0] if self.configurations else 0
 
     @property
     def address_bytes(self) -> bytes:
-        """Our address as it stands in messages."""
+        """Our address, encoded for messages."""
         return self.me.address.encode()
 
     @property
     def committed(self) -> int:
-        """What others may be told to be committed."""
+        """The commit index that may be reported to peers. It excludes an unproven snapshot."""
         return min(self.commit_index, self.unproven - 1) if self.unproven else self.commit_index
 
     @property
@@ -359,40 +367,40 @@ class State(MutableRecord):
             self.standing_dirty = True
 
     def voting(self) -> list[Server]:
-        """The voters of the latest configuration, worked out once for each; not to be changed."""
+        """Return the voters of the latest configuration. The list is cached and must not be modified."""
         latest = self.latest
         if self._voting is None or self._voting[0] is not latest:
             self._voting = (latest, voters(latest))
         return self._voting[1]
 
     def random_timeout(self, base: float) -> float:
-        """Uniform in [base, 2 base)."""
+        """Return a uniformly random duration in [base, 2 * base)."""
         return base * (1.0 + self.rng.random())
 
     # -- effects ------------------------------------------------------------------------------------------------
     def request(self, to: Server, message: RaftRequest, *, heartbeat: bool = False, snapshot_id: str = "") -> int:
-        """Send a request once our term and vote are durable; gives its sequence."""
+        """Queue a request, to be sent once our term and vote are durable. Return its sequence number."""
         self.sequence += 1
         self._emit(Request(self.sequence, to, message, heartbeat, snapshot_id), False)
         return self.sequence
 
     def reply(self, token: int, message: RaftResponse | None, error: str = "", *, wait: bool = False) -> None:
-        """Answer a request; with `wait` not before everything in memory now is durable."""
+        """Queue a response. With `wait`, it is sent only after all current changes are durable."""
         self._emit(Reply(token, message, error), wait)
 
     def _emit(self, effect: Outgoing, wait: bool) -> None:
-        # Whatever tells a term or vote that is not on disk yet must wait for the disk.
+        # A message that reveals a term or vote must wait until they are on disk.
         (self.after if wait or self.hard_dirty or self.hard_storing else self.before).append(effect)
 
     def event(self, name: str, **fields: object) -> None:
-        """Tell the operator."""
+        """Queue a log event for the operator."""
         self.events.append(Event(name, tuple(fields.items())))
 
     def new_ticket(self) -> int:
-        """A number for a caller who waits."""
+        """Return a new ticket, which identifies a waiting caller."""
         self.ticket += 1
         return self.ticket
 
     def answer(self, ticket: int, index: int = 0, error: RaftError | Exception | None = None) -> None:
-        """End a ticket."""
+        """Resolve a ticket with an index or an error."""
         self.answers.append(Answer(ticket, index, error))

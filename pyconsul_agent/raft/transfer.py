@@ -1,6 +1,7 @@
 """Leadership transfer. Implements docs/internals/raft.md section 4.7.
 
-Choose a target, take no proposals, catch it up, tell it to stand at once (TimeoutNow), wait to be deposed.
+The leader chooses a target, stops accepting proposals, brings the target up to date, sends it a TimeoutNow, and waits
+to be deposed.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pyconsul_agent.raft.types import LEAVING, Role
 
 
 def start(s: State, target: str, now: float) -> int:
-    """Begin; the ticket is answered when we are no longer leader, or with the reason why we still are."""
+    """Start a transfer. The returned ticket resolves when we step down, or with the reason for the failure."""
     ticket = s.new_ticket()
     if s.role is not Role.LEADER:
         s.answer(ticket, 0, NotLeader())
@@ -50,13 +51,13 @@ def step(s: State, now: float) -> None:
 
 
 def tick(s: State, now: float) -> None:
-    """Give up after one election timeout and lead on."""
+    """Abort the transfer after one election timeout, and remain the leader."""
     if s.transfer is not None and now >= s.transfer.until:
         _fail(s, "leadership transfer timeout")
 
 
 def replied(s: State, sequence: int, error: str | None, now: float) -> bool:
-    """An answer to our TimeoutNow; a lost one may have been obeyed all the same, so it only waits."""
+    """Handle the response to our TimeoutNow. If it was lost, keep waiting: the target may still have acted on it."""
     if s.transfer is None or s.transfer.sequence != sequence:
         return False
     if error == LEAVING:

@@ -51,14 +51,14 @@ from pyconsul_agent.structs.raft import (
 UNEXPECTED_COMMAND = "unexpected command"
 """The error text of a peer that does not know a request."""
 LEAVING = "server is leaving"
-"""Ours: the error text with which a TimeoutNow is declined."""
+"""The error text with which a leaving server declines a TimeoutNow (pyconsul only)."""
 ANOTHER_LOG = "the two servers have the logs of different clusters"
 ANOTHER_LEADER = "the server has a leader, and does not know the sender as a voter"
-"""Ours: the error texts with which `identity` refuses a request."""
+"""The error texts with which `identity` refuses a request (pyconsul only)."""
 
 
 class Role(enum.Enum):
-    """What a server is in its term."""
+    """A server's role in its current term."""
 
     FOLLOWER = "Follower"
     CANDIDATE = "Candidate"
@@ -66,11 +66,11 @@ class Role(enum.Enum):
 
 
 LEADING = Role.LEADER
-"""For what every read asks: in Python 3.11 the member of an enum takes as long to look up as three calls."""
+"""An alias for the read path: in Python 3.11, looking up an enum member costs as much as three calls."""
 
 
 class Refusal(Record):
-    """A vote that was asked for in `asked_in_term` and not granted by one who is in `term`."""
+    """A vote that we requested in `asked_in_term`, and that a server in `term` did not grant."""
 
     asked_in_term: int
     term: int
@@ -79,7 +79,7 @@ class Refusal(Record):
 
 
 class HardState(Record):
-    """Durable before any vote or answer of that term leaves. `voted_for` is the candidate's address bytes."""
+    """State that must be durable before any vote or response of its term is sent. `voted_for` is an address."""
 
     term: int = 0
     vote_term: int = 0
@@ -87,7 +87,7 @@ class HardState(Record):
     log_id: bytes = b""
     log_state: int = LogState.COMPLETE
     yielded: bool = False
-    """The last three are the server's standing; see the fields of `State`. No message waits for them."""
+    """`log_id`, `log_state` and `yielded` are described in `State`. Messages do not wait for them to be stored."""
 
 
 class Request(Record, eq=False):
@@ -105,7 +105,7 @@ class Request(Record, eq=False):
 
 
 class Reply(Record):
-    """Answer the incoming request `token`: an error text (empty: none) and the object (None with some errors)."""
+    """The response to the incoming request `token`: an error text (or empty), and a message (None for some errors)."""
 
     token: int
     message: RaftResponse | None
@@ -116,7 +116,7 @@ Outgoing = Request | Reply
 
 
 class Answer(Record, eq=False):
-    """The end of a ticket: `error` is None when it succeeded (for a proposal: committed at `index`)."""
+    """The result of a ticket. `error` is None on success; a proposal was then committed at `index`."""
 
     ticket: int
     index: int = 0
@@ -137,7 +137,7 @@ class InstallSnapshot(Record):
 
 
 class Ready(Record, eq=False):
-    """One round of effects, in the order told in the module's head."""
+    """One batch of effects, to be performed in the order that the module docstring describes."""
 
     before_sync: tuple[Outgoing, ...] = ()
     hard_state: HardState | None = None
@@ -148,9 +148,9 @@ class Ready(Record, eq=False):
     compact_to: int | None = None
     """Delete stored entries with index <= this."""
     settle: bool = False
-    """The newest snapshot is committed: what was kept from before it may go."""
+    """The newest snapshot is committed, so the state kept from before it can be deleted."""
     revert: bool = False
-    """Throw the newest snapshot and the entries after it away, and go on from what was kept from before it."""
+    """Discard the newest snapshot and the entries after it, and continue from the state kept from before it."""
     after_sync: tuple[Outgoing, ...] = ()
     committed: tuple[LogEntry, ...] = ()
     """Newly committed entries in order, to be applied; each is given exactly once per process."""
@@ -161,7 +161,7 @@ class Ready(Record, eq=False):
 
     @property
     def must_sync(self) -> bool:
-        """Whether storage has work before `after_sync` may leave."""
+        """Whether storage must complete a write before `after_sync` can be sent."""
         return bool(
             self.hard_state is not None
             or self.entries
@@ -181,9 +181,9 @@ class Done(Record, eq=False):
     install_error: str = ""
     """The error text for the sender, `failed to restore snapshot <id>: <cause>`."""
     snapshot_id: str = ""
-    """Under which name the installed snapshot is kept."""
+    """The ID under which the installed snapshot is stored."""
     reverted: InitialState | None = None
-    """What is there after a `revert`."""
+    """The stored state after a `revert`."""
 
 
 class Event(Record):
@@ -203,12 +203,14 @@ class Change(Record):
     server: Server = Server()
     previous_index: int = 0
     addresses: Mapping[str, str] = field(default_factory=dict)
-    """Of `move_servers`: ID -> new address. One entry for all, since two servers may have exchanged theirs; as nobody's
-    vote changes, any number is as safe as one."""
+    """For `move_servers`: ID -> new address.
+
+    One entry moves all servers, since two may have swapped addresses. This is safe because the voters do not change.
+    """
 
 
 class InitialState(Record):
-    """What storage held at start."""
+    """The contents of storage at startup."""
 
     hard_state: HardState = HardState()
     snapshot: SnapshotMeta | None = None
@@ -219,14 +221,14 @@ class InitialState(Record):
     configurations: tuple[tuple[int, Configuration], ...] = ()
     """(index, configuration) of every configuration entry still in the log, in order."""
     unproven: bool = False
-    """Nobody knows that the snapshot is committed (a user's restore); what it replaced is kept beside it."""
+    """The snapshot comes from a user restore and is not known to be committed. The state that it replaced is kept."""
 
 
 class LogReader(Protocol):
     """Durable entries that the core no longer holds in memory. Reads are short and synchronous."""
 
     def term(self, index: int) -> int | None:
-        """The term of the stored entry, None if it is not there."""
+        """Return the term of the stored entry, or None if it does not exist."""
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[LogEntry]:
-        """Stored entries low..high inclusive, at least one, cut after `bytes_max` bytes of data."""
+        """Return stored entries `low`..`high` inclusive, limited to `bytes_max` bytes but at least one entry."""
