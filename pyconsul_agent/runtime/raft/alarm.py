@@ -8,11 +8,11 @@ from collections.abc import Callable
 from pyconsul_agent.env.base import Clock
 
 TIMER_MIN_S = 1e-6
-"""The core's clock and the loop's may round differently: time must pass before the next look."""
+"""The shortest delay. The core's clock and the event loop's may round differently, and time must advance."""
 
 
 class Alarm:
-    """Calls `ring` once, at the earliest time that was asked for since it last did."""
+    """Calls `ring` once, at the earliest time requested since the previous call."""
 
     def __init__(self, clock: Clock, ring: Callable[[], None]) -> None:
         self._clock = clock
@@ -21,7 +21,10 @@ class Alarm:
         self._due = 0.0
 
     def no_later_than(self, due: float) -> None:
-        """`due` is boot time. The loop's timers stand still in a suspend, so one that is overdue is set anew."""
+        """Ring no later than `due`, in boot time.
+
+        Event loop timers pause during suspend, so an overdue one is reset.
+        """
         now = self._clock.boottime()
         if self._timer is None or not now < self._due <= due:
             self.cancel()
@@ -29,7 +32,7 @@ class Alarm:
             self._timer = asyncio.get_running_loop().call_later(max(due - now, TIMER_MIN_S), self._fire)
 
     def cancel(self) -> None:
-        """Do not ring."""
+        """Cancel the pending call, if any."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

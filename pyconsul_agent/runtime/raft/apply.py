@@ -21,35 +21,39 @@ from pyconsul_agent.structs.raft import EntryType, LogEntry
 SLICE_S = 0.005
 SLICE_ENTRIES = 64
 BACKLOG_MAX = 4096
-"""Entries waiting to be applied; beyond that the core is asked for no more."""
+"""While more entries than this wait to be applied, no more are fetched from the core."""
 
 
 class StateMachine(Protocol):
-    """What raft replicates."""
+    """The state that Raft replicates."""
 
     def apply(self, entry: LogEntry) -> object:
-        """Apply one COMMAND entry, on the loop. An error for the proposer is returned, an exception is fatal."""
+        """Apply one COMMAND entry on the event loop. Return errors for the proposer; raising an exception is fatal."""
 
     def snapshot(self) -> Callable[[], Iterable[bytes]]:
-        """Capture this moment, cheaply and on the loop; what is returned runs on a worker thread."""
+        """Capture the current state cheaply on the event loop.
+
+        The returned function serializes it on a worker thread.
+        """
 
     def restore(self, chunks: Iterable[bytes]) -> Callable[[], None] | None:
-        """Build the state from a snapshot's bytes, on a worker thread; raises ConsulError if they are no good.
+        """Build the state from a snapshot's bytes on a worker thread. Raises ConsulError if they are invalid.
 
-        It must not touch what readers on the loop see: the returned callable, run on the loop, puts the new state in
-        place in one step and wakes who watches. (A machine without readers may replace its state at once, return None.)
+        This must not modify what readers see. The returned function runs on the event loop, swaps in the new state
+        atomically and wakes the watchers. A state machine without readers may replace its state directly and return
+        None.
         """
 
     def blank(self) -> Callable[[], None] | None:
-        """The same for the state of a virgin server."""
+        """Build an empty state, and return a function that swaps it in as for `restore`."""
 
 
 Outcome = tuple[Answer, object]
-"""How a ticket ended, and what the state machine returned if it was a proposal's."""
+"""The result of a ticket and, for a proposal, the state machine's return value."""
 
 
 def index_of(outcome: Outcome) -> int:
-    """The answer's index; raises its error."""
+    """Return the outcome's index, or raise its error."""
     answer, _ = outcome
     if answer.error is not None:
         raise answer.error
@@ -65,10 +69,10 @@ class Applier:
     """The queue between consensus and state machine."""
 
     def __init__(self, machine: StateMachine, clock: Clock, on_room: Callable[[], None]) -> None:
-        """`on_room` is called when there is room again after `room` has said that there is none."""
+        """Create the queue. `on_room` is called when the backlog has shrunk after `room` returned False."""
         self._machine = machine
         self._clock = clock
-        self._loop = asyncio.get_running_loop()  # asking for it is a system call in Python 3.11
+        self._loop = asyncio.get_running_loop()  # cached, because the lookup makes a system call in Python 3.11
         self._on_room = on_room
         self.on_jump: Callable[[int], None] = lambda index: None
         self.on_empty: Callable[[LogEntry], None] = lambda entry: None
@@ -76,7 +80,7 @@ class Applier:
         self.index = 0
         """The last applied index; 0 until a stored snapshot has been restored."""
         self.term = 0
-        """Its term."""
+        """The term of the last applied entry."""
         self.backlog = 0
         self.put_count = 0
         self.done_count = 0
@@ -89,36 +93,36 @@ class Applier:
         self._failure: Exception | None = None
 
     def expect(self, ticket: int, *, proposal: bool = False) -> Pending[Outcome]:
-        """The ticket's Answer and, for a proposal, what the state machine said."""
+        """Return an awaitable for the ticket's Answer and, for a proposal, the state machine's result."""
         pending: Pending[Outcome] = Pending(self._loop)
         self.on_end(ticket, lambda answer, result: pending.set((answer, result)), proposal=proposal)
         return pending
 
     def on_end(self, ticket: int, ended: Callable[[Answer, object], None], *, proposal: bool = True) -> None:
-        """As `expect`, by a call."""
+        """Register a callback that receives the outcome described in `expect`."""
         self._tickets[ticket] = ended
         if proposal:
             self._proposals.add(ticket)
 
     def put(self, committed: tuple[LogEntry, ...], answers: tuple[Answer, ...]) -> None:
-        """Queue: apply `committed`, then end the tickets."""
+        """Queue a batch: `committed` is applied first, then the tickets in `answers` are resolved."""
         self.put_count += 1
         self.backlog += len(committed)
         self._queue.append(_Batch(committed, answers))
         self._wake.set()
 
     async def drained(self, count: int) -> None:
-        """Return when the first `count` batches ever put have been applied."""
+        """Wait until the first `count` batches have been applied."""
         while self.done_count < count:
             await self._next_progress()
 
     def room(self) -> bool:
-        """Whether the backlog is short enough for more."""
+        """Return whether the backlog is short enough to accept more entries."""
         self._full = self.backlog > BACKLOG_MAX
         return not self._full
 
     async def reached(self, index: int) -> None:
-        """Return when `index` has been applied."""
+        """Wait until `index` has been applied."""
         while self.index < index:
             await self._next_progress()
 
@@ -129,7 +133,7 @@ class Applier:
         await self._progress.wait()
 
     async def run(self) -> None:
-        """Until cancelled, or until the state machine fails."""
+        """Apply queued batches until cancelled, or until the state machine fails."""
         while True:
             while not self._queue:
                 self._wake.clear()
@@ -151,7 +155,7 @@ class Applier:
         began, count = self._clock.monotonic(), 0
         for entry in entries:
             if entry.index <= self.index:
-                # The log of a leader may overlap what a snapshot just brought.
+                # The leader's entries may overlap a snapshot that was just installed.
                 self.backlog -= 1
                 continue
             if entry.type == EntryType.COMMAND:
@@ -181,14 +185,14 @@ class Applier:
             ended(answer, result)
 
     def jump(self, index: int, term: int) -> None:
-        """A snapshot has replaced the state machine's content."""
+        """Record that a snapshot at (index, term) has replaced the state."""
         self.index, self.term = index, term
         self.on_jump(index)
         self._results.clear()
         self._progress.set()
 
     def fail(self, error: Exception) -> None:
-        """End every ticket, and whoever waits for progress, with `error`."""
+        """Fail all tickets, and all callers that wait for progress, with `error`."""
         self._failure = error
         self._progress.set()
         tickets, self._tickets = self._tickets, {}

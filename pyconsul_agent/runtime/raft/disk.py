@@ -1,7 +1,7 @@
-"""Writes a Ready's entries and hard state to disk, and replaces the state machine's state from snapshots.
+"""Writes a Ready's entries and hard state to disk, and loads snapshots into the state machine.
 
-One thing at a time, under `lock`. A state comes from a snapshot: the newest one at the start, one that a leader sent,
-or the one from before a restore that was never committed. A worker thread builds it, the loop puts it in place.
+Operations run one at a time, under `lock`. The snapshot is the newest one at startup, one that a leader sent, or the
+one from before a restore that was never committed. A worker thread builds the state, and the event loop swaps it in.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from pyconsul_agent.telemetry.server_meters import RaftMeter
 
 
 class Persister:
-    """Storage and state machine, as far as they change together."""
+    """Performs the operations that change the storage and the state machine together."""
 
     def __init__(
         self, storage: RaftStorage, machine: StateMachine, blocking: Worker, log: Log, clock: Clock, meter: RaftMeter
     ) -> None:
-        """`blocking` runs restores, which take seconds: not the log's worker."""
+        """Set up the persister. `blocking` runs restores, which take seconds, so it must not be the log's worker."""
         self._now = clock.monotonic
         self._meter = meter
         self.storage = storage
@@ -39,7 +39,7 @@ class Persister:
         self.stable_index = 0
         """The highest durable index."""
         self.restored = asyncio.Event()
-        """Set once the state is that of the snapshot found at the start. No other state may be put in place before."""
+        """Set once the snapshot found at startup has been loaded. No other state may be installed before that."""
 
     async def load(self, has_peers: Callable[[], bool]) -> InitialState:
         """Return what is stored. A damaged log is set aside if other servers can replace it. Raises StorageError."""
@@ -61,7 +61,7 @@ class Persister:
         return initial
 
     async def restore_newest(self, snapshot: SnapshotMeta, applier: Applier) -> None:
-        """The state of the snapshot found at the start, before anything is applied to it. Raises StorageError."""
+        """Load the snapshot found at startup, before any entry is applied. Raises StorageError."""
         await self._restore_stored(snapshot)
         applier.jump(snapshot.index, snapshot.term)
         self.restored.set()
@@ -81,7 +81,7 @@ class Persister:
             await source.close()
 
     async def store(self, ready: Ready, applier: Applier, position: int) -> Done:
-        """Do what `ready` wants durable; `position` batches were put to `applier` before it. Raises StorageError."""
+        """Perform the writes of `ready`. `position` is the number of batches queued before it. Raises StorageError."""
         async with self.lock:
             if ready.install is not None:
                 return await self._install(ready, ready.install, applier, position)
@@ -136,7 +136,7 @@ class Persister:
         return Done(stable_index=meta.index, installed=True, snapshot_id=name)
 
     async def _revert(self, ready: Ready, applier: Applier, position: int) -> Done:
-        """A restore that never was committed is undone; see raft.snapshotting."""
+        """Revert a restore that was never committed; see raft.snapshotting."""
         await self.restored.wait()
         await applier.drained(position)
         if ready.hard_state is not None:
@@ -152,7 +152,7 @@ class Persister:
         return Done(stable_index=self.stable_index, reverted=before)
 
     async def close(self) -> None:
-        """Forget snapshots that were not installed, release storage."""
+        """Discard the snapshots that were not installed, and close the storage."""
         for sink in self.sinks.values():
             await sink.abort()
         self.sinks.clear()

@@ -1,14 +1,12 @@
-"""Drives the raft core: carries its Readies to disk, network and state machine, and feeds the results back.
+"""Drives the Raft core: passes its Readies to the disk, network and state machine, and reports the results back.
 
-Decides nothing.
+This module makes no protocol decisions. One pump task fetches Readies from the core. Messages that need no disk write
+are sent immediately, writes go to a single storage task, and committed entries go to the applier. All proposals from
+one event loop iteration form one Ready, and so one transaction. `advance` is called only after that transaction has
+committed. A storage error is fatal: `fatal` is called, and nothing more is acknowledged.
 
-One pump task asks the core for Readies. What may leave at once leaves at once; what must be durable goes to one storage
-task; what is committed goes to the applier. All proposals of one turn of the loop become one Ready, hence one
-transaction. The core is told `advance` only after the transaction's commit has returned. A storage error ends it all:
-`fatal` is called and nothing is acknowledged any more.
-
-The core is told the time of a clock that goes on while the machine is suspended: a leader that wakes must not believe
-in a lease from before its sleep.
+The core uses a clock that keeps running while the machine is suspended, so that a leader that resumes does not trust a
+lease from before the suspension.
 """
 
 from __future__ import annotations
@@ -55,11 +53,11 @@ from pyconsul_agent.telemetry.server_meters import RaftMeter
 
 SHUT_DOWN = "raft is already shutdown"
 RESTART_AFTER_S = 10.0
-"""Damage that is met sooner was missed by the checks at the start, and another start would miss it too."""
+"""Minimum uptime for restarting after damage. Earlier damage got past the startup checks, and would do so again."""
 
 
 class RaftNode(RaftStatus):
-    """One server's raft. Satisfies `server.protocols` Proposer, Leadership and Membership."""
+    """One server's Raft node. Implements Proposer, Leadership and Membership from `server.protocols`."""
 
     def __init__(
         self,
@@ -80,9 +78,11 @@ class RaftNode(RaftStatus):
         policy: SnapshotPolicy = DEFAULT_POLICY,
         meter: RaftMeter | None = None,
     ) -> None:
-        """`blocking` runs restores, which take seconds: not the log's worker. `me` is ID and advertised address,
-        `resolve` tells where a server is dialed, `lives_at` whether one that does not tell its ID is there, `fatal`
-        hears of the error that ended all.
+        """Create the node without starting it.
+
+        `blocking` runs restores, which take seconds, so it must not be the log's worker. `me` holds the ID and
+        advertised address. `resolve` returns the address at which to dial a server. `lives_at` identifies a peer whose
+        responses have no ID. `fatal` is called with the error that stopped Raft.
         """
         self._config = config
         self._me = me
@@ -128,13 +128,13 @@ class RaftNode(RaftStatus):
         self._observed = Configuration()
         self._alarm = Alarm(clock, self.kick)
 
-    # -- life -----------------------------------------------------------------------------------------------------
+    # -- lifecycle ------------------------------------------------------------------------------------------------
 
     async def start(self, has_peers: Callable[[], bool] = lambda: False) -> None:
-        """Load what is on disk and take part; the newest snapshot is restored meanwhile. Raises StorageError.
+        """Load the stored state and start Raft, restoring the newest snapshot in the background. Raises StorageError.
 
-        Until then this server votes, stores and acknowledges, but applies nothing and does not say that it leads.
-        `has_peers` says whether other servers are known, from which a damaged log can be replaced.
+        Until the snapshot is restored, this server votes, stores and acknowledges entries, but applies none and does
+        not report itself as leader. `has_peers` returns whether other servers are known that can replace a damaged log.
         """
         self._has_peers = has_peers
         self._loop = asyncio.get_running_loop()
@@ -163,7 +163,7 @@ class RaftNode(RaftStatus):
         await self._applier.run()
 
     async def stop(self) -> None:
-        """End every connection and task, fail what is under way, release storage. Idempotent."""
+        """Close all connections, cancel all tasks, fail pending operations and release the storage. Idempotent."""
         if self.running:
             self.running = False
             self._raft.stop(self._clock.boottime())
@@ -175,7 +175,7 @@ class RaftNode(RaftStatus):
         await self._disk.close()
 
     def set_snapshots(self, policy: SnapshotPolicy, trailing_logs: int) -> None:
-        """When to take snapshots and what to leave behind them, from now on (reload)."""
+        """Change the snapshot policy and the number of entries kept after a snapshot. Called on reload."""
         self._policy, self._config = policy, replace(self._config, trailing_logs=trailing_logs)
         if self.running:
             self._snapshotter.follow(policy)
@@ -198,9 +198,10 @@ class RaftNode(RaftStatus):
         )
 
     async def _essential(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """The edge of a task without which raft cannot go on.
+        """Run a task that Raft cannot do without, and stop Raft if it fails.
 
-        Takes a function: of a server that is stopped before its tasks ran, no coroutine may be left unawaited.
+        This takes a function instead of a coroutine, so that none is left unawaited if the server stops before the task
+        runs.
         """
         try:
             await work()
@@ -208,7 +209,7 @@ class RaftNode(RaftStatus):
             self.stop_for(error)
 
     def stop_for(self, error: Exception) -> None:
-        """Acknowledge nothing any more."""
+        """Stop Raft because of a fatal error, so that nothing more is acknowledged."""
         if self.running:
             self.running = False
             self._applier.fail(RaftError(SHUT_DOWN))
@@ -217,12 +218,15 @@ class RaftNode(RaftStatus):
             self._fatal(StartAgain(str(error)) if self._restart_helps(error) else error)
 
     def _restart_helps(self, error: Exception) -> bool:
-        """Whether this is damage that appeared while running, which the next start will set aside."""
+        """Return whether the error is damage that appeared after startup, which a restart will set aside."""
         is_new = self._clock.monotonic() - self._started_at > RESTART_AFTER_S
         return isinstance(error, StorageDamaged) and is_new and self._has_peers()
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str) -> None:
-        """Serve an incoming raft connection (mode byte read, deadline lifted) until it ends; closes it."""
+        """Serve an incoming Raft connection, then close it.
+
+        The caller has read the mode byte and lifted the deadline.
+        """
         if not self.running:
             await close_writer(writer)
             return
@@ -233,13 +237,13 @@ class RaftNode(RaftStatus):
             task.cancel()
 
     async def restored(self) -> None:
-        """Return when the snapshot found at the start, if there was one, has been restored."""
+        """Wait until the snapshot found at startup, if any, has been restored."""
         await self._disk.restored.wait()
 
     # -- proposals ------------------------------------------------------------------------------------------------
 
     async def apply(self, kind: int, body: bytes) -> Any:
-        """Commit a command; what the state machine returned (an error it returned is a value). Raises RaftError."""
+        """Commit a command and return the state machine's result, which may be an error value. Raises RaftError."""
         data = bytes((kind,)) + body
         pieces = pieces_of(kind, data, self._random.getrandbits(64) if in_pieces(kind, data) else 0)
         clock, count, size = self._clock, len(pieces), len(data)
@@ -250,8 +254,8 @@ class RaftNode(RaftStatus):
         try:
             self.check_running()
             now, at = clock.boottime(), appended_at(clock)
-            # All pieces are proposed in one turn by one leader, so if each is committed they are neighbors of one term
-            # and the last one's result is the command's.
+            # All chunks are proposed by one leader without yielding. If all commit, they are consecutive entries of one
+            # term, and the result of the last is the result of the command.
             futures = []
             for piece, extensions in pieces:
                 ticket = self._raft.propose(EntryType.COMMAND, piece, now, extensions, at)
@@ -267,9 +271,9 @@ class RaftNode(RaftStatus):
         return result
 
     def propose(self, data: bytes, ended: Callable[[object, float], None], extensions: bytes | None = None) -> bool:
-        """As `apply`, for a command of one entry that begins with its kind. False: no room, nothing was done.
+        """Propose a single-entry command whose first byte is its kind. Return False if it was not admitted.
 
-        `ended` is told later what `apply` would return or raise, and the seconds it took. It must not raise.
+        `ended` is called later with what `apply` would return or raise, and the elapsed seconds. It must not raise.
         """
         clock, size = self._clock, len(data)
         if not self.running or not self._admission.take(1, size):
@@ -290,13 +294,16 @@ class RaftNode(RaftStatus):
         ended(answer.error or result, seconds)
 
     async def barrier(self) -> None:
-        """Return when everything committed before has been applied here. Raises RaftError."""
+        """Wait until all previously committed entries have been applied locally. Raises RaftError."""
         self.check_running()
         self._meter.barriers.add()
         await self._answered(self._propose_empty(EntryType.BARRIER))
 
     async def verify(self) -> None:
-        """Prove leadership by a quorum round; what was committed by then is applied. Raises RaftError, NotLeader."""
+        """Confirm leadership with a quorum, and wait for the commit index to be applied.
+
+        Raises RaftError, NotLeader.
+        """
         self.check_running()
         self._meter.verified.add()
         if not self._unproven:
@@ -306,7 +313,7 @@ class RaftNode(RaftStatus):
         await self._applier.reached(index_of((await pending, None)))
 
     def _begin_round(self) -> None:
-        """One proof for all who have asked in a turn of the loop. It begins after the last of them."""
+        """Start one heartbeat round for all `verify` calls of this event loop iteration, after the last of them."""
         waiting, self._unproven = self._unproven, []
 
         def ended(answer: Answer, _: object) -> None:
@@ -320,7 +327,7 @@ class RaftNode(RaftStatus):
             ended(Answer(0, error=RaftError(SHUT_DOWN)), None)
 
     async def bootstrap(self, configuration: Configuration) -> None:
-        """Give a virgin server its first configuration. Raises ValueError when there is any state."""
+        """Store a new server's first configuration. Raises ValueError if it has any state."""
         self.check_running()
         self._raft.bootstrap(configuration, self._clock.boottime())
         self.kick()
@@ -330,11 +337,11 @@ class RaftNode(RaftStatus):
         await self._change("add_voter", Server(id=id, address=address))
 
     async def add_nonvoter(self, id: str, address: str) -> None:
-        """Add a server without vote."""
+        """Add a server as a non-voter."""
         await self._change("add_nonvoter", Server(id=id, address=address))
 
     async def demote_voter(self, id: str) -> None:
-        """Take a server's vote."""
+        """Turn a voter into a non-voter."""
         await self._change("demote_voter", Server(id=id))
 
     async def move_servers(self, addresses: Mapping[str, str]) -> None:
@@ -345,7 +352,7 @@ class RaftNode(RaftStatus):
         await self._change("remove_server", Server(id=id))
 
     async def transfer_leadership(self, id: str = "") -> None:
-        """Hand leadership to that server, or to the voter that is furthest."""
+        """Transfer leadership to the server with this ID, by default the most up-to-date voter."""
         self.check_running()
         await self._answered(self._raft.transfer(self._clock.boottime(), id))
 
@@ -354,7 +361,7 @@ class RaftNode(RaftStatus):
         self._raft.leader_unreachable(server_id)
 
     def leave(self) -> None:
-        """This server is on its way out: others are to lead."""
+        """Mark this server as leaving, so that other servers are preferred as leader."""
         if self.running:
             self._raft.leave()
 
@@ -371,14 +378,14 @@ class RaftNode(RaftStatus):
         return index_of(await future)
 
     def check_running(self) -> None:
-        """Raises RaftError once raft has stopped or failed."""
+        """Raise RaftError if Raft has stopped or failed."""
         if not self.running:
             raise RaftError(SHUT_DOWN)
 
     # -- snapshots ------------------------------------------------------------------------------------------------
 
     async def take_snapshot(self) -> SnapshotMeta:
-        """Store the state machine as it is now; the newest snapshot if nothing came since. Raises RaftError."""
+        """Snapshot the state machine, or return the newest snapshot if it is still current. Raises RaftError."""
         self.check_running()
         return await self._snapshotter.take()
 
@@ -387,7 +394,10 @@ class RaftNode(RaftStatus):
         return await self._storage.open_snapshot((await self.take_snapshot()).id)
 
     def scratch(self) -> SnapshotSink:
-        """A place for a state that is not believed yet; write, finish, read its chunks, abort."""
+        """Return temporary storage for unverified snapshot data.
+
+        Write it, finish it, read its chunks, then abort it.
+        """
         return self._storage.receive_snapshot(SnapshotMeta())
 
     async def restore(self, chunks: Iterable[bytes], saved: SnapshotMeta) -> None:
@@ -400,19 +410,19 @@ class RaftNode(RaftStatus):
         await self._snapshotter.restore(chunks, saved)
 
     async def noop(self) -> int:
-        """Commit an empty entry; its index. Raises RaftError."""
+        """Commit a no-op entry and return its index. Raises RaftError."""
         return await self._answered(self._propose_empty(EntryType.NOOP))
 
     # -- the pump -------------------------------------------------------------------------------------------------
 
     def kick(self) -> None:
-        """Ask the core for Readies soon."""
+        """Wake the pump, so that it fetches Readies from the core."""
         self._kicked.set()
 
     async def _pump(self) -> None:
         while True:
             if not self.running:
-                return  # the disk failed: from now on not even heartbeats are answered, so that a leader notices
+                return  # the disk failed: stop responding even to heartbeats, so that the leader notices
             self._kicked.clear()
             ready = self._raft.ready(self._clock.boottime(), room=self._applier.room())
             if ready is not None:
@@ -432,17 +442,18 @@ class RaftNode(RaftStatus):
                 await self._apply_first(ready)
 
     async def _apply_first(self, ready: Ready) -> None:
-        """Answer writers before the entries of others are stored, so that their next writes share that transaction.
+        """Respond to writers before storing other entries, so that their next writes can join the same transaction.
 
-        Else they stay two groups, with a sync each. No timer is waited for, and peers are sent the entries at once.
+        Otherwise the writers would stay in two groups, each with its own sync. This waits for no timer, and the entries
+        are still sent to peers immediately.
         """
         self._perform(ready)
         self._observe()
-        await sleep(0)  # the applier answers
-        await sleep(0)  # the loop reads what has come meanwhile
+        await sleep(0)  # let the applier resolve the tickets
+        await sleep(0)  # let the event loop read newly arrived requests
 
     def _measure_contact(self, now: float) -> None:
-        """As often as a leader's lease asks for it."""
+        """Record the follower contact metric, and schedule the next sample in half a leader lease timeout."""
         self._contact_due = now + self._config.leader_lease_timeout_s / 2
         contact = self._raft.follower_contact(now)
         if contact is not None:
@@ -452,8 +463,8 @@ class RaftNode(RaftStatus):
         self._send(ready.before_sync)
         for event in ready.events:
             self._log_event(event)
-        # What is committed is durable already, and a leader applies it at once. At a follower that would hold up the
-        # reply for which the leader waits.
+        # Committed entries are already durable, so a leader applies them immediately. On a follower, that would delay
+        # the response that the leader is waiting for.
         applies_after = bool(ready.entries) and not ready.answers and self._raft.role is not LEADING
         if ready.must_sync:
             self._to_store.put_nowait((ready, self._applier.put_count, applies_after))
@@ -502,7 +513,7 @@ class RaftNode(RaftStatus):
             self._observed = configuration
             self._peers.members(frozenset(server.id for server in configuration.servers or ()))
 
-    # -- what peers tell ------------------------------------------------------------------------------------------
+    # -- input from peers -----------------------------------------------------------------------------------------
 
     def _submit(self, request: RaftRequest, sink: SnapshotSink | None) -> asyncio.Future[Reply]:
         token, future = self._requests.open()
@@ -527,20 +538,20 @@ class RaftNode(RaftStatus):
         return None
 
     def replied(self, sequence: int, reply: RaftResponse | str | None) -> None:
-        """PeerEvents: a request ended."""
+        """Pass the outcome of a request to the core (PeerEvents)."""
         if self.running:
             self._raft.received_reply(sequence, reply, self._clock.boottime())
             self.kick()
 
     def reachable(self, server_id: str) -> None:
-        """PeerEvents: a connection with that server works. Also for gossip to call."""
+        """Report that a server is reachable (PeerEvents). Gossip calls this too."""
         if self.running:
             self._peers.hurry(server_id)
             self._raft.peer_reachable(server_id, self._clock.boottime())
             self.kick()
 
     def refused(self, server_id: str) -> None:
-        """PeerEvents: nobody listens at that server's address and no connection with it is left."""
+        """Report that a server refuses connections, and that none to it is still open (PeerEvents)."""
         if self.running:
             self._raft.peer_refused(server_id, self._clock.boottime())
             self.kick()

@@ -42,5 +42,5 @@ def read_hard_state(connection: sqlite3.Connection) -> HardState:
 
 
 def _crc(log_id: object, log_state: object, yielded: object) -> int:
-    """Take any values, since a damaged row may have other types."""
+    """Return the row's checksum. Accepts any values, since a damaged row may have other types."""
     return zlib.crc32(f"{log_id!r} {log_state!r} {yielded!r}".encode())

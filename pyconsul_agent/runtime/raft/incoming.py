@@ -1,8 +1,8 @@
-"""Incoming raft connections: requests to the core in the order they came, replies back in that order.
+"""Incoming Raft connections: passes requests to the core, and sends the responses in the same order.
 
-A peer may pipeline: requests go on to the core while earlier ones wait for the disk, so that one fsync serves many.
-A snapshot's bytes are taken into storage before the core hears of the request; they are always consumed, also when it
-cannot be kept, because a reply in the middle of the stream would not be understood.
+A peer may pipeline requests. They reach the core while earlier ones wait for the disk, so one fsync covers many. A
+snapshot is written to storage before its request reaches the core. Its bytes are read even if they cannot be stored,
+because the sender would not understand a response in the middle of the stream.
 """
 
 from __future__ import annotations
@@ -34,40 +34,40 @@ MESSAGE_TIMEOUT_S = 30.0
 """A message must be complete this long after its first byte; a snapshot must not stall for longer."""
 WRITE_TIMEOUT_S = 30.0
 UNANSWERED_MAX = 256
-"""Requests of one connection that wait for their replies; then no more are read."""
+"""A connection is not read while this many of its requests wait for responses."""
 SNAPSHOTS_MAX = 2
-"""Snapshots being received at once: a new leader's must not wait for a dead one's to time out."""
+"""Limit on snapshots received concurrently. A new leader's must not wait for a dead leader's to time out."""
 
 Submit = Callable[[RaftRequest, SnapshotSink | None], "asyncio.Future[Reply]"]
-"""Hands a request to the core; the future ends with its Reply. The sink belongs to the core's driver from then on."""
+"""Passes a request to the core and returns a future for its Reply. The driver takes ownership of the sink."""
 
 
 class _Peer(MutableRecord):
-    """Who the other end is, once its first request told."""
+    """The remote end of a connection. `server` is set once a request identifies it."""
 
     text: str
     server: Server | None = None
 
 
 class OpenRequests:
-    """Requests that the core has and has not answered yet."""
+    """Requests that the core has received but not yet responded to."""
 
     def __init__(self) -> None:
         self._futures: dict[int, asyncio.Future[Reply]] = {}
         self._last = 0
 
     def open(self) -> tuple[int, asyncio.Future[Reply]]:
-        """A token for a request, and what ends with its Reply."""
+        """Return a token for a new request, and a future for its Reply."""
         self._last += 1
         token = self._last
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self._futures[token] = future
-        # A connection that ends must not leave its requests behind.
+        # Remove the entry even if the future is cancelled, so that a closed connection leaks nothing.
         future.add_done_callback(lambda _: self._futures.pop(token, None))
         return token, future
 
     def answer(self, reply: Reply) -> None:
-        """The core's answer; dropped when nobody waits for it any more."""
+        """Deliver the core's response, or drop it if its caller has gone."""
         future = self._futures.pop(reply.token, None)
         if future is not None and not future.done():
             future.set_result(reply)
@@ -93,7 +93,7 @@ class Incoming:
         self._snapshots = 0
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer_text: str) -> None:
-        """Until the connection ends. The mode byte has been read."""
+        """Serve requests until the connection closes. The caller has read the mode byte."""
         peer = _Peer(peer_text)
         replies: asyncio.Queue[asyncio.Future[Reply]] = asyncio.Queue(UNANSWERED_MAX)
         try:
@@ -179,7 +179,7 @@ class Incoming:
 
 
 def request_kind(request: RaftRequest) -> str:
-    """What it is, by the name that metrics have for it; "" for what is not measured."""
+    """Return the request's name in metrics, or "" if it is not measured."""
     if isinstance(request, AppendEntriesRequest):
         return "appendEntries" if request.entries or request.prev_log_entry else "processHeartbeat"
     if isinstance(request, InstallSnapshotRequest):
@@ -197,7 +197,7 @@ async def _write(writer: asyncio.StreamWriter, replies: asyncio.Queue[asyncio.Fu
 
 
 async def _next_request(reader: asyncio.StreamReader, decoder: RequestDecoder) -> RaftRequest:
-    """Waits without limit for the first byte, with one for the rest."""
+    """Read the next request. The timeout starts only when its first byte has arrived."""
     if (request := decoder.next()) is not None:
         return request
     if not decoder.pending:
@@ -211,7 +211,7 @@ async def _next_request(reader: asyncio.StreamReader, decoder: RequestDecoder) -
 
 
 def _meta(request: InstallSnapshotRequest) -> SnapshotMeta:
-    """What the stream covers. Version 0 has a peer list instead of a configuration. Raises DecodeError."""
+    """Return the metadata of the snapshot to be received. Version 0 has only a peer list. Raises DecodeError."""
     if request.snapshot_version == 0 or not request.configuration:
         if request.snapshot_version > 0 and not request.peers:
             raise DecodeError("snapshot without configuration")

@@ -9,7 +9,7 @@ from pyconsul_agent.raft.types import Role
 
 
 class LeadershipWatch:
-    """Compares the core with what was told before; called after each Ready."""
+    """Detects leader changes by comparing the core's state, after each Ready, with what was last reported."""
 
     def __init__(self) -> None:
         self.leadership: list[Callable[[bool, int], None]] = []
@@ -20,9 +20,9 @@ class LeadershipWatch:
         self._leader = ("", "")
 
     def look(self, raft: Raft, *, able: bool) -> None:
-        """Call back for what changed. Losing one term's leadership is told even if another's was won at once.
+        """Call the subscribers for each change. A loss of leadership is reported even if it was regained in a new term.
 
-        While this server is not `able`, its own leadership is not told.
+        While `able` is False, this server is not reported as the leader.
         """
         leads = raft.role is Role.LEADER
         leading_in = raft.term if leads and able else None
@@ -39,7 +39,7 @@ class LeadershipWatch:
                 tell(*leader)
 
     def end(self) -> None:
-        """The server stops: whoever leads must know."""
+        """Report the loss of leadership on shutdown, if this server was the leader."""
         before, self._leading_in = self._leading_in, None
         for callback in self.leadership if before is not None else ():
             callback(False, before or 0)

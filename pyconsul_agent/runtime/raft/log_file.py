@@ -22,7 +22,7 @@ COLUMNS = "idx, term, type, data, extensions, appended, crc"
 
 @contextmanager
 def storage_errors(what: str) -> Iterator[None]:
-    """Whatever file or disk say becomes a StorageError that names what was tried."""
+    """Convert file and SQLite errors into a StorageError that names the failed operation."""
     try:
         yield
     except (sqlite3.Error, OSError, OverflowError, UnicodeDecodeError) as error:
@@ -39,7 +39,7 @@ def _is_damage(error: Exception) -> bool:
 
 def connect(path: str) -> sqlite3.Connection:
     """Open the file as the log needs it: write-ahead logging, a commit returns after its fsync."""
-    # Used by one thread at a time: the lock of the storage sees to that, not SQLite's thread check.
+    # The storage's lock ensures that one thread uses it at a time, so SQLite's thread check is off.
     connection = sqlite3.connect(
         path,
         timeout=BUSY_TIMEOUT_S,
@@ -53,7 +53,7 @@ def connect(path: str) -> sqlite3.Connection:
             raise StorageError(f"raft storage: {path} cannot use write-ahead logging ({mode})")
         connection.execute("PRAGMA synchronous = FULL")
         connection.execute("PRAGMA fullfsync = ON")  # see env.durable; no effect outside macOS
-        connection.execute("PRAGMA temp_store = MEMORY")  # no folder for temporary files need be writable
+        connection.execute("PRAGMA temp_store = MEMORY")  # so that no writable temporary directory is needed
         for suffix in ("-wal", "-shm"):
             if os.path.exists(path + suffix):
                 os.chmod(path + suffix, 0o600)
@@ -65,7 +65,7 @@ def connect(path: str) -> sqlite3.Connection:
 
 @contextmanager
 def transaction(connection: sqlite3.Connection) -> Iterator[None]:
-    """Durable as a whole when the block ends, gone when it raises."""
+    """Run the block as one durable transaction, and roll it back if the block raises."""
     connection.execute("BEGIN IMMEDIATE")
     try:
         yield
@@ -80,7 +80,7 @@ _INSERTS = ["INSERT INTO log VALUES " + ", ".join([_ROW_MARKS] * count) for coun
 
 
 def insert(connection: sqlite3.Connection, entries: Sequence[LogEntry]) -> None:
-    """At most ROWS_PER_STATEMENT entries, in one statement."""
+    """Insert up to ROWS_PER_STATEMENT entries with one statement."""
     values: list[object] = []
     for entry in entries:
         index, term, kind, data, extensions = entry.index, entry.term, int(entry.type), entry.data, entry.extensions
@@ -94,7 +94,7 @@ _KEYS = struct.Struct(">QQB")
 
 
 def _crc(index: int, term: int, kind: int, data: bytes | None, extensions: bytes | None, appended: bytes) -> int:
-    """Over the keys, then over each other part behind a byte that says whether it is there."""
+    """Return a row's CRC-32: the keys, then each other column preceded by a byte that marks its presence."""
     keys = _KEYS.pack(index, term, kind)
     parts = (keys, data is not None, data or b"", extensions is not None, extensions or b"", appended)
     return zlib.crc32(b"%b%c%b%c%b\x01%b" % parts)
@@ -109,7 +109,7 @@ def is_intact(row: tuple[Any, ...]) -> bool:
 
 
 def entry_of(row: tuple[Any, ...]) -> LogEntry:
-    """The entry of a row of COLUMNS. Raises StorageDamaged when its checksum is wrong."""
+    """Convert a row of COLUMNS to an entry. Raises StorageDamaged if its checksum is wrong."""
     index, term, kind, data, extensions, appended, _ = row
     if not is_intact(row):
         raise StorageDamaged(f"raft storage: log entry {index} is damaged")

@@ -1,13 +1,13 @@
-"""A high-water mark of durable raft state, kept beside the log: a log that ends before it has lost something.
+"""A high-water mark of durable Raft state, stored next to the log. A log that ends before it has lost data.
 
-SQLite takes the first frame of its write-ahead log that is not whole for the end. That is right after a crash, whose
-last transaction nobody was told of, but a disk that lost or changed more of the tail looks the same, and the server
-would vote and acknowledge as if it had never promised those entries, or that vote. So the highest index, term and
-vote's term that were durable are written here after each transaction.
+SQLite treats the first incomplete frame of its write-ahead log as the end. That is correct after a crash, because the
+last transaction was never acknowledged. But a disk that lost or corrupted more of the tail looks the same, and the
+server would then act as if it had never acknowledged those entries or cast that vote. So the highest durable index,
+term and vote term are written here after each transaction.
 
-The mark is not synced when it rises: after a power failure it may lie behind, which hides a loss but invents none. It
-is synced when it falls, before the log is cut. Layout, big-endian: index u64, term u64, term of the vote u64, CRC-32 of
-whom the vote was for u32, CRC-32 of all before it u32.
+The mark is not synced when it rises. After a power failure it may lag, which can hide a loss but never reports a false
+one. It is synced when it falls, before the log is truncated. Layout, big-endian: index u64, term u64, vote term u64,
+CRC-32 of the candidate voted for u32, CRC-32 of all preceding bytes u32.
 """
 
 from __future__ import annotations
@@ -25,31 +25,31 @@ SIZE = _LAYOUT.size + _CRC.size
 
 
 class HighWater(Record):
-    """The highest that were durable."""
+    """The highest index, term and vote that have been durable."""
 
     index: int = 0
     term: int = 0
     vote_term: int = 0
     vote: int = 0
-    """CRC-32 of whom it was for."""
+    """CRC-32 of the address of the candidate that received the vote."""
 
     def __str__(self) -> str:
         return f"index {self.index}, term {self.term}, vote in term {self.vote_term}"
 
     def covers(self, other: HighWater) -> bool:
-        """Whether nothing of `other` is missing here."""
+        """Return whether this state includes everything in `other`."""
         if self.vote_term == other.vote_term and self.vote != other.vote:
-            return False  # one vote a term: it is never changed
+            return False  # a vote never changes within a term
         return self.index >= other.index and self.term >= other.term and self.vote_term >= other.vote_term
 
 
 def reached(index: int, term: int, vote_term: int, voted_for: bytes) -> HighWater:
-    """What a log that ends at `index` with this term and vote has reached."""
+    """Return the high-water mark of a log that ends at `index`, with this term and vote."""
     return HighWater(index, term, vote_term, zlib.crc32(voted_for))
 
 
 class Mark:
-    """The file. Every method raises OSError. Blocks: for the worker thread."""
+    """The file that holds the mark. Its methods block, so call them on the worker thread. They raise OSError."""
 
     def __init__(self, path: str) -> None:
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -58,17 +58,17 @@ class Mark:
         self.damaged = bool(data) and (
             len(data) < SIZE or zlib.crc32(data[: _LAYOUT.size]) != _CRC.unpack_from(data, _LAYOUT.size)[0]
         )
-        """What was there cannot be read; it is as if there were none."""
+        """Whether the file was unreadable, in which case it is treated as empty."""
         if data and not self.damaged:
             self._reached = HighWater(*_LAYOUT.unpack_from(data))
 
     @property
     def reached(self) -> HighWater:
-        """As written last."""
+        """The mark that was last written."""
         return self._reached
 
     def rise(self, to: HighWater) -> None:
-        """That much is durable now; what is lower in it says nothing."""
+        """Raise the mark to newly durable values. Values below the current mark are ignored."""
         before = self._reached
         vote = to if to.vote_term > before.vote_term else before
         after = HighWater(max(to.index, before.index), max(to.term, before.term), vote.vote_term, vote.vote)
@@ -76,7 +76,7 @@ class Mark:
             self._write(after)
 
     def fall(self, index: int) -> None:
-        """The log is about to be cut after `index`. Durable on return."""
+        """Durably lower the mark, before the log is truncated after `index`."""
         if index < self._reached.index:
             self._write(replace(self._reached, index=index))
             fsync(self._file)

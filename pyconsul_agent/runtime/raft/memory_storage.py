@@ -1,7 +1,7 @@
-"""Raft storage in memory, for embedded agents and the simulator. Only what a commit returned for survives a crash.
+"""In-memory Raft storage for embedded agents and the simulator. Only completed commits survive a crash.
 
 `RaftDisk` is the medium and outlives the process; `SimRaftStorage` is one process's view of it. Delays come from the
-`blocking` of the environment; a fault makes the nth operation from now fail, as a failed fsync does: without a trace.
+environment's `blocking`. An injected fault makes the nth next operation fail without storing anything.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ RETAIN = 2
 
 
 class RaftDisk(MutableRecord):
-    """What is durable."""
+    """The durable contents of a simulated disk."""
 
     hard_state: HardState = HardState()
     log: dict[int, LogEntry] = field(default_factory=dict)
     snapshots: dict[str, tuple[SnapshotMeta, bytes]] = field(default_factory=dict)
-    """By name, oldest first."""
+    """Snapshots by name, oldest first."""
     restored: tuple[int, str] | None = None
-    """(index, name) of a snapshot that may yet be taken back."""
+    """(index, name) of a snapshot that may still be reverted."""
     commits: int = 0
     fail_in: int | None = None
-    """How many operations from now the medium fails; from then on every operation does, until `repair`."""
+    """The number of operations until the disk fails. After that, every operation fails until `repair`."""
     is_damaged: bool = False
     """Whether the next `load` finds the content corrupt."""
 
     def repair(self) -> None:
-        """A new disk with the old content."""
+        """Clear the injected failure, keeping the contents."""
         self.fail_in = None
 
     def touch(self) -> None:
@@ -50,7 +50,7 @@ class SimRaftStorage:
     """`runtime.raft.storage.RaftStorage` on a RaftDisk."""
 
     def __init__(self, disk: RaftDisk, *, blocking: Worker, wall_ns: Callable[[], int] | None = None) -> None:
-        """With `wall_ns`, the names of snapshots end with their time, as those of files do."""
+        """Open the disk. With `wall_ns`, snapshot names end in a timestamp, as they do on a real disk."""
         self._wall_ns = wall_ns
         self._disk = disk
         self._blocking = blocking
@@ -113,7 +113,7 @@ class SimRaftStorage:
                 if entry.index in log or entry.index in added:
                     raise StorageError(f"raft storage: commit: entry {entry.index} already exists")
                 added[entry.index] = entry
-            log.update(added)  # often the disk's own log, which may be long: from here on nothing fails
+            log.update(added)  # usually in place, to avoid copying a long log; nothing can fail after this point
             if compact_to is not None:
                 log = {index: entry for index, entry in log.items() if index > compact_to}
             disk.log, disk.restored = log, mark
@@ -279,7 +279,7 @@ class SimSink:
         await self._blocking(self.publish_now)
 
     def publish_now(self) -> SnapshotMeta:
-        """Name it and drop the old ones."""
+        """Store the snapshot under its name, and delete old snapshots."""
         self._disk.touch()
         self._meta = replace(self._meta, size=len(self.data))
         snapshots = {**self._disk.snapshots, self._meta.id: (self._meta, bytes(self.data))}

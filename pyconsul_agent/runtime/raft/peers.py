@@ -1,11 +1,11 @@
-"""Outgoing raft connections: to each peer one for heartbeats and votes, one for entries, and one per snapshot.
+"""Outgoing Raft connections. Each peer has one for heartbeats and votes, one for entries, and one per snapshot.
 
-Requests of a lane are written as they come (pipelined); replies come back in the same order and are handed on under
-the sequence number of their request. Every request ends in exactly one reply, the peer's error text, or None (lost).
+The requests of a lane are pipelined. Responses arrive in the same order, and are passed on under the sequence number of
+their request. Every request has exactly one outcome: a response, the peer's error text, or None (lost).
 
-What dials and broken connections say about a peer's life is passed on as evidence; what follows from it is the core's
-matter. A connection that worked before and then broke is replaced once at once, as a restarted peer leaves such behind;
-raft requests may be repeated without harm.
+Dial results and broken connections are reported to the core as evidence of whether a peer is alive. A connection that
+worked and then broke is retried once immediately, because a restarted peer leaves stale connections. Raft requests are
+safe to repeat.
 """
 
 from __future__ import annotations
@@ -39,41 +39,41 @@ from pyconsul_agent.wire.raft import ReplyDecoder, RequestEncoder, encode_reques
 Answered = Callable[[str, str, int, float], None]
 
 LivesAt = Callable[[str, str, int], bool]
-"""(server ID, host, port) -> whether that server was ever seen there."""
+"""(server ID, host, port) -> whether that server was ever seen at that address."""
 
 DIAL_TIMEOUT_S = 2.0
-"""Short, because a lane that waits for a lost SYN sends no heartbeats."""
+"""The timeout is short because a lane sends no heartbeats while it waits for a lost SYN."""
 ROUND_TRIP_TIMEOUT_S = 10.0
 ROUND_TRIP_SLACK_S = 0.5
 REMOVED_GRACE_S = 2.0
-"""A removed server may still get the entry that removes it."""
+"""How long connections to a removed server stay open, so that it can receive its own removal."""
 QUEUE_MAX = 1024
-"""Requests waiting in a lane; more are lost. The core keeps far fewer in flight."""
+"""Limit on requests queued in a lane; further ones are reported as lost. The core keeps far fewer in flight."""
 IN_FLIGHT_MAX = 256
 BACK_OFF_MIN_S = 0.02
 BACK_OFF_MAX_S = 0.5
-"""A peer that came back is dialed within this, so the bound is short; a SYN is cheap."""
+"""The longest delay before a returning peer is dialed again. It can be short because a SYN is cheap."""
 PROBE_PAUSE_S = 0.005
 PROBE_DIAL_S = 0.1
-"""Both double with each probe. The kernel would repeat a lost SYN only after a second."""
+"""The probe's pause and dial timeout double with each attempt. The kernel retransmits a SYN only after a second."""
 PROBE_WATCH_S = 0.5
 PROBES_MAX = 8
 READ_BYTES = 64 * 1024
 SNAPSHOT_CHUNK_BYTES = 64 * 1024
 SNAPSHOT_TIMEOUT_MIN_S = 10.0
 SNAPSHOT_BYTES_PER_TIMEOUT = 256 * 1024
-"""The sender's deadline is 10 s for each of these, at least one."""
+"""Sending a snapshot may take 10 s for each block of this size, and at least 10 s."""
 
 LOST = (NetError, OSError, DecodeError, TimeoutError)
-"""How a connection ends."""
+"""The errors that mean that a connection was lost."""
 
 
 class AnotherServer(ConnectionLost):
-    """Somebody else answers at a peer's address: nothing that it says counts for that peer."""
+    """A different server responds at a peer's address, so its responses must not be counted for that peer."""
 
 
 class PeerEvents(Protocol):
-    """Who is told."""
+    """The receiver of responses and of changes in a peer's reachability."""
 
     def replied(self, sequence: int, reply: RaftResponse | str | None) -> None: ...
     def reachable(self, server_id: str) -> None: ...
@@ -101,14 +101,17 @@ class Peers:
         lives_at: LivesAt = lambda server_id, host, port: True,
         knows_pre_vote: Callable[[str], bool] = lambda server_id: True,
     ) -> None:
-        """`answered` hears of each answer: peer, what was asked, entries in it, seconds."""
+        """Create the pool.
+
+        `answered` is called for each response with the peer, request kind, entry count and seconds.
+        """
         self._lives_at = lives_at
         self._knows_pre_vote = knows_pre_vote
         self._nameless: set[str] = set()
-        """IDs of peers whose answers tell no ID: their raft is older than pre-votes, whatever gossip suggests."""
+        """IDs of peers whose responses have no ID. Their Raft predates pre-votes, whatever gossip suggests."""
         self._dialed: dict[str, tuple[str, int]] = {}
         self._strangers: set[str] = set()
-        """IDs of peers at whose addresses others answer."""
+        """IDs of peers at whose address a different server responds."""
         self.answered = answered
         self._dialer = dialer
         self._resolve = resolve
@@ -124,10 +127,10 @@ class Peers:
         self._closed = False
         self._members: frozenset[str] = frozenset()
         self.dial_errors: dict[str, str] = {}
-        """By server ID; gone as soon as a dial succeeds, and the right server answers."""
+        """The last dial error by server ID. It is cleared when a dial reaches the right server."""
 
     def send(self, request: Request) -> None:
-        """Send, sometime; the reply comes by `events.replied`."""
+        """Queue a request. Its outcome is reported through `events.replied`."""
         if self._closed:
             return
         self._servers[request.to.id] = request.to
@@ -137,7 +140,7 @@ class Peers:
         if isinstance(request.message, RequestPreVoteRequest) and (
             request.to.id in self._nameless or not self._knows_pre_vote(request.to.id)
         ):
-            request = presence_check(request)  # at a pre-vote it would log an error and close the connection
+            request = presence_check(request)  # an old peer would log an error and disconnect on a pre-vote
         urgent = request.heartbeat or isinstance(request.message, RequestVoteRequest | RequestPreVoteRequest)
         key = (request.to.id, urgent)
         lane = self._lanes.get(key)
@@ -147,7 +150,7 @@ class Peers:
         lane.put(request)
 
     def members(self, server_ids: frozenset[str]) -> None:
-        """Who belongs to the cluster now; lanes to others are closed after a while."""
+        """Update the set of cluster members. Lanes to removed servers are closed after a grace period."""
         if server_ids == self._members:
             return
         if self._members - server_ids:
@@ -170,29 +173,29 @@ class Peers:
             self._servers.pop(key[0], None)
 
     def hurry(self, server_id: str) -> None:
-        """End the back-off of dials to this server: it was heard, or its address changed."""
+        """End the dial backoff for a server that showed signs of life or changed its address."""
         for key in ((server_id, True), (server_id, False)):
             if (lane := self._lanes.get(key)) is not None:
                 lane.hurry()
 
     def has_moved(self, server_id: str) -> bool:
-        """Whether the address that was dialled last is its address no more."""
+        """Return whether the server's address has changed since it was last dialed."""
         return self._dialed.get(server_id) != self._resolve(self._servers[server_id])
 
     async def close(self) -> None:
-        """End everything."""
+        """Close all connections and cancel their tasks."""
         self._closed = True
         await self.tasks.close()
 
     # -- counting connections as signs of life -------------------------------------------------------------------
 
     def opened(self, server_id: str) -> None:
-        """A connection with this server, in either direction, works."""
+        """Record a working connection with this server, in either direction."""
         self._open[server_id] = self._open.get(server_id, 0) + 1
         self.events.reachable(server_id)
 
     def ended(self, server: Server) -> None:
-        """A connection with this server ended; after the last one, look whether anybody is there."""
+        """Record that a connection with this server closed. After the last one, probe whether the server is alive."""
         left = self._open.get(server.id, 0) - 1
         if left > 0:
             self._open[server.id] = left
@@ -203,10 +206,10 @@ class Peers:
             self.tasks.start(self._probe(server), f"raft probe of {server.id}")
 
     async def _probe(self, server: Server) -> None:
-        """Look until somebody is there, or nobody.
+        """Dial until the server proves to be alive or refuses the connection, at most PROBES_MAX times.
 
-        A dying process loses its connections before its listener, so that the kernel may accept a dial in its name:
-        only a connection that stays says that the server lives.
+        A dying process loses its connections before its listener, so the kernel may still accept a dial for it. Only a
+        connection that stays open shows that the server is alive.
         """
         try:
             for attempt in range(PROBES_MAX):
@@ -222,7 +225,7 @@ class Peers:
             reader, writer = await self.connect(server, dial_s)
         except DialRefused as error:
             self.log.debug("raft probe failed", peer=server.id, error=str(error))
-            return True  # told as evidence; there is nothing more to learn
+            return True  # `connect` has reported the refusal, so the probe is done
         except LOST as error:
             self.log.debug("raft probe failed", peer=server.id, error=str(error))
             return False
@@ -240,7 +243,7 @@ class Peers:
     async def connect(
         self, server: Server, timeout_s: float = DIAL_TIMEOUT_S
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Dial. A refused dial while no connection with the server is left is evidence of its end."""
+        """Dial a server. A refusal while no other connection is open is reported as evidence that it is down."""
         try:
             host, port = self._resolve(server)
             self._dialed[server.id] = host, port
@@ -255,17 +258,18 @@ class Peers:
         return dialed
 
     def is_proven(self, server: Server, answer: RaftResponse | None) -> bool:
-        """Whether this answer shows that the right server is at the other end. Raises AnotherServer if a wrong one is.
+        """Return whether this response proves that we reached the right server. Raises AnotherServer for a wrong one.
 
-        Addresses change hands while servers are down, and a vote or an entry counted for the wrong one makes a quorum
-        out of a minority. Raft before 1.7 does not tell who answers: then gossip must have seen the server there.
+        An address can be reassigned while its server is down, and counting a vote or an entry for the wrong server
+        could turn a minority into a quorum. Raft before 1.7 sends no ID, so gossip must have seen the server at that
+        address.
         """
         if answer is None:
             return False
         host, port = self._dialed[server.id]
         who = (answer.id or b"").decode("utf-8", "replace")
         is_right = who == server.id if who else self._lives_at(server.id, host, port)
-        if is_right or server.id == server.address:  # protocol 2 has no other IDs than addresses
+        if is_right or server.id == server.address:  # protocol 2 uses addresses as IDs
             (self._nameless.discard if who else self._nameless.add)(server.id)
             if server.id in self._strangers:
                 self._strangers.discard(server.id)
@@ -277,7 +281,7 @@ class Peers:
         raise error
 
     def server(self, server_id: str) -> Server:
-        """As last told by the core."""
+        """Return the server as the core last addressed it."""
         return self._servers[server_id]
 
     # -- snapshots ------------------------------------------------------------------------------------------------
@@ -318,7 +322,7 @@ class Peers:
 
 
 class Lane(MutableRecord, eq=False):
-    """One ordered stream of requests to a peer, over one connection after another."""
+    """One ordered stream of requests to a peer, which reconnects as needed."""
 
     peers: Peers
     server_id: str
@@ -333,7 +337,7 @@ class Lane(MutableRecord, eq=False):
     _dial: Timeout | None = None
 
     def put(self, request: Request) -> None:
-        """Queue."""
+        """Queue a request, or report it as lost if the queue is full."""
         if len(self._queue) >= QUEUE_MAX:
             asyncio.get_running_loop().call_soon(self.peers.events.replied, request.sequence, None)
             return
@@ -341,28 +345,28 @@ class Lane(MutableRecord, eq=False):
         self._wake.set()
 
     def hurry(self) -> None:
-        """Dial without waiting any longer, also for an address that the server has no more."""
+        """End the backoff, and abort a dial to an address that the server no longer has."""
         self._hurry.set()
         if self._dial is not None and not self._dial.expired() and self.peers.has_moved(self.server_id):
             self._dial.reschedule(asyncio.get_running_loop().time())
 
     def start(self) -> None:
-        """Run. However it ends, what was not answered is lost then, and told so.
+        """Start the lane's task. However it exits, its unanswered requests are reported as lost.
 
-        Without that the core would wait for its answer for ever, and the member stay without entries.
+        Otherwise the core would wait for their responses forever, and the peer would receive no more entries.
         """
         self.task = self.peers.tasks.start_task(self.run(), f"raft lane to {self.server_id}")
         self.task.add_done_callback(lambda _: self.lose_all())
 
     def end(self) -> None:
-        """Stop."""
+        """Cancel the lane's task."""
         assert self.task is not None
         self.task.cancel()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Connect and send queued requests until cancelled."""
         while True:
-            await self._pause()  # first: a lane that has been idle since its failure dials at once
+            await self._pause()  # back off first, so that a lane that was idle after a failure dials immediately
             while not self._queue:
                 self._wake.clear()
                 await self._wake.wait()
@@ -403,7 +407,7 @@ class Lane(MutableRecord, eq=False):
             self.peers.ended(server)
 
     def _closed_by_peer(self) -> None:
-        """To close a new connection at a pre-vote is how raft before 1.7 says that it knows none."""
+        """Fall back to a presence check if a pre-vote made the peer close a new connection, as Raft before 1.7 does."""
         first = self._in_flight[0].request if self._in_flight and not self._answered else None
         if first is not None and isinstance(first.message, RequestPreVoteRequest):
             self._in_flight.popleft()
@@ -411,7 +415,7 @@ class Lane(MutableRecord, eq=False):
             self._queue.appendleft(_Item(presence_check(first), repeated=True))
 
     def _after_loss(self) -> None:
-        """Give what was in flight a second chance if the connection had worked, else count it lost."""
+        """Retry the in-flight requests once if the connection had worked, and otherwise report them as lost."""
         again: list[_Item] = []
         lost: deque[_Item] = deque()
         while self._in_flight:
@@ -427,7 +431,7 @@ class Lane(MutableRecord, eq=False):
             self._failures += 1
 
     def lose_all(self) -> None:
-        """What waits and what was not answered is lost, and told so."""
+        """Report all queued and in-flight requests as lost."""
         self._lose(self._in_flight)
         self._lose(self._queue)
 
@@ -475,7 +479,7 @@ class Lane(MutableRecord, eq=False):
             self.peers.answered(self.server_id, kind, len(message.entries or ()), seconds)
 
     def _expect_reply(self) -> None:
-        """The oldest request in flight must be answered in time; without one the connection may idle."""
+        """Set the timeout for the oldest request in flight. An idle connection has no timeout."""
         deadline = self._deadline
         if deadline is None or deadline.expired():
             return
@@ -483,15 +487,15 @@ class Lane(MutableRecord, eq=False):
             deadline.reschedule(None)
             return
         due, armed = asyncio.get_running_loop().time() + ROUND_TRIP_TIMEOUT_S, deadline.when()
-        # Not for each reply of a pipeline: a timer that fires a little early is as good.
+        # Avoid resetting the timer for every pipelined response. It does no harm if it fires slightly early.
         if armed is None or armed < due - ROUND_TRIP_SLACK_S:
             deadline.reschedule(due)
 
 
 def presence_check(pre_vote: Request) -> Request:
-    """The substitute for a pre-vote that every raft knows: a RequestVote of term 0.
+    """Return a substitute for a pre-vote that every Raft version understands: a RequestVote of term 0.
 
-    It changes nothing at the peer, and its answer shows that the right server is there.
+    It changes nothing on the peer, and its response shows that we reached the right server.
     """
     asked = pre_vote.message
     message = RequestVoteRequest(
@@ -501,7 +505,7 @@ def presence_check(pre_vote: Request) -> Request:
 
 
 async def read_some(reader: asyncio.StreamReader) -> bytes:
-    """Bytes, as they come. Raises ConnectionLost at the end of the stream."""
+    """Read the next available bytes. Raises ConnectionLost at the end of the stream."""
     data = await reader.read(READ_BYTES)
     if not data:
         raise ConnectionLost("closed by the peer")
@@ -509,7 +513,7 @@ async def read_some(reader: asyncio.StreamReader) -> bytes:
 
 
 async def close_writer(writer: asyncio.StreamWriter) -> None:
-    """Close without lingering: whatever was not sent is of no use any more."""
+    """Close a connection, discarding any unsent data."""
     transport = writer.transport
     if not transport.is_closing() and transport.get_write_buffer_size():
         transport.abort()
@@ -519,7 +523,7 @@ async def close_writer(writer: asyncio.StreamWriter) -> None:
 
 
 def describe(error: BaseException) -> str:
-    """For the log."""
+    """Format an error for the log."""
     if isinstance(error, TimeoutError) and not str(error):
         error = NetTimeout("no answer in time")
     return f"{type(error).__name__}: {error}"

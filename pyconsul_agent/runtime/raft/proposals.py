@@ -1,4 +1,4 @@
-"""Prepares commands for the raft core: admission control, chunking of long ones, and the note of who acts."""
+"""Prepares commands for the Raft core: admission control, chunking of long commands, and recording the actor."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raft import ChunkInfo, encode_chunk_info, encode_note, one_piece
 
 CHUNK_BYTES = 512 * 1024
-"""A KVS command longer than this travels in pieces."""
+"""A KVS command longer than this is split into chunks."""
 ENQUEUE_TIMEOUT_S = 30.0
 PROPOSALS_MAX = 4096
 PROPOSAL_BYTES_MAX = 48 * 1024 * 1024
-"""Proposals under way, below the core's own bounds; more wait for ENQUEUE_TIMEOUT_S."""
+"""Limits on pending proposals, set below the core's own. Further proposals wait up to ENQUEUE_TIMEOUT_S."""
 
 _NOTED = frozenset(
     kind for kind in CommandType if kind.name.startswith(("ACL", "REGISTER", "DEREGISTER", "KVS", "SESSION", "TXN"))
@@ -30,7 +30,7 @@ _CAUSE: ContextVar[tuple[str, bytes]] = ContextVar("cause of proposals", default
 
 @contextmanager
 def acting_as(actor: str, *, forgets: bytes = b"") -> Iterator[None]:
-    """Commands that are proposed inside, and by tasks that start there, carry this note (`wire.raft.encode_note`)."""
+    """Attribute commands proposed in this block, or by tasks started in it, to `actor` (`wire.raft.encode_note`)."""
     before = _CAUSE.set((actor, forgets))
     try:
         yield
@@ -39,12 +39,12 @@ def acting_as(actor: str, *, forgets: bytes = b"") -> Iterator[None]:
 
 
 def current_actor() -> str:
-    """That of the innermost `acting_as`; empty outside."""
+    """Return the actor of the innermost `acting_as` block, or "" outside of one."""
     return _CAUSE.get()[0]
 
 
 class Admission:
-    """Bounds the proposals under way."""
+    """Limits the number and total size of pending proposals."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -52,7 +52,10 @@ class Admission:
         self._released = asyncio.Event()
 
     def take(self, count: int, size: int) -> bool:
-        """Take a place for `count` entries of `size` bytes together, to be released; False if there is none."""
+        """Reserve capacity for `count` entries of `size` bytes in total, until `release`.
+
+        Return False if it is full.
+        """
         if self._count and (self._count + count > PROPOSALS_MAX or self._bytes + size > PROPOSAL_BYTES_MAX):
             return False
         self._count += count
@@ -60,7 +63,7 @@ class Admission:
         return True
 
     async def wait_and_take(self, count: int, size: int) -> None:
-        """The same, as soon as there is one. Raises EnqueueTimeout."""
+        """Wait for capacity, then reserve it. Raises EnqueueTimeout."""
         try:
             async with timeout(ENQUEUE_TIMEOUT_S):
                 while not self.take(count, size):
@@ -70,26 +73,26 @@ class Admission:
             raise EnqueueTimeout from error
 
     def release(self, count: int, size: int) -> None:
-        """Give the place back."""
+        """Release reserved capacity."""
         self._count -= count
         self._bytes -= size
         self._released.set()
 
 
 def appended_at(clock: Clock) -> GoTime:
-    """What an entry that is proposed now says of its time."""
+    """Return the timestamp for an entry that is proposed now."""
     seconds, nanoseconds = divmod(clock.wall_ns(), NANOSECONDS_PER_SECOND)
     # compat: a server whose zone is UTC writes offset 0, not the -1 of Go's time.UTC (1.10.11, log_c1).
     return GoTime(seconds, nanoseconds, 0)
 
 
 def in_pieces(kind: int, data: bytes) -> bool:
-    """Whether a command travels in more than one entry."""
+    """Return whether a command must be split into several entries."""
     return len(data) > CHUNK_BYTES and kind == CommandType.KVS
 
 
 def pieces_of(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, bytes | None]]:
-    """(data, extensions) of the entries that carry a command; `data` begins with its kind."""
+    """Return (data, extensions) for each entry of a command. The first byte of `data` is the command's kind."""
     actor, forgets = _CAUSE.get() if kind in _NOTED else ("", b"")
     if not forgets and not in_pieces(kind, data):
         return [(data, one_piece(actor) if actor else None)]

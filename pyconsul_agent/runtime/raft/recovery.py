@@ -1,12 +1,12 @@
 """Recovery of a cluster that lost its quorum: the operator's `raft/peers.json` becomes the configuration.
 
-As Consul does it: the newest snapshot and the whole log, uncommitted entries included, become one new snapshot
-with the configuration of the file, and the file is removed. Every surviving server must do so with the same file while
-all are stopped. A peers.json found before the first start (no `peers.info` yet) is a relic and removed.
+As in Consul, the newest snapshot and the whole log, including uncommitted entries, become one new snapshot with the
+configuration from the file, which is then removed. Every surviving server must be stopped and given the same file. A
+peers.json found before the first start (when there is no `peers.info`) is treated as stale and removed.
 
-The survivor that leads then may never have had those uncommitted entries. So the snapshot is unproven, as a restored
-one is (`raft.snapshotting`): the log stays until a leader confirms it, and it is taken back for one that does not.
-It is also marked as recovered, so that its server leads only with the vote of every survivor (`raft.election`).
+The survivor that becomes leader may never have had those uncommitted entries. So the snapshot is unproven, like a
+restored one (`raft.snapshotting`): the log is kept until a leader confirms the snapshot, which is otherwise reverted.
+It is also marked as recovered, so that its server needs the vote of every survivor to lead (`raft.election`).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ READ_BYTES = 16 * 1024 * 1024
 
 
 def requested_configuration(files: Files, directory: str) -> Configuration | None:
-    """What `<directory>/peers.json` asks for, None if nothing. Raises ConfigError when it cannot be used."""
+    """Return the configuration in `<directory>/peers.json`, or None. Raises ConfigError if it is invalid."""
     info, peers = f"{directory}/peers.info", f"{directory}/peers.json"
     if not files.exists(info):
         files.make_dirs(directory)
@@ -49,13 +49,13 @@ def requested_configuration(files: Files, directory: str) -> Configuration | Non
 
 
 def finished(files: Files, directory: str) -> None:
-    """The recovery is durable: remove the request."""
+    """Remove peers.json, once the recovery is durable."""
     files.remove(f"{directory}/peers.json")
     files.sync_dir(directory)
 
 
 def parse_peers(data: bytes) -> Configuration:
-    """peers.json: objects (protocol 3) or plain addresses (protocol 2). Raises ConfigError."""
+    """Parse peers.json, a list of objects (protocol 3) or plain addresses (protocol 2). Raises ConfigError."""
     try:
         rows = json.loads(data)
     except (ValueError, RecursionError) as error:
@@ -86,19 +86,19 @@ def _server(row: Any) -> Server:
 async def recover(
     storage: RaftStorage, machine: StateMachine, configuration: Configuration, *, blocking: Worker, log: Log
 ) -> None:
-    """Turn what `storage` holds into one snapshot with `configuration`. Both arguments are used up: start afresh after.
+    """Turn the contents of `storage` into one snapshot with `configuration`. Safe to repeat after a crash.
 
-    Raises RaftError when there is nothing to recover, StorageError. Can be repeated after a crash.
+    Do not reuse `storage` or `machine` afterwards. Raises StorageError, or RaftError if there is nothing to recover.
     """
     state = await storage.load()
     snapshot, hard = state.snapshot, state.hard_state
     if snapshot is None and not state.last_index and (not hard.term or hard.log_state == LogState.LOST):
         raise RaftError("refused to recover cluster with no initial state, this is probably an operator error")
-    if hard.yielded or hard.log_state != LogState.COMPLETE:  # the operator has decided that this log counts
+    if hard.yielded or hard.log_state != LogState.COMPLETE:  # the operator has declared this log authoritative
         await storage.commit(hard_state=replace(hard, log_state=LogState.COMPLETE, yielded=False))
     if snapshot is not None and state.last_index <= snapshot.index:
-        # Not a new snapshot: one that is unproven must stay so, with the log that it may be taken back for.
-        if snapshot.recovered and state.last_index:  # a crash came between the two steps below
+        # Amend the existing snapshot. An unproven one must stay unproven, and keep the log that a revert needs.
+        if snapshot.recovered and state.last_index:  # an earlier recovery crashed between the two steps below
             await storage.commit(restored=snapshot)
         elif not state.unproven:
             await storage.commit(clear_log=True)
@@ -115,7 +115,7 @@ async def recover(
 async def _replay(
     storage: RaftStorage, state: InitialState, machine: StateMachine, blocking: Worker
 ) -> tuple[int, int]:
-    """Bring `machine` to the end of the log; the index and term there."""
+    """Load the snapshot and apply the whole log to `machine`. Return the last index and term."""
     snapshot, index, term = state.snapshot, 0, 0
     if snapshot is not None:
         source = await storage.open_snapshot(snapshot.id)

@@ -25,7 +25,7 @@ DIRECTORIES_MAX = 3
 
 
 class Move(Record):
-    """What the marker says."""
+    """The contents of the marker file."""
 
     directory: str
     term: int

@@ -1,7 +1,8 @@
 """Raft snapshots as files: `<directory>/<term>-<index>-<ms>/{meta.json,state.bin}`.
 
-A snapshot is written in `<name>.tmp`, both files and the directory are made durable, and only then it gets its name:
-what has a name is whole. Reading checks size and checksum before the first byte is handed out. The newest two are kept.
+A snapshot is written to `<name>.tmp`, and renamed only after both files and the directory are durable. A snapshot with
+a final name is therefore complete. Its size and checksum are verified before any byte is returned. The newest two are
+kept.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ FREE_SPACE_SHARE = 2
 """A received snapshot may take 1/2 of the free disk."""
 
 _NOT_DAMAGE = (errno.EACCES, errno.EPERM, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-"""Errors that say nothing about the files of a snapshot."""
+"""Errors that do not indicate a damaged snapshot."""
 
 NANOSECONDS_PER_MILLISECOND = 1_000_000
 
@@ -38,35 +39,35 @@ class SnapshotSink(Protocol):
 
     @property
     def meta(self) -> SnapshotMeta:
-        """What it covers and its name; the size is right after `finish`."""
+        """The snapshot's metadata. The size is valid only after `finish`."""
 
     async def write(self, data: bytes) -> None:
-        """Append. Raises StorageError."""
+        """Append data. Raises StorageError."""
 
     async def finish(self) -> SnapshotMeta:
-        """Make what was written durable and give its meta, with id and size; still invisible."""
+        """Make the data durable without publishing it, and return the metadata with ID and size."""
 
     def chunks(self) -> Iterable[bytes]:
-        """The state in pieces, after `finish`. Blocks: for the worker thread."""
+        """Read the data back in chunks, after `finish`. This blocks, so call it on the worker thread."""
 
     async def publish(self) -> None:
-        """Give it its name, durable on return; older snapshots beyond those retained go."""
+        """Durably give the snapshot its final name, and delete old snapshots beyond the retention limit."""
 
     async def abort(self) -> None:
-        """Forget it. Does nothing after publish."""
+        """Discard the snapshot. Does nothing after `publish`."""
 
 
 class SnapshotSource(Protocol):
-    """A stored snapshot, open. Deleting it meanwhile does not disturb the reading."""
+    """An open stored snapshot. It stays readable even if it is deleted."""
 
     @property
     def meta(self) -> SnapshotMeta: ...
 
     async def read(self, count: int) -> bytes:
-        """The next bytes of the state, empty at its end."""
+        """Read the next bytes of the snapshot, or empty bytes at its end."""
 
     def chunks(self) -> Iterable[bytes]:
-        """The whole state in pieces. Blocks: for the worker thread."""
+        """Read the whole snapshot in chunks. This blocks, so call it on the worker thread."""
 
     async def close(self) -> None: ...
 
@@ -92,10 +93,10 @@ class SnapshotFiles:
         self._retain = retain
         self._last_ms = 0
         self.damaged: dict[str, int] = {}
-        """Name and index of those that `newest` could not read and that are newer than the one it gave."""
+        """Name -> index of the unreadable snapshots that `newest` skipped."""
 
     def prepare(self) -> None:
-        """Make the directory and remove leftovers of interrupted writes; only while none is under way. Blocks."""
+        """Create the directory and remove the remains of interrupted writes. Blocks. No write may be in progress."""
         with _storage_errors(f"scan {self._directory}"):
             os.makedirs(self._directory, mode=0o700, exist_ok=True)
             for name in os.listdir(self._directory):
@@ -103,7 +104,7 @@ class SnapshotFiles:
                     shutil.rmtree(os.path.join(self._directory, name))
 
     def newest(self) -> SnapshotMeta | None:
-        """The newest whole snapshot. Blocks."""
+        """Return the newest intact snapshot, or None. Blocks."""
         with _storage_errors(f"scan {self._directory}"):
             self.damaged.clear()
             for name in self._names():
@@ -117,7 +118,7 @@ class SnapshotFiles:
         return None
 
     async def create(self, meta: SnapshotMeta, chunks: Callable[[], Iterable[bytes]]) -> SnapshotMeta:
-        """Write one, durable and visible on return."""
+        """Write a snapshot, make it durable and publish it."""
         sink = self.receive(meta)
 
         def work() -> SnapshotMeta:
@@ -134,14 +135,14 @@ class SnapshotFiles:
         return await self._blocking(work)
 
     def receive(self, meta: SnapshotMeta) -> FileSink:
-        """A new one; its name is made of `meta` and the clock."""
+        """Return a sink for a new snapshot, named after its term, its index and the current time."""
         # Two snapshots of one index in one millisecond still need two names.
         self._last_ms = max(self._wall_ns() // NANOSECONDS_PER_MILLISECOND, self._last_ms + 1)
         name = f"{meta.term}-{meta.index}-{self._last_ms}"
         return FileSink(self._directory, replace(meta, id=name), blocking=self._blocking, published=self._prune)
 
     async def open(self, snapshot_id: str) -> FileSource:
-        """A stored one, checked; "" is the newest."""
+        """Verify and open a stored snapshot, or the newest for ""."""
 
         def work() -> FileSource:
             with _storage_errors(f"open {snapshot_id or 'newest'}"):
@@ -171,17 +172,17 @@ class SnapshotFiles:
         await self._blocking(work)
 
     def remove(self, snapshot_id: str) -> None:
-        """Remove one, durably; nothing if it is not there. Blocks."""
+        """Durably remove a snapshot, if it exists. Blocks."""
         path = os.path.join(self._directory, snapshot_id)
         with _storage_errors(f"remove {snapshot_id}"):
             if os.path.isdir(path):
-                # Renamed first: a half removed one must not be found.
+                # Rename it first, so that a partly removed snapshot is never found.
                 os.rename(path, f"{path}.tmp")
                 sync_directory(self._directory)
                 shutil.rmtree(f"{path}.tmp")
 
     def _names(self) -> list[str]:
-        """Newest first: by term, index, name."""
+        """Return the snapshot names, newest first by term, index and name."""
         found = []
         for name in os.listdir(self._directory):
             parts = name.split("-")
@@ -190,7 +191,7 @@ class SnapshotFiles:
         return [name for _, _, name in sorted(found, reverse=True)]
 
     def _check(self, name: str) -> SnapshotMeta:
-        """Meta of a snapshot whose bytes are those that were written. Raises StorageError."""
+        """Verify a snapshot's size and checksum, and return its metadata. Raises StorageError."""
         path = os.path.join(self._directory, name)
         with _storage_errors(f"read {name}"):
             with open(os.path.join(path, "meta.json"), "rb") as file:
@@ -258,7 +259,7 @@ class FileSink:
         return _file_chunks(os.path.join(self._path if self._named else self._temporary, "state.bin"))
 
     def write_now(self, data: bytes) -> None:
-        """Append and count."""
+        """Append data, updating the size and the checksum."""
         with _storage_errors(f"write {self._meta.id}"):
             file = self._open()
             if self._size + len(data) > self._room:
@@ -268,7 +269,7 @@ class FileSink:
         self._size += len(data)
 
     def finish_now(self) -> SnapshotMeta:
-        """Both files and their directory on the disk."""
+        """Sync both files and their directory to disk, and return the metadata."""
         with _storage_errors(f"finish {self._meta.id}"):
             file = self._open()
             file.flush()
@@ -281,7 +282,7 @@ class FileSink:
         return self._meta
 
     def publish_now(self) -> None:
-        """Rename."""
+        """Rename the temporary directory to its final name, and prune old snapshots."""
         with _storage_errors(f"publish {self._meta.id}"):
             os.rename(self._temporary, self._path)
             self._named = True
@@ -289,7 +290,7 @@ class FileSink:
             self._published()
 
     def abort_now(self) -> None:
-        """Remove."""
+        """Close the file, and remove the snapshot unless it was published."""
         if self._file is not None:
             self._file.close()
         if not self._named:
@@ -339,7 +340,7 @@ class FileSource:
 
 
 def _joined(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """The same bytes in larger pieces: a record of a state is small, and a write costs as much as it does."""
+    """Join small pieces into larger chunks, to reduce the overhead of one write per record."""
     held: list[bytes] = []
     size = 0
     for piece in pieces:
@@ -371,7 +372,7 @@ def _private(path: str, flags: int) -> int:
 
 
 def sync_directory(path: str) -> None:
-    """Make names created or changed in it durable. Blocks."""
+    """Sync a directory, so that its new and renamed entries are durable. Blocks."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fsync(descriptor)

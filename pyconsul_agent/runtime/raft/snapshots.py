@@ -1,6 +1,6 @@
-"""Takes snapshots of the state machine, periodically or on request, and restores one of a user's.
+"""Takes snapshots of the state machine, periodically or on request, and restores a user's snapshot.
 
-How a restore survives crashes, and how it is taken back when it was never committed, is told in `raft.snapshotting`.
+`raft.snapshotting` describes how a restore survives crashes, and how it is reverted if it was never committed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from pyconsul_agent.telemetry.server_meters import RaftMeter
 
 
 class SnapshotPolicy(GoStruct):
-    """When snapshots are taken by themselves: looked at every interval..2*interval, if so many entries came."""
+    """When to snapshot automatically: checked every one to two intervals, and taken after `threshold` new entries."""
 
     interval_s: float = 30.0
     threshold: int = 16384
@@ -35,23 +35,23 @@ DEFAULT_POLICY = SnapshotPolicy()
 
 
 class Driver(Protocol):
-    """The one who runs the core."""
+    """The part of the Raft driver that the snapshotter uses."""
 
     @property
     def running(self) -> bool:
         """False once raft has stopped or failed."""
 
     def check_running(self) -> None:
-        """Raises RaftError if it has."""
+        """Raise RaftError if Raft has stopped or failed."""
 
     def kick(self) -> None:
         """Ask the core for Readies."""
 
     async def noop(self) -> int:
-        """Commit an empty entry; its index. Raises RaftError."""
+        """Commit a no-op entry and return its index. Raises RaftError."""
 
     def stop_for(self, error: Exception) -> None:
-        """The disk failed: acknowledge nothing any more."""
+        """Stop Raft after a disk failure, so that nothing more is acknowledged."""
 
 
 class Snapshotter:
@@ -73,7 +73,7 @@ class Snapshotter:
         policy: SnapshotPolicy,
         meter: RaftMeter,
     ) -> None:
-        """`all_stored` returns when nothing waits for the disk."""
+        """Set up the snapshotter. `all_stored` waits until no disk write is pending."""
         self._meter = meter
         self._raft = raft
         self._disk = disk
@@ -89,11 +89,11 @@ class Snapshotter:
         self._one_at_a_time = asyncio.Lock()
 
     def follow(self, policy: SnapshotPolicy) -> None:
-        """Go by another policy, from the next look on."""
+        """Use a new policy, starting with the next check."""
         self._policy = policy
 
     async def run_periodically(self) -> None:
-        """Take one whenever the policy says so. Until cancelled."""
+        """Take snapshots according to the policy, until cancelled."""
         while True:
             await sleep(self._random.uniform(self._policy.interval_s, 2 * self._policy.interval_s))
             newest = self._raft.snapshot
@@ -104,11 +104,11 @@ class Snapshotter:
             except (
                 RaftError,
                 StorageError,
-            ) as error:  # the log still has it all; if the disk is broken, that will tell
+            ) as error:  # the log still has every entry, and its next write will detect a broken disk
                 self._log.warn("raft snapshot not taken", error=str(error))
 
     async def take(self) -> SnapshotMeta:
-        """Store the state machine as it is now; the newest snapshot if nothing came since. Raises RaftError."""
+        """Snapshot the state machine, or return the newest snapshot if it is still current. Raises RaftError."""
         async with self._one_at_a_time:
             self._driver.check_running()
             self._check_restored("take snapshot")
@@ -155,16 +155,16 @@ class Snapshotter:
             async with self._disk.lock:
                 meta = self._raft.begin_restore(self._clock.boottime())
                 self._driver.kick()
-                # Rows keep the indexes they had when saved; what is written from now on must have higher ones.
+                # Restored rows keep their saved indexes, so all future writes need higher ones.
                 meta = replace(meta, index=max(meta.index, saved.index + 1))
                 await self._applier.drained(self._applier.put_count)
                 await self._replace_state(meta, chunks)
-            # Committed, it shows that a quorum has the restored state.
+            # Committing an entry proves that a quorum has the restored state.
             await self._driver.noop()
         self._meter.rare("raft.restoreUserSnapshot", self._clock.monotonic() - began)
 
     def _check_restored(self, what: str) -> None:
-        """Raises RaftError until the state found at the start is there."""
+        """Raise RaftError if the snapshot found at startup is still being restored."""
         if not self._disk.restored.is_set():
             raise RaftError(f"cannot {what} now, the last snapshot is still being restored")
 
@@ -195,9 +195,9 @@ class Snapshotter:
         self._disk.stable_index = stored.index
 
     async def _publish(self, sink: SnapshotSink) -> None:
-        """From here on a crash leaves a server that holds the restored state, and can still go back before it.
+        """Publish the restored snapshot. After a crash, the server then has the restored state and can still revert it.
 
-        The lock of the disk keeps the log as it is until the core knows.
+        The caller holds the disk lock, which keeps the log unchanged until the core has been notified.
         """
         try:
             await self._disk.storage.commit(restored=sink.meta)

@@ -14,7 +14,7 @@ _SUFFRAGES: dict[int, str] = {Suffrage.VOTER: "Voter", Suffrage.NONVOTER: "Nonvo
 
 
 def raft_stats(raft: Raft, me: Server, applier: Applier, config: RaftConfig, now: float) -> dict[str, str]:
-    """Sorted by name, as shown."""
+    """Return the Raft statistics, sorted by name."""
     snapshot = raft.snapshot
     return {
         "applied_index": str(applier.index),
@@ -40,7 +40,7 @@ def raft_stats(raft: Raft, me: Server, applier: Applier, config: RaftConfig, now
 
 
 def contact_text(contact_s: float | None, is_leader: bool) -> str:
-    """How long ago the leader was heard; `0` on the leader, `never` before any contact."""
+    """Format the time since the last leader contact: `0` on the leader, `never` before any contact."""
     if is_leader:
         return "0"
     return "never" if contact_s is None else format_duration(duration(contact_s))

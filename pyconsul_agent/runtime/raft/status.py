@@ -36,7 +36,7 @@ class RaftStatus:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this server leads, as far as it knows, and has its state."""
+        """Whether this server believes that it is the leader, and has finished restoring its state."""
         return self.running and self._raft.role is LEADING and self._disk.restored.is_set()
 
     @property
@@ -64,7 +64,7 @@ class RaftStatus:
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether the state has been the cluster's at some time since the start."""
+        """Whether this server has caught up with the cluster at least once since startup."""
         return 0 < self._raft.caught_up_at <= self._applier.index
 
     @property
@@ -74,7 +74,7 @@ class RaftStatus:
 
     @property
     def lease_valid(self) -> bool:
-        """Whether a default read may be answered now (promise P3); ask in the turn that reads the state."""
+        """Whether a default read may be served now (promise P3). Do not yield between this check and the read."""
         return self.running and self._disk.restored.is_set() and self._raft.lease_valid(self._clock.boottime())
 
     @property
@@ -113,17 +113,17 @@ class RaftStatus:
 
     @property
     def applied_index(self) -> int:
-        """Highest index that the state machine has."""
+        """Highest index applied to the state machine."""
         return self._applier.index
 
     @property
     def role(self) -> Role:
-        """What this server is in its term."""
+        """This server's role in its current term."""
         return self._raft.role
 
     @property
     def refusals(self) -> Mapping[str, Refusal]:
-        """Who refused us a vote since a leader was last known, by ID."""
+        """The servers that refused us a vote since a leader was last known, by ID."""
         return self._raft.refusals
 
     @property
@@ -151,16 +151,16 @@ class RaftStatus:
         return self._raft.foreign_servers(self._clock.boottime())
 
     def is_replica(self, server_id: str) -> bool:
-        """Of a leader: whether that server follows it, and has a complete log that matches the leader's."""
+        """Return whether that server follows this leader, and has a complete log that matches the leader's."""
         return self._raft.is_replica(server_id, self._clock.boottime())
 
     @property
     def dial_errors(self) -> Mapping[str, str]:
-        """Why peers could not be dialed when it was last tried, by ID."""
+        """The error of the last dial for each unreachable peer, by ID."""
         return self._peers.dial_errors
 
     def configuration(self) -> tuple[Configuration, int]:
-        """The latest configuration and its index."""
+        """Return the latest configuration and its index."""
         return self._raft.configuration, self._raft.configuration_index
 
     def position(self) -> RaftStats:
@@ -173,7 +173,7 @@ class RaftStatus:
         return RaftStats(last_contact=contact, last_term=self.last_term, last_index=index)
 
     def stats(self) -> dict[str, str]:
-        """The raft section of `consul info`."""
+        """Return the Raft section of `consul info`."""
         return raft_stats(self._raft, self._me, self._applier, self._config, self._clock.boottime())
 
     def on_leadership(self, callback: Callable[[bool, int], None]) -> None:
@@ -181,13 +181,16 @@ class RaftStatus:
         self._watch.leadership.append(callback)
 
     def on_jump(self, callback: Callable[[int, bool], None]) -> None:
-        """Call `callback(index, at_start)` when a snapshot has replaced the state. In the turn of `start`'s return."""
+        """Call `callback(index, at_start)` when a snapshot replaces the state.
+
+        Register right after `start`, without yielding.
+        """
         self._applier.on_jump = lambda index: callback(index, not self._disk.restored.is_set())
 
     def on_empty(self, callback: Callable[[LogEntry], None]) -> None:
-        """Call `callback(entry)` for each no-op and barrier that is applied. As `on_jump`."""
+        """Call `callback(entry)` for each applied no-op and barrier. Register it at the same point as `on_jump`."""
         self._applier.on_empty = callback
 
     def on_leader_change(self, callback: Callable[[str, str], None]) -> None:
-        """Call `callback(address, id)` whenever another leader, or none, is known."""
+        """Call `callback(address, id)` whenever the known leader changes or is lost."""
         self._watch.leader.append(callback)

@@ -1,11 +1,11 @@
-"""Durable raft storage: log, term and vote in one SQLite file, snapshots as files beside it.
+"""Durable Raft storage: the log, term and vote in one SQLite file, and snapshots as files next to it.
 
-One transaction per Ready: hard state, truncation, entries and compaction become durable together or not at all (WAL,
-synchronous=FULL: the commit returns after fsync). Writes run on a worker thread, one after another; reads of old
-entries use a second connection on the loop's thread and take some ten microseconds.
+Each Ready is one transaction, so hard state, truncation, entries and compaction become durable atomically (WAL with
+synchronous=FULL: a commit returns after fsync). Writes run sequentially on a worker thread. Old entries are read
+through a second connection on the event loop's thread, which takes tens of microseconds.
 
-Any error of the file or the disk is a StorageError and final: after a failed fsync nobody knows what is durable, so
-nothing is ever tried again. This package knows no rule of consensus.
+Any file or disk error is a fatal StorageError. After a failed fsync it is unknown what is durable, so nothing is
+retried. This package contains no consensus logic.
 """
 
 from __future__ import annotations
@@ -48,17 +48,20 @@ LOGS_OF_CONSUL = ("raft.db", "wal")
 
 
 class RaftStorage(Protocol):
-    """What the raft driver needs of durable storage. Every method raises StorageError when the medium fails."""
+    """The Raft driver's interface to durable storage. Every method raises StorageError if the medium fails."""
 
     @property
     def reader(self) -> LogReader:
-        """Reads of what `commit` has stored."""
+        """The reader for entries that `commit` has stored."""
 
     async def load(self) -> InitialState:
-        """Open, check and tell what is there. Called first. Raises StorageDamaged if `set_aside` would help."""
+        """Open and verify the storage, and return its state. Raises StorageDamaged if `set_aside` would help.
+
+        This must be called before any other method.
+        """
 
     async def set_aside(self) -> str:
-        """After a `load` that found damage: move log and snapshots away, and return where they are.
+        """Move a damaged log and its snapshots away after a failed `load`, and return their new location.
 
         The next `load` finds an empty log in the state LOST.
         """
@@ -74,26 +77,26 @@ class RaftStorage(Protocol):
         restored: SnapshotMeta | None = None,
         settled: bool = False,
     ) -> None:
-        """One transaction, durable on return: delete (all, or >= truncate_from), append, delete <= compact_to.
+        """Durably run one transaction: delete all entries or those >= `truncate_from`, append, delete <= `compact_to`.
 
-        `restored`: the snapshot of that name, published next, may yet be taken back; entries before its index are kept
-        until `settled` (or `clear_log`), which lets them go, or `revert`.
+        `restored` names a snapshot that is about to be published and may still be reverted. The entries before its
+        index are kept for `revert`, until `settled` or `clear_log` deletes them.
         """
 
     async def revert(self) -> InitialState:
-        """Throw the restored snapshot and what came after it away; what was before it, durable on return."""
+        """Durably discard the restored snapshot and all later entries, and return the state from before it."""
 
     async def create_snapshot(self, meta: SnapshotMeta, chunks: Callable[[], Iterable[bytes]]) -> SnapshotMeta:
-        """Store a snapshot, durable on return; `chunks` runs on the worker. Gives `meta` with its id and size."""
+        """Durably store a snapshot, and return `meta` with its ID and size. `chunks` runs on the worker thread."""
 
     async def amend_snapshot(self, meta: SnapshotMeta) -> None:
         """Replace the meta of the stored snapshot `meta.id`, durable on return."""
 
     def receive_snapshot(self, meta: SnapshotMeta) -> SnapshotSink:
-        """A place for a snapshot that comes in pieces; invisible until published."""
+        """Return a sink for a snapshot that arrives in chunks. The snapshot is invisible until it is published."""
 
     async def open_snapshot(self, snapshot_id: str) -> SnapshotSource:
-        """A stored snapshot for reading; "" is the newest. Raises StorageError when it is not there or broken."""
+        """Open a stored snapshot, or the newest for "". Raises StorageError if it is missing or damaged."""
 
     async def close(self) -> None:
         """Release everything. Idempotent."""
@@ -113,7 +116,7 @@ CREATE TABLE IF NOT EXISTS restored (
     one INTEGER PRIMARY KEY CHECK (one = 1), idx INTEGER NOT NULL, snapshot TEXT NOT NULL
 )
 """
-"""A snapshot that may yet be taken back; log entries before `idx` are kept for that (raft.snapshotting)."""
+"""Marks a snapshot that may still be reverted. Entries before `idx` are kept for that (raft.snapshotting)."""
 _CONFIGURATION_TYPES = (EntryType.CONFIGURATION, EntryType.ADD_PEER_DEPRECATED, EntryType.REMOVE_PEER_DEPRECATED)
 
 
@@ -129,7 +132,7 @@ class SqliteRaftStorage:
         log: Log,
         snapshot_blocking: Worker | None = None,
     ) -> None:
-        """Give snapshots a worker of their own: writing one takes seconds, for which no commit must wait."""
+        """Set up the storage. Pass `snapshot_blocking`, so that commits need not wait seconds for a snapshot write."""
         self._directory = directory
         self._path = os.path.join(directory, LOG_FILE)
         self._commit = f"commit to {self._path}"
@@ -143,7 +146,7 @@ class SqliteRaftStorage:
         self._mark: Mark | None = None
         self._order = asyncio.Lock()
         self._failure = ""
-        """Of the first commit or revert that failed: there is none after it."""
+        """The error of the first failed commit or revert. All later ones are refused."""
 
     @property
     def reader(self) -> LogReader:
@@ -172,7 +175,7 @@ class SqliteRaftStorage:
 
         def work() -> str:
             with storage_errors(f"set aside {self._path}"):
-                # A term above 0 also keeps the server from founding a cluster.
+                # A term above 0 also prevents the server from bootstrapping a cluster.
                 term = max(self._mark.reached.term if self._mark else 0, 1)
                 return os.path.join(self._directory, set_aside.begin(self._directory, term).directory)
 
@@ -197,8 +200,8 @@ class SqliteRaftStorage:
 
         def work() -> None:
             if not other_work and len(entries) <= ROWS_PER_STATEMENT:
-                # A statement alone is a transaction. The interpreter's lock is given up and fought for once, not once
-                # for every row: that is what a busy loop made expensive.
+                # A single statement is its own transaction. It releases and reacquires the GIL once instead of once per
+                # row, which is expensive while the event loop is busy.
                 with storage_errors(self._commit):
                     insert(writer, entries)
                     if entries:
@@ -243,7 +246,8 @@ class SqliteRaftStorage:
                 if row is not None:
                     if self._mark is not None:
                         self._mark.fall(0)
-                    # First the snapshot: without it the mark says at the next start that the rest has to go too.
+                    # Remove the snapshot first. After a crash, a marker without its snapshot makes startup finish the
+                    # revert.
                     self._snapshots.remove(row[0])
                 return self._state(writer, self._snapshots.newest())
 
@@ -295,14 +299,17 @@ class SqliteRaftStorage:
             try:
                 return await self._blocking(first_failure_is_final)
             except asyncio.CancelledError:
-                # The worker cannot be stopped; nobody may touch the connection before it is through.
+                # The worker cannot be interrupted, so hold the lock until it has finished with the connection.
                 await self._blocking(lambda: None)
                 raise
 
     # -- on the worker ------------------------------------------------------------------------------------------
 
     def _refuse_log_of_consul(self) -> None:
-        """Beside it we would be the same voter, without the entries and the vote that it has promised to keep."""
+        """Raise StorageError if the directory has a Consul log.
+
+        We would act as that voter without its entries and vote.
+        """
         for name in LOGS_OF_CONSUL:
             if os.path.exists(path := os.path.join(self._directory, name)):
                 raise StorageError(
@@ -364,7 +371,7 @@ class SqliteRaftStorage:
         writer.execute(STANDING_TABLE)
 
     def _check_entries(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> None:
-        """Verify every checksum now, rather than stop when the entry is read. Drop what a snapshot makes needless."""
+        """Verify all checksums up front, and drop damaged entries that a snapshot covers. Raises StorageDamaged."""
         rows = writer.execute(f"SELECT {COLUMNS} FROM log")  # noqa: S608 -- a constant
         last_damaged = max((row[0] for row in rows if not is_intact(row)), default=None)
         if last_damaged is None:
@@ -395,7 +402,7 @@ class SqliteRaftStorage:
             raise StorageDamaged(f"raft storage: {self._path} lacks entries between {first} and {last}")
         if first > (snapshot.index if snapshot else 0) + 1:
             raise StorageDamaged(f"raft storage: no readable snapshot covers the entries before {first}")
-        # Its term is what votes go by, so it is not believed without its sum.
+        # Votes depend on the last entry's term, so verify its checksum.
         last_entry = entry_of(writer.execute(f"SELECT {COLUMNS} FROM log WHERE idx = ?", (last,)).fetchone())  # noqa: S608
         marks = ",".join("?" * len(_CONFIGURATION_TYPES))
         rows = writer.execute(
@@ -413,7 +420,7 @@ class SqliteRaftStorage:
         )
 
     def _is_unproven(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> bool:
-        """Whether the newest snapshot is the one that the mark is about; a mark without its snapshot is resolved."""
+        """Return whether the newest snapshot is marked as revertible. Clean up a marker whose snapshot is gone."""
         row = writer.execute("SELECT idx, snapshot FROM restored").fetchone()
         if row is None:
             return False
@@ -434,10 +441,10 @@ class SqliteRaftStorage:
         return False
 
     def _refuse_amnesia(self, writer: sqlite3.Connection) -> None:
-        """A newer snapshot is damaged: without it we may start only if the log has all that it stood for.
+        """Raise StorageDamaged if a newer snapshot is damaged and the log does not cover its entries.
 
-        compat: 1.10 starts with the older one, and may then vote for a leader without entries that it had
-        acknowledged. No crash leaves a damaged snapshot; who wants to go on without it removes its directory.
+        compat: 1.10 starts with the older one, and may then vote for a leader without entries that it had acknowledged.
+        A crash cannot leave a damaged snapshot. To continue without it, the operator removes its directory.
         """
         if not self._snapshots.damaged:
             return
@@ -468,7 +475,7 @@ class SqliteRaftStorage:
             )
 
     def _drop_superseded(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> None:
-        """A crash between publishing a received snapshot and emptying the log leaves entries the snapshot replaces."""
+        """Delete entries that the snapshot replaces, left by a crash between publishing it and emptying the log."""
         if snapshot is None:
             return
         (last,) = writer.execute("SELECT max(idx) FROM log").fetchone()
