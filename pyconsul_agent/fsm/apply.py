@@ -1,8 +1,8 @@
-"""Commands of the replicated log: a table from type byte to the function that applies it.
+"""The commands of the replicated log: maps each type byte to the function that applies it.
 
-Each function decodes its request, calls the state store and returns the caller's result. A refusal is a result too: it
-comes back as an exception *value*, changes nothing and still consumes the index. Nothing here is random or reads a
-clock that could differ between servers.
+Each function decodes its request, calls the state store and returns the caller's result. A rejected command returns its
+exception as a value, changes nothing, and still consumes the index. Nothing here is random or reads a clock that could
+differ between servers.
 """
 
 from __future__ import annotations
@@ -56,19 +56,19 @@ from pyconsul_agent.wire.msgpack import decode
 
 ACL_COMMANDS = frozenset(kind for kind in CommandType if kind.name.startswith("ACL"))
 LATER = frozenset(kind for kind in CommandType if CommandType.SERVICE_VIRTUAL_IP <= kind <= CommandType.RESOURCE)
-"""Of Consul after 1.10: cluster peering, resources, and numbers that only snapshots use."""
+"""Types added after Consul 1.10: cluster peering, resources, and numbers that only snapshots use."""
 KEPT = frozenset(kind for kind in LATER if kind.name.startswith(("PEERING", "RESOURCE")))
 """Their rows are stored as the protobuf messages that they are in the log (`fsm.opaque`)."""
 NO_OPERATION = (LATER - KEPT) | {CommandType.AREA, CommandType.CONNECT_CA_PROVIDER}
-"""Known commands that are not implemented here, or by nobody. Only a note of them remains."""
+"""Known commands that are not implemented. Applying one only records that it was dropped."""
 
 
 class UnknownCommand(ConsulError):
-    """A command of a type that this version cannot know. The server must stop rather than diverge."""
+    """A command of a type that this version does not know. The server must stop rather than diverge."""
 
 
 class OperationOnly(Record, kw_only=True):
-    """The one field of a request that decides what can be done without reading the rest."""
+    """Only the `Op` field of a request, for dispatching without decoding the rest."""
 
     op: str = wire("Op", "")
 
@@ -97,7 +97,7 @@ def _kvs(txn: Txn, body: bytes) -> bool | None:
 
 
 def decoded_kvs(request: KVSRequest, txn: Txn, body: bytes) -> bool | None:
-    """The handler of a KV command whose body has been decoded."""
+    """Apply a KV command whose body has been decoded."""
     txn.op = request.op
     result = _write_key(txn, request)
     if request.expire_after > 0 and result is not False and not request.op.startswith("delete"):
@@ -174,7 +174,7 @@ def decoded_txn(request: TxnRequest, txn: Txn, body: bytes) -> transactions.Outc
     ops = request.ops or ()
     if not any(map(peer_of_op, ops)):
         return transactions.run(txn, ops)
-    # The only transaction on imported rows is the one by which Consul's leader clears a peering that has ended.
+    # The only transaction on imported rows is the one that a Consul leader uses to clean up a terminated peering.
     for op in ops:
         if op.kv is not None or op.node is None or op.node.verb != "delete" or not op.node.node.peer_name:
             raise NotApplied("transactions on nodes and services of cluster peers")
@@ -230,7 +230,7 @@ def _intention(txn: Txn, body: bytes) -> None:
 
 def _acl(kind: int) -> Handler:
     def handler(txn: Txn, body: bytes) -> Any:
-        from pyconsul_agent.fsm import apply_acl  # read by those only who meet such a command
+        from pyconsul_agent.fsm import apply_acl  # imported lazily, on the first ACL command
 
         return apply_acl.HANDLERS[kind](txn, body)
 
@@ -323,7 +323,7 @@ def _not_implemented(kind: int) -> Handler:
 
 
 def find(kind: int) -> Handler | None:
-    """The function for a type byte; None if the command is to be passed over. Raises UnknownCommand."""
+    """Return the handler for a type byte, or None if the command must be skipped. Raises UnknownCommand."""
     handler = HANDLERS.get(kind & ~IGNORE_UNKNOWN)
     if handler is None and not kind & IGNORE_UNKNOWN:
         if kind in NO_OPERATION:
@@ -333,15 +333,15 @@ def find(kind: int) -> Handler | None:
 
 
 DEFECTS = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
-"""What a mistake in a handler raises, whatever the machine: neither a lack of memory nor of stack is among them."""
+"""The exceptions that a bug in a handler raises on every server alike. Memory and stack exhaustion are excluded."""
 
 
 class Defect(RPCError):
-    """The result of a command that a mistake of ours keeps from being applied. Every server has the same."""
+    """The result of a command that a bug prevents from being applied. It is the same on every server."""
 
 
 def run(txn: Txn, handler: Handler, body: bytes) -> Any:
-    """Apply one command in `txn` and end it; returns the result or, as a value, the error."""
+    """Apply one command in `txn`, then commit or abort it. Return the result, or the error as a value."""
     try:
         result = handler(txn, body)
         indexes.raise_outdated(txn)
@@ -353,8 +353,8 @@ def run(txn: Txn, handler: Handler, body: bytes) -> Any:
         txn.abort()
         return error
     except DEFECTS as error:
-        # One entry that meets a defect of ours must not stop every server at every start: all run the same code on
-        # the same state, so all refuse it.
+        # An entry that triggers a bug must not crash every server on every start. All servers run the same code on the
+        # same state, so all of them reject it.
         txn.abort()
         return Defect(f"internal error: command cannot be applied: {type(error).__name__}: {error}")
     except BaseException:

@@ -1,4 +1,4 @@
-"""Applies the log's ACL commands: stores and deletes rows, several at once; nothing is enforced here."""
+"""Applies the log's ACL commands, which store and delete rows in batches. ACLs are not enforced here."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ LEGACY = TokenRules(legacy=True)
 
 
 def _legacy(txn: Txn, body: bytes) -> str | bool | ACL | None:
-    """The API of before 1.4, of which 1.10 still writes sets and deletions."""
+    """Apply a command of the pre-1.4 ACL API. Consul 1.10 still writes its sets and deletes."""
     request = read(txn, ACLRequest, body)
     match request.op:
         case "set" | "force-set":
@@ -72,7 +72,7 @@ def _role_set(txn: Txn, body: bytes) -> None:
 
 
 def _each(form: type, field: str, change: Callable[[Txn, Any], None]) -> Callable[[Txn, bytes], None]:
-    """The handler of a batch: `change` is made for each item in the `field` of its request."""
+    """Return a handler for a batch command, which calls `change` for each item in the request's `field`."""
 
     def handler(txn: Txn, body: bytes) -> None:
         request: object = read(txn, form, body)

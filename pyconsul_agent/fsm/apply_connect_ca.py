@@ -12,7 +12,7 @@ from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderS
 
 
 def apply(txn: Txn, body: bytes) -> Any:
-    """The result of one command: a bool, a serial number, or nothing. Raises RPCError."""
+    """Apply one CA command, and return a bool, a serial number or None. Raises RPCError."""
     request = read(txn, CARequest, body)
     txn.op = request.op
     config = request.config or CAConfiguration()
@@ -41,4 +41,4 @@ def _roots_and_config(txn: Txn, request: CARequest, config: CAConfiguration) -> 
     try:
         return connect_ca.set_config(txn, config, compare=True)
     except RPCError as error:
-        return error  # returned, not raised: as in the original, the roots are kept
+        return error  # returned instead of raised, so that the roots are kept, as in Consul

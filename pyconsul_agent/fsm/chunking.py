@@ -18,7 +18,7 @@ PIECES_MAX = 65_536
 
 
 class Chunk(Record):
-    """A piece that waits for the others."""
+    """A chunk that is waiting for the rest of its command."""
 
     info: ChunkInfo
     term: int
@@ -33,7 +33,7 @@ class Assembler:
         self._pending: dict[int, dict[int, Chunk]] = {}
 
     def add(self, info: ChunkInfo, term: int, data: bytes) -> bytes | None:
-        """Take a piece; returns the whole command with its last one. Raises DecodeError for an impossible place."""
+        """Add a chunk, and return the whole command once it is complete. Raises DecodeError for an invalid position."""
         if not 0 <= info.sequence_num < info.num_chunks <= PIECES_MAX:
             raise DecodeError(f"chunk {info.sequence_num} of {info.num_chunks}")
         if term != self._term:
@@ -51,7 +51,7 @@ class Assembler:
         return b"".join(pieces[place].data for place in range(info.num_chunks))
 
     def plain(self) -> dict[str, Any]:
-        """The snapshot record: {"ChunkMap": {op: [piece or nil]}}."""
+        """Return the pending chunks as a snapshot record: {"ChunkMap": {op: [chunk or nil]}}."""
         chunk_map: dict[int, list[Any]] = {}
         for op_num, pieces in sorted(self._pending.items()):
             count = next(iter(pieces.values())).info.num_chunks
@@ -59,7 +59,7 @@ class Assembler:
         return {"ChunkMap": chunk_map}
 
     def restore(self, record: Any) -> None:
-        """Take over the snapshot record. Raises DecodeError."""
+        """Load the pending chunks from a snapshot record. Raises DecodeError."""
         self._pending.clear()
         self._term = 0
         chunk_map = record.get(b"ChunkMap") if isinstance(record, Mapping) else None

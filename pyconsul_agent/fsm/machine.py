@@ -1,7 +1,7 @@
-"""The replicated state machine that raft drives: applies log entries, and saves and restores snapshots.
+"""The replicated state machine that Raft drives: applies log entries, and saves and restores snapshots.
 
-What it must not know: raft's terms and votes (but for chunking), the network, any clock. `now` is a function handed in
-that only dates lock delays and the timers of expiring keys, which are local to a server.
+It must not depend on Raft's terms and votes (except for chunking), the network or a clock. The injected `now` function
+never affects replicated rows. Lock delays and key expiry timers use it, and they are local to each server.
 """
 
 from __future__ import annotations
@@ -30,30 +30,30 @@ from pyconsul_agent.wire.raft import NOTES_CACHED, ChunkInfo, decode_chunk_info,
 DIGEST_BYTES = 16
 _LOG_VERIFIER = (bytes([CommandType.LOG_VERIFIER]), bytes([CommandType.LOG_VERIFIER | IGNORE_UNKNOWN]))
 DERIVED = frozenset([GATEWAY_SERVICES, MESH_TOPOLOGY])
-"""Tables that follow from others."""
+"""Tables that are derived from other tables."""
 
 
 Measure = Callable[[int, str, str, float], None]
-"""Hears of each command: type byte, operation and kind of things as far as it has them, seconds."""
+"""Called for each command with its type byte, its operation and object kind (if any), and the seconds it took."""
 
 
 class Observer(Recorder, Protocol):
     """Keeps a journal of changes."""
 
     def applying(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
-        """The commits that follow are those of this entry; the rest is its note (`wire.raft.encode_note`)."""
+        """Attribute the following commits to this entry. `actor` and `forgets` come from `wire.raft.encode_note`."""
 
     def snapshotting(self) -> None:
-        """A snapshot is taken of the state as it is now."""
+        """Called when a snapshot of the current state is about to be taken."""
 
 
 def _nowhere(message: str) -> None:
-    """Warnings of a machine that nobody listens to."""
+    """Discard a warning. This is the default `warn` callback."""
 
 
-@lru_cache(maxsize=NOTES_CACHED)  # all writes of a token have the same
+@lru_cache(maxsize=NOTES_CACHED)  # all writes with one token have the same extensions
 def _read_extensions(data: bytes) -> tuple[ChunkInfo, str, bytes]:
-    """Raises DecodeError."""
+    """Decode an entry's extensions into its chunk info, actor and `forgets`. Raises DecodeError."""
     info = decode_chunk_info(data)
     return info, *decode_note(info.note)
 
@@ -80,7 +80,7 @@ class StateMachine:
         self._observer: Observer | None = None
 
     def observe(self, observer: Observer) -> None:
-        """Tell `observer` of every commit from now on."""
+        """Report all future commits to `observer`."""
         self._observer = self.store.recorder = observer
 
     def apply(self, entry: LogEntry) -> object:
@@ -139,7 +139,7 @@ class StateMachine:
         result = commands.run(txn, handler, body)
         if self._measure is not None:
             self._measure(kind & ~IGNORE_UNKNOWN, txn.op, txn.of, self._now() - began)
-        if isinstance(result, commands.Defect):  # who proposed it hears of it; whoever follows must, too
+        if isinstance(result, commands.Defect):  # only the proposer receives the result, so log it on every server
             self._warn(f"entry {index}, type {kind}: {result}")
         if txn.met_unknown:
             self._warn_of_findings()
@@ -152,7 +152,7 @@ class StateMachine:
                 self._warn(f"the state has data of a later version of Consul, {finding}")
 
     def snapshot(self) -> Callable[[], Iterable[bytes]]:
-        """Freeze the state now; the returned function writes it, on any thread, in pieces of one record."""
+        """Freeze the state, and return a function that serializes it record by record on any thread."""
         if self._observer is not None:
             self._observer.snapshotting()
         image = self.store.snapshot()
@@ -160,10 +160,10 @@ class StateMachine:
         return lambda: stream.write(image, chunks)
 
     def restore(self, pieces: Iterable[bytes]) -> Callable[[], None]:
-        """Build the state that a snapshot stream tells, without touching what readers see; may run on any thread.
+        """Build the state from a snapshot stream, on any thread, without modifying what readers see.
 
-        The returned function, called on the loop, puts it in place in one step and wakes all blocked reads.
-        Raises DecodeError, then nothing changed.
+        The returned function must be called on the event loop. It swaps in the state atomically and wakes all blocking
+        queries. Raises DecodeError, in which case nothing has changed.
         """
         fresh, chunks = stream.read(pieces)
 
@@ -176,7 +176,7 @@ class StateMachine:
         return switch
 
     def blank(self) -> Callable[[], None]:
-        """As `restore`, for the state before any command."""
+        """Return a function that swaps in an empty state, as for `restore`."""
 
         def switch() -> None:
             self.store.restore(Store())
@@ -185,10 +185,10 @@ class StateMachine:
         return switch
 
     def state_digest(self) -> bytes:
-        """A hash of every row of every table, whatever way the state came about. Slow: for tests and checkers."""
+        """Return a hash of all non-derived rows, independent of how the state was reached. Slow: for tests only."""
         total = hashlib.blake2b(digest_size=DIGEST_BYTES)
         for table in self.store.tables.all():
-            if table.name in DERIVED:  # a restore works them out anew, with other indexes
+            if table.name in DERIVED:  # a restore recomputes these with different indexes
                 continue
             for key in table.keys():  # noqa: SIM118  (a table is not a dict)
                 total.update(b"%s %d " % (table.name.encode(), len(key)))
@@ -198,7 +198,7 @@ class StateMachine:
 
 
 def _row_bytes(row: Any) -> bytes:
-    """A row as bytes that do not depend on the order of maps."""
+    """Serialize a row to bytes that do not depend on map order."""
     if isinstance(row, int):
         return b"%d" % row
     if all("wire" in field.metadata for field in fields(row)):

@@ -6,7 +6,7 @@ from pyconsul_agent.structs.requests import KVSRequest, TxnRequest
 
 REQUESTS_MAX = 1024
 BODY_BYTES_MAX = 16 * 1024
-"""A longer command is mostly a value, which is only copied when it is decoded."""
+"""Longer commands are not cached. They consist mostly of a value, which decoding only has to copy."""
 
 
 class ProposedRequests:

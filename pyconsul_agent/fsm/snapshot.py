@@ -1,8 +1,8 @@
-"""Writes and reads the state as a stream of typed records: the content of raft snapshots and `snapshot save`.
+"""Writes and reads the state as a stream of typed records: the content of Raft snapshots and `snapshot save`.
 
-The stream is a msgpack map {"LastIndex": n}, then until its end records of one type byte and one msgpack value. Those
-of peerings and resources are stored as they come (`fsm.opaque`). What stands behind which gateway is in no record: it
-follows from the others, and is worked out when all have been read.
+The stream is a msgpack map {"LastIndex": n}, followed by records of one type byte and one msgpack value. Peering and
+resource records are stored undecoded (`fsm.opaque`). The links between gateways and services have no records: they are
+derived after all other records have been read.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ T = TypeVar("T")
 RowT = TypeVar("RowT", Node, NodeService, HealthCheck)
 
 LOCAL_PEER = "peer.~:"
-"""Since 1.13 Consul puts this before the names of the catalog's indexes; it reads snapshots without it too."""
+"""The prefix of catalog index names since Consul 1.13, which also reads snapshots without it."""
 
 OPAQUE_FIRST = (CommandType.KIND_SERVICE_NAMES,)
 OPAQUE_LAST = tuple(kind for kind in CommandType if kind >= CommandType.PEERING_WRITE)
@@ -80,7 +80,7 @@ RARE = frozenset(
         CommandType.CONNECT_CA_CONFIG,
     ]
 )
-"""Rows that few clusters have; what reads them is imported when the first one comes."""
+"""Record types that few clusters have. Their reader is imported on first use."""
 
 
 class IndexEntry(Record, kw_only=True):
@@ -94,7 +94,7 @@ class IndexEntry(Record, kw_only=True):
 
 
 def write(image: Image, chunks: dict[str, Any]) -> Iterator[bytes]:
-    """The stream for `image`, one record a piece, in the order of Consul 1.10."""
+    """Yield the stream for `image` one record at a time, in the same order as Consul 1.10."""
     yield pack({"LastIndex": image.last_index})
     for kind, body in _records(image, chunks):
         yield bytes([kind]) + body
@@ -239,7 +239,7 @@ class _Loader:
 
         try:
             key, row = commands.record(kind, value)
-        except DecodeError:  # no command will find it
+        except DecodeError:  # keep it under a key that no command can match
             self._kept[kind] += 1
             key = b"%d %010d" % (kind, self._kept[kind])
             row = OpaqueRecord(kind, pack(value), f"unreadable records of {type_name(kind)}")
@@ -287,7 +287,7 @@ class _Loader:
 
     def _virtual_ip(self, value: Any) -> None:
         row = build(ServiceVirtualIP, value)
-        if value and not row.service.service_name.name:  # before 1.13 there was no peer around the name
+        if value and not row.service.service_name.name:  # before 1.13 the name was not wrapped in a PeeredServiceName
             row = replace(row, service=PeeredServiceName(service_name=build(ServiceName, value.get(b"Service"))))
         self.tables.virtual_ips.put(virtual_ip.row_key(row.service.service_name.name, row.service.peer), row)
 
@@ -348,13 +348,13 @@ class _Loader:
             )
 
     def _dated(self, row: RowT) -> RowT:
-        """Rows of old versions have no indexes; they get the snapshot's."""
+        """Return the row, with the snapshot's index filled in if an old version stored it without indexes."""
         if row.create_index and row.modify_index:
             return row
         return replace(row, create_index=self.last_index, modify_index=self.last_index)
 
     def finish(self) -> None:
-        """What can be done only when every record is there."""
+        """Run the steps that need all records to be loaded."""
         self._respell()
         self._spell_indexes()
         self._derive()
@@ -363,16 +363,16 @@ class _Loader:
                 dropped_data.note(txn, f"field {name}")
 
     def _spell_indexes(self) -> None:
-        """Consul has one index for all spellings of a service's name, under the one that was written last."""
+        """Give each letter case of a service name an index. Consul stores only one, under the latest spelling."""
         recorded = {key.decode("utf-8", "surrogateescape").lower(): at for key, at in self.tables.index.rows.items()}
         for name in {service_index(row.service.service) for row in self.tables.services.rows.values()}:
             if not self.store.index(name) and name.lower() in recorded:
                 self._set_index(name, recorded[name.lower()])
 
     def _derive(self) -> None:
-        """Gateways' services and the links between services, as if all had been written in this order.
+        """Rebuild the gateway and topology tables by replaying the services, then the config entries.
 
-        The index table is afterwards what the records said.
+        The index table is then reset to the values from the snapshot.
         """
         recorded = dict(self.tables.index.rows)
         with self.store.begin(self.last_index) as txn:
@@ -419,4 +419,4 @@ _READERS: dict[int, Callable[[_Loader, Any], None]] = {
     CommandType.SERVICE_VIRTUAL_IP: _Loader._virtual_ip,
     CommandType.FREE_VIRTUAL_IP: _Loader._free_virtual_ip,
 }
-"""What reads the records that every cluster may have."""
+"""The readers for the common record types."""

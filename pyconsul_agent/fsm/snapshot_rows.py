@@ -15,7 +15,7 @@ from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderS
 
 
 def take(tables: Tables, kind: int, value: Any, build: Callable[[Any, Any], Any]) -> None:
-    """Add one record of a type of `snapshot.RARE`, which `build` makes a struct of. Raises DecodeError."""
+    """Add one record of a type in `snapshot.RARE`, using `build` to convert it to a struct. Raises DecodeError."""
     match kind:
         case CommandType.ACL:
             _token(tables, acl.token_of(build(ACL, value)))

@@ -1,7 +1,7 @@
-"""Handles commands and snapshot records of later servers with unknown parts
-(docs/reference/differences.md#unknown-data).
+"""Handles unknown parts of commands and snapshot records from newer servers.
 
-They are committed, so they cannot be refused to their sender: each is kept, or its loss is noted by name.
+They are already committed, so they cannot be rejected. Each is either kept, or recorded by name as lost. See
+docs/reference/differences.md#unknown-data.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class NotApplied(RPCError):
-    """A command is passed over whole; the text names what it is about."""
+    """A command was skipped entirely. The message names its subject."""
 
 
 def read(txn: Txn, form: type[T], body: bytes) -> T:
@@ -33,5 +33,5 @@ def read(txn: Txn, form: type[T], body: bytes) -> T:
 
 
 def type_name(kind: int) -> str:
-    """A type of commands or records, for operators."""
+    """Return an operator-readable name for a command or record type."""
     return f"type {kind} ({CommandType(kind).name.lower().replace('_', ' ')})"

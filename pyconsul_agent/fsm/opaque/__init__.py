@@ -1,7 +1,5 @@
-"""Rows that are stored as Consul's protobuf messages, with their unknown fields: peerings, and resources.
+"""Peerings and resources, stored as Consul's protobuf messages including their unknown fields.
 
-Resources are kept only for snapshots, see docs/reference/differences.md#unknown-data.
-
-They lie in the table `opaque` as snapshot records. This package is imported when the first one comes. Begin with
-`commands`.
+Resources are kept only for snapshots; see docs/reference/differences.md#unknown-data. The rows are stored in the table
+`opaque` as snapshot records. This package is imported on first use. Start reading at `commands`.
 """

@@ -1,4 +1,4 @@
-"""Dispatches the commands and snapshot records of kept rows to their modules, by type."""
+"""Dispatches peering and resource commands and snapshot records to their modules, by type."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TABLES = {table.kind: table for table in (peering.PEERINGS, peering.BUNDLES, pee
 
 
 def apply(txn: Txn, kind: int, body: bytes) -> None:
-    """Raises RPCError for a command without effect in Consul, and NotApplied for one that is not understood."""
+    """Apply a command. Raises RPCError if Consul would reject it, and NotApplied if it is not understood."""
     txn.met_unknown = kind == CommandType.RESOURCE
     txn.store.on_peerings_changed()
     try:
@@ -36,7 +36,7 @@ def apply(txn: Txn, kind: int, body: bytes) -> None:
 
 
 def record(kind: int, value: Any) -> tuple[bytes, OpaqueRecord]:
-    """A snapshot record under the key by which commands find it. Raises DecodeError if that cannot be told."""
+    """Return the key and the row for a snapshot record. Raises DecodeError if the key cannot be determined."""
     if kind not in TABLES:
         raise DecodeError(f"no table has records of {type_name(kind)}")
     return TABLES[kind].record(RawMessage(build(bytes, value)))

@@ -16,9 +16,9 @@ from pyconsul_agent.wire.raw_message import RawMessage
 ID, NAME, DELETED_AT, STATE, CA_PEMS, ADDRESSES = 1, 2, 4, 6, 8, 10
 CREATE_INDEX, MODIFY_INDEX, STREAM_STATUS, REMOTE, MANUAL_ADDRESSES = 11, 12, 13, 17, 18
 PENDING, DELETING, TERMINATED = 1, 5, 6
-# Fields of a trust bundle beside NAME.
+# Fields of a trust bundle, in addition to NAME.
 ROOT_PEMS, BUNDLE_CREATE_INDEX, BUNDLE_MODIFY_INDEX = 4, 6, 7
-# Fields of a peering's secrets, and of a request to change them, beside ID.
+# Fields of a peering's secrets, and of a request to change them, in addition to ID.
 ESTABLISHMENT, STREAM = 2, 3
 GENERATE, EXCHANGE, PROMOTE, ESTABLISH = 2, 3, 4, 5
 
@@ -34,7 +34,7 @@ def _id(row: RawMessage) -> bytes:
 
 
 def secrets_of(row: RawMessage) -> tuple[str, str, str]:
-    """The secret for establishment, and the stream's active and pending ones."""
+    """Return the establishment secret, and the stream's active and pending secrets."""
     stream = row.message(STREAM)
     return row.message(ESTABLISHMENT).text(1), stream.text(1), stream.text(2)
 
@@ -68,7 +68,7 @@ def _has_ended(peering: RawMessage) -> bool:
 
 
 def _knows_remote(peering: RawMessage) -> bool:
-    """Whether it names the peer's partition, datacenter or locality."""
+    """Return whether the peering names the peer's partition, datacenter or locality."""
     remote = peering.message(REMOTE)
     return bool(remote.text(1) or remote.text(2) or remote.message(3).data)
 
@@ -81,7 +81,7 @@ def _uuid(text: str) -> bytes:
 
 
 def write(txn: Txn, request: RawMessage) -> None:
-    """Create or replace a peering (1), and then change its secrets (2)."""
+    """Create or replace the peering in field 1, then update its secrets from field 2."""
     if 1 not in request.only(1, 2, 3).numbers:
         raise DecodeError("a peering command without a peering")
     row = request.message(1)
@@ -112,7 +112,7 @@ def _updated(old: RawMessage, row: RawMessage) -> RawMessage:
 
 
 def delete(txn: Txn, request: RawMessage) -> None:
-    """Delete a peering that has ended, by name (1)."""
+    """Delete the peering named in field 1. It must be terminated or marked for deletion."""
     name = fold(request.only(1, 2).text(1))
     if (row := PEERINGS.get(txn, name)) and not _has_ended(row):
         raise RPCError("the peering has not ended")
@@ -120,13 +120,13 @@ def delete(txn: Txn, request: RawMessage) -> None:
 
 
 def terminate(txn: Txn, request: RawMessage) -> None:
-    """The other side has ended a peering. Its secrets stay."""
+    """Mark a peering as terminated by the other side. Its secrets are kept."""
     if row := PEERINGS.find(txn, _id(request.only(ID))):
         PEERINGS.put(txn, row.replace({STATE: TERMINATED, MODIFY_INDEX: txn.index}))
 
 
 def write_bundle(txn: Txn, request: RawMessage) -> None:
-    """Store a trust bundle (1), and its roots in the peering too."""
+    """Store the trust bundle in field 1, and copy its roots to the peering."""
     bundle = request.only(1).message(1)
     peering, old = PEERINGS.get(txn, _name(bundle)), BUNDLES.get(txn, _name(bundle))
     if peering is None or peering.integer(STATE) == DELETING:
@@ -138,12 +138,12 @@ def write_bundle(txn: Txn, request: RawMessage) -> None:
 
 
 def delete_bundle(txn: Txn, request: RawMessage) -> None:
-    """Delete a trust bundle by the name of its peer (1)."""
+    """Delete the trust bundle of the peer named in field 1."""
     BUNDLES.delete(txn, fold(request.only(1, 2).text(1)))
 
 
 def write_secrets(txn: Txn, request: RawMessage) -> None:
-    """One step of the handshake: GENERATE, EXCHANGE and PROMOTE on the side that accepts, ESTABLISH on the other."""
+    """Apply one handshake step: GENERATE, EXCHANGE or PROMOTE on the acceptor, or ESTABLISH on the dialer."""
     steps = request.only(ID, GENERATE, EXCHANGE, PROMOTE, ESTABLISH).numbers - {ID}
     if not steps:
         return

@@ -18,7 +18,7 @@ UID, NAME, TYPE, TENANCY = 1, 2, 3, 4
 
 
 def _key(holder: RawMessage) -> bytes:
-    """Group, kind, partition, peer, namespace and name in the ID of a resource or of a request to delete one."""
+    """Build a key from the group, kind, partition, peer, namespace and name of a resource or a delete request."""
     identity = holder.message(ID).only(UID, NAME, TYPE, TENANCY)
     if TYPE not in identity.numbers:
         raise DecodeError("a resource without a type")

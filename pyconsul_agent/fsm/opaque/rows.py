@@ -15,7 +15,7 @@ from pyconsul_agent.wire.raw_message import RawMessage
 
 
 def opaque_key(kind: int, *parts: bytes) -> bytes:
-    """Key or alias in the table `opaque`."""
+    """Return a key or alias in the table `opaque`."""
     return join(b"", b"%d" % kind, *parts)
 
 
@@ -24,27 +24,27 @@ class MessageTable(Record):
 
     kind: int
     what: str
-    """What operators are told is stored without effect; empty for rows that are served."""
+    """The name under which operators see these rows reported as unused. Empty for rows that are served."""
     key_of: Callable[[RawMessage], bytes]
     aliases_of: Callable[[RawMessage], Iterable[bytes]] = lambda _: ()
     index: str = ""
     """Its entry in the index table, if it has one."""
 
     def record(self, row: RawMessage) -> tuple[bytes, OpaqueRecord]:
-        """A row as it is stored, with its key. Raises DecodeError."""
+        """Return the key and the stored form of a row. Raises DecodeError."""
         aliases = tuple(opaque_key(self.kind, alias) for alias in self.aliases_of(row))
         return opaque_key(self.kind, self.key_of(row)), OpaqueRecord(self.kind, pack(row.data), self.what, aliases)
 
     def get(self, state: Store | Txn, key: bytes) -> RawMessage | None:
-        """The row with this key."""
+        """Return the row with this key, or None."""
         return _message(state.tables.opaque.get(opaque_key(self.kind, key)))
 
     def all(self, tables: Tables) -> list[RawMessage]:
-        """Every row, by key."""
+        """Return all rows, in key order."""
         return [RawMessage(unpack(row.body)) for row in tables.opaque.scan(opaque_key(self.kind, b""))]
 
     def find(self, state: Store | Txn, alias: bytes) -> RawMessage | None:
-        """A row with this alias."""
+        """Return the first row with this alias, or None."""
         return _message(state.tables.opaque.first("alias", opaque_key(self.kind, alias)))
 
     def put(self, txn: Txn, row: RawMessage) -> None:
