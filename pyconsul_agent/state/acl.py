@@ -32,14 +32,14 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 TOKENS, POLICIES, ROLES = "acl-tokens", "acl-policies", "acl-roles"
 DECIDING = (TOKENS, POLICIES, ROLES)
-"""The tables that say what a secret allows."""
+"""The tables that determine a token's permissions."""
 BINDING_RULES, AUTH_METHODS = "acl-binding-rules", "acl-auth-methods"
 BOOTSTRAP = "acl-token-bootstrap"
 BOOTSTRAP_OVER = "ACL bootstrap no longer allowed"
 
 
 class TokenRules(Record):
-    """On what terms tokens are stored."""
+    """Options that control how a token is validated and stored."""
 
     compare: bool = False
     allow_missing_links: bool = False
@@ -55,7 +55,7 @@ USUAL_RULES = TokenRules()
 
 
 def bootstrap(txn: Txn, token: ACLToken, reset_index: int, rules: TokenRules = USUAL_RULES) -> None:
-    """Store the first management token, once; again only by whoever knows the index of the last time."""
+    """Store the initial management token. A repeated bootstrap must give the index of the previous one."""
     known = txn.tables.index.get(raw(BOOTSTRAP))
     if known is not None and reset_index == 0:
         raise RPCError(BOOTSTRAP_OVER)
@@ -92,13 +92,13 @@ def put_token(txn: Txn, token: ACLToken, rules: TokenRules) -> None:
 
 
 def _is_modern(token: ACLToken) -> bool:
-    """Whether a token has what those of before 1.4 could not have."""
+    """Return whether a token uses features that were added in Consul 1.4 or later."""
     links = (token.policies, token.roles, token.service_identities, token.node_identities, token.auth_method)
     return not token.type or token.expiration_time is not None or any(links)
 
 
 def _linked_token(txn: Txn, token: ACLToken, rules: TokenRules) -> ACLToken:
-    """The token with the names of what it links to."""
+    """Return the token with the names of its linked policies and roles filled in."""
     policies = [
         ACLTokenPolicyLink(id=link.id, name=_name(txn.tables.acl_policies, link.id, link.name, "policies", rules))
         for link in token.policies or ()
@@ -152,14 +152,14 @@ def _check_identities(
 
 
 def delete_token(txn: Txn, accessor_id: str) -> None:
-    """Delete a token by its accessor; unknown ones are fine. Raises RPCError for the anonymous one."""
+    """Delete a token by its accessor ID, if it exists. Raises RPCError for the anonymous token."""
     token = txn.tables.acl_tokens.first("accessor", row_id(accessor_id))
     if token is not None:
         _remove_token(txn, token)
 
 
 def delete_token_by_secret(txn: Txn, secret_id: str) -> None:
-    """Delete a token by its secret, as the API of before 1.4 does."""
+    """Delete a token by its secret, as the pre-1.4 API does."""
     token = txn.tables.acl_tokens.get(raw(secret_id))
     if token is not None:
         _remove_token(txn, token)
@@ -173,18 +173,18 @@ def _remove_token(txn: Txn, token: ACLToken) -> None:
 
 
 def token_of(old: ACL) -> ACLToken:
-    """A token of before 1.4 as one of today."""
+    """Convert a pre-1.4 token to the current form."""
     token = converted(old, ACLToken, secret_id=old.id, description=old.name)
     return replace(token, hash=token_hash(token))
 
 
 def legacy_of(token: ACLToken) -> ACL:
-    """The other way round."""
+    """Convert a token to the pre-1.4 form."""
     return converted(token, ACL, id=token.secret_id, name=token.description)
 
 
 def token_hash(token: ACLToken) -> bytes:
-    """The sum by which replication sees that a token changed."""
+    """Return the hash that replication uses to detect a changed token."""
     parts = [token.description, token.type, token.rules, "local" if token.local else "global"]
     parts += [link.id for link in token.policies or ()]
     parts += [link.id for link in token.roles or ()]
@@ -192,12 +192,12 @@ def token_hash(token: ACLToken) -> bytes:
 
 
 def policy_hash(policy: ACLPolicy) -> bytes:
-    """The same of a policy."""
+    """Return the hash that replication uses to detect a changed policy."""
     return _hash([policy.name, policy.description, policy.rules, *(policy.datacenters or ())])
 
 
 def role_hash(role: ACLRole) -> bytes:
-    """The same of a role."""
+    """Return the hash that replication uses to detect a changed role."""
     links = [link.id for link in role.policies or ()]
     return _hash([role.name, role.description, *links, *_identity_parts(role)])
 
@@ -244,7 +244,7 @@ def _refuse_taken(table: Table[ACLPolicy] | Table[ACLRole], row: ACLPolicy | ACL
 
 
 def delete_policy(txn: Txn, policy_id: str) -> None:
-    """Delete a policy; unknown ones are fine. Raises RPCError for the built-in one."""
+    """Delete a policy, if it exists. Raises RPCError for the built-in policy."""
     if txn.tables.acl_policies.get(row_id(policy_id)) is None:
         return
     if policy_id == MANAGEMENT_POLICY.id:
@@ -278,7 +278,7 @@ def _role_link(txn: Txn, link: ACLRolePolicyLink, allow_missing: bool) -> ACLRol
 
 
 def delete_role(txn: Txn, role_id: str) -> None:
-    """Delete a role; unknown ones are fine."""
+    """Delete a role, if it exists."""
     delete_known(txn, txn.tables.acl_roles, row_id(role_id), ROLES)
 
 
@@ -298,7 +298,7 @@ def put_binding_rule(txn: Txn, rule: ACLBindingRule) -> None:
 
 
 def delete_binding_rule(txn: Txn, rule_id: str) -> None:
-    """Delete a binding rule; unknown ones are fine."""
+    """Delete a binding rule, if it exists."""
     delete_known(txn, txn.tables.acl_binding_rules, row_id(rule_id), BINDING_RULES)
 
 
@@ -313,7 +313,7 @@ def put_auth_method(txn: Txn, method: ACLAuthMethod) -> None:
 
 
 def delete_auth_method(txn: Txn, name: str) -> None:
-    """Delete an auth method with its binding rules and the tokens that it gave out; unknown ones are fine."""
+    """Delete an auth method, if it exists, with its binding rules and the tokens that it issued."""
     method = txn.tables.acl_auth_methods.get(fold(name))
     if method is None:
         return

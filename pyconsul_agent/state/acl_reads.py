@@ -1,7 +1,7 @@
-"""Reads of ACLs: tokens, policies, roles, binding rules and auth methods as they are now.
+"""Reads ACL tokens, policies, roles, binding rules and auth methods.
 
-A link shows the present name of what it leads to; links to what is gone are left out. The index of every answer is that
-of its table, or of what a link leads to if that is higher.
+Links show the current name of their target, and links to deleted targets are omitted. The index of a result is the
+index of its table or of a linked row, whichever is higher.
 """
 
 from __future__ import annotations
@@ -31,82 +31,82 @@ LinkT = TypeVar("LinkT", ACLTokenPolicyLink, ACLTokenRoleLink, ACLRolePolicyLink
 
 
 def token_by_secret(store: Store, watch: WatchSet, secret_id: str) -> tuple[int, ACLToken | None]:
-    """A token by what its owner sends."""
+    """Look up a token by its secret."""
     return _token(store, watch, store.tables.acl_tokens.get(raw(secret_id)))
 
 
 def token_by_accessor(store: Store, watch: WatchSet, accessor_id: str) -> tuple[int, ACLToken | None]:
-    """A token by its public ID. Raises RPCError for what is no UUID."""
+    """Look up a token by its accessor ID. Raises RPCError if the ID is not a UUID."""
     return _token(store, watch, store.tables.acl_tokens.first("accessor", _uuid(accessor_id, "token")))
 
 
 def tokens(store: Store, watch: WatchSet, wanted: Callable[[ACLToken], bool]) -> tuple[int, list[ACLToken]]:
-    """The tokens that are wanted. compat: in the order of their secrets."""
+    """List the tokens that `wanted` accepts. compat: in the order of their secrets."""
     rows = sorted(filter(wanted, store.tables.acl_tokens.rows.values()), key=lambda row: row.secret_id)
     return _tokens_index(store, watch, rows), [with_names(store, row) for row in rows]
 
 
 def policy(store: Store, watch: WatchSet, policy_id: str) -> tuple[int, ACLPolicy | None]:
-    """A policy by ID. Raises RPCError for what is no UUID."""
+    """Look up a policy by ID. Raises RPCError if the ID is not a UUID."""
     watch.table(POLICIES)
     return store.index(POLICIES), store.tables.acl_policies.get(_uuid(policy_id, "policy"))
 
 
 def policy_by_name(store: Store, watch: WatchSet, name: str) -> tuple[int, ACLPolicy | None]:
-    """A policy by name."""
+    """Look up a policy by name."""
     watch.table(POLICIES)
     return store.index(POLICIES), store.tables.acl_policies.first("name", fold(name))
 
 
 def policies(store: Store, watch: WatchSet, ids: Iterable[str] | None = None) -> tuple[int, list[ACLPolicy]]:
-    """All policies, or those of `ids` that exist."""
+    """List all policies, or the existing ones among `ids`."""
     watch.table(POLICIES)
     return store.index(POLICIES), _rows(store.tables.acl_policies, ids)
 
 
 def role(store: Store, watch: WatchSet, role_id: str) -> tuple[int, ACLRole | None]:
-    """A role by ID. Raises RPCError for what is no UUID."""
+    """Look up a role by ID. Raises RPCError if the ID is not a UUID."""
     return _role(store, watch, store.tables.acl_roles.get(_uuid(role_id, "role")))
 
 
 def role_by_name(store: Store, watch: WatchSet, name: str) -> tuple[int, ACLRole | None]:
-    """A role by name."""
+    """Look up a role by name."""
     return _role(store, watch, store.tables.acl_roles.first("name", fold(name)))
 
 
 def roles(store: Store, watch: WatchSet, ids: Iterable[str] | None = None) -> tuple[int, list[ACLRole]]:
-    """All roles, or those of `ids` that exist."""
+    """List all roles, or the existing ones among `ids`."""
     rows = _rows(store.tables.acl_roles, ids)
     return _roles_index(store, watch, rows), [role_with_names(store, row) for row in rows]
 
 
 def binding_rule(store: Store, watch: WatchSet, rule_id: str) -> tuple[int, ACLBindingRule | None]:
-    """A binding rule by ID. Raises RPCError for what is no UUID."""
+    """Look up a binding rule by ID. Raises RPCError if the ID is not a UUID."""
     watch.table(BINDING_RULES)
     return store.index(BINDING_RULES), store.tables.acl_binding_rules.get(_uuid(rule_id, "binding rule"))
 
 
 def binding_rules(store: Store, watch: WatchSet, method: str = "") -> tuple[int, list[ACLBindingRule]]:
-    """All binding rules, or those of an auth method."""
+    """List all binding rules, or those of one auth method."""
     watch.table(BINDING_RULES)
     table = store.tables.acl_binding_rules
     return store.index(BINDING_RULES), table.lookup("auth_method", fold(method)) if method else table.scan()
 
 
 def auth_method(store: Store, watch: WatchSet, name: str) -> tuple[int, ACLAuthMethod | None]:
-    """An auth method by name."""
+    """Look up an auth method by name."""
     watch.table(AUTH_METHODS)
     return store.index(AUTH_METHODS), store.tables.acl_auth_methods.get(fold(name))
 
 
 def auth_methods(store: Store, watch: WatchSet) -> tuple[int, list[ACLAuthMethod]]:
-    """All auth methods."""
+    """List all auth methods."""
     watch.table(AUTH_METHODS)
     return store.index(AUTH_METHODS), store.tables.acl_auth_methods.scan()
 
 
 def bootstrap_index(store: Store) -> int:
-    """The index of the last bootstrap; 0 while it is open."""
+    """Return the index of the last bootstrap, or 0 if there was none."""
     return store.index(BOOTSTRAP)
 
 
@@ -127,7 +127,7 @@ def _uuid(text: str, what: str) -> bytes:
 
 
 def linked_index(store: Store, watch: WatchSet, table: Table[RowT], ids: Iterable[str]) -> int:
-    """The index of the policies or roles with these IDs; that of their table if one is missing."""
+    """Return the highest index of these policies or roles, using the table's index for a missing one."""
     index = 0
     for key in map(row_id, set(ids)):
         watch.row(table.name, key)
@@ -156,7 +156,7 @@ def _token(store: Store, watch: WatchSet, row: ACLToken | None) -> tuple[int, AC
 
 
 def with_names(store: Store, token: ACLToken) -> ACLToken:
-    """The token with the present names of what it links to."""
+    """Return the token with the current names of its linked policies and roles."""
     if not token.policies and not token.roles:
         return token
     tables = store.tables
@@ -171,13 +171,13 @@ def _role(store: Store, watch: WatchSet, row: ACLRole | None) -> tuple[int, ACLR
 
 
 def role_with_names(store: Store, role: ACLRole) -> ACLRole:
-    """The role with the present names of its policies."""
+    """Return the role with the current names of its policies."""
     policies = _links(store.tables.acl_policies, role.policies)
     return role if policies is role.policies else replace(role, policies=policies)
 
 
 def _links(table: Table[ACLPolicy] | Table[ACLRole], links: tuple[LinkT, ...] | None) -> tuple[LinkT, ...] | None:
-    """The very same object if all is as it was."""
+    """Return the links with current names and without deleted targets, or the same object if nothing changed."""
     found: list[LinkT] = []
     for link in links or ():
         row = table.get(row_id(link.id))

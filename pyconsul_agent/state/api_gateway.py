@@ -109,7 +109,7 @@ def is_newly_refused(route: Route, tables: Tables) -> bool:
 
 
 def _acceptance(route: Route, tables: Tables, chains: Chains) -> Condition:
-    """Return whether a route is valid, whatever its gateways are. `chains` caches those of the services."""
+    """Return a route's `Accepted` condition, regardless of its gateways. `chains` caches the discovery chains."""
     names = [service.name for service in services_of(route)]
     if not names:
         message = "route must target at least one upstream service"
@@ -138,7 +138,10 @@ def _with_closed_rules(
 
 
 def _route_problems(route: Route, names: Sequence[str], tables: Tables, chains: Chains) -> Iterator[str]:
-    """compat: every service counts. In Consul the last one decides."""
+    """Yield the reasons why a route is invalid.
+
+    compat: every service counts. In Consul the last one decides.
+    """
     if isinstance(route, HTTPRouteConfigEntry):
         yield from route_problems(route)
     for name in names:
@@ -266,7 +269,7 @@ def _subject(condition: Condition) -> tuple[str, str, str, str]:
 
 
 def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: GoTime) -> list[Write]:
-    """A condition keeps its `LastTransitionTime` for as long as its status and its reason stay."""
+    """Return the status write, if any. A condition keeps `LastTransitionTime` while its status and reason stay."""
     stored = sorted(entry.status.conditions or (), key=_subject)
     previous = {_subject(each): each for each in stored}
     wanted = []
@@ -290,7 +293,7 @@ def _binding_write(wanted: BoundAPIGatewayConfigEntry, stored: BoundAPIGatewayCo
 
 
 def _meaning(entry: BoundAPIGatewayConfigEntry) -> object:
-    """Return a binding without the order of its references, in which a Consul leader differs."""
+    """Return a binding in a form that ignores the order of references, which differs under a Consul leader."""
     listeners = [(each.name, set(each.routes or ()), set(each.certificates or ())) for each in entry.listeners or ()]
     services = {name: set(routes) for name, routes in (entry.services or {}).items() if routes}
     return entry.name, listeners, services

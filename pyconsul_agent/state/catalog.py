@@ -29,7 +29,7 @@ SERVICES = "services"
 CHECKS = "checks"
 EXTINCTION = "service_last_extinction"
 UNLINKED = "pyconsul-last-unlinked"
-"""Index at which a gateway or a proxy last ceased to lead to a service."""
+"""The index at which a gateway or a proxy was last unlinked from a service."""
 INDEX = "index"
 
 ZERO_WEIGHTS = Weights()
@@ -39,7 +39,7 @@ RowT = TypeVar("RowT", ServiceRow, HealthCheck)
 
 
 def matches_meta(node: Node | None, filters: Mapping[str, str] | None) -> bool:
-    """Whether a node has all the metadata asked for."""
+    """Return whether a node matches all metadata filters."""
     if not filters:
         return True
     meta = (node.meta if node else None) or {}
@@ -47,13 +47,13 @@ def matches_meta(node: Node | None, filters: Mapping[str, str] | None) -> bool:
 
 
 def list_nodes(store: Store, watch: WatchSet, filters: Mapping[str, str] | None = None) -> tuple[int, list[Node]]:
-    """Nodes by name, those with the metadata asked for."""
+    """List the nodes that match the metadata filters, sorted by name."""
     watch.table(NODES)
     return store.index(NODES), [node for node in store.tables.nodes.scan() if matches_meta(node, filters)]
 
 
 def on_nodes(store: Store, rows: list[RowT], filters: Mapping[str, str] | None) -> Steps[list[RowT]]:
-    """The rows whose nodes have the metadata asked for."""
+    """Return the rows whose nodes match the metadata filters."""
     if not filters:
         return rows
     return (yield from selected(rows, lambda row: matches_meta(store.tables.nodes.get(fold(row.node)), filters)))
@@ -62,7 +62,7 @@ def on_nodes(store: Store, rows: list[RowT], filters: Mapping[str, str] | None) 
 def list_services(
     store: Store, watch: WatchSet, filters: Mapping[str, str] | None = None
 ) -> Steps[tuple[int, dict[str, tuple[str, ...]]]]:
-    """Service names with the tags that any instance has."""
+    """List the service names, each with the tags of all its instances."""
     watch.table(SERVICES)
     index = store.index(SERVICES)
     if filters:
@@ -75,7 +75,7 @@ def list_services(
 def tags_by_name(
     rows: Sequence[T], name_and_tags: Callable[[T], tuple[str, Iterable[str] | None]]
 ) -> Steps[dict[str, tuple[str, ...]]]:
-    """The tags of all instances of each service; names and tags are sorted."""
+    """Collect the tags of all instances of each service. Names and tags are sorted."""
     found: dict[str, set[str]] = {}
 
     def note(row: T) -> None:
@@ -89,7 +89,7 @@ def tags_by_name(
 def all_instances(
     store: Store, watch: WatchSet, filters: Mapping[str, str] | None
 ) -> Steps[tuple[int, list[ServiceNode]]]:
-    """Every instance joined with its node, on the nodes with the metadata asked for."""
+    """List all instances, joined with their nodes, on nodes that match the metadata filters."""
     watch.table(SERVICES)
     watch.table(NODES)
     rows = yield from on_nodes(store, (yield from store.tables.services.scan_in_steps()), filters)
@@ -97,14 +97,14 @@ def all_instances(
 
 
 def service_names(store: Store, watch: WatchSet) -> Steps[tuple[int, list[ServiceName]]]:
-    """Names of all services, sorted."""
+    """List the names of all services, sorted."""
     watch.table(SERVICES)
     names = {row.service.service for row in (yield from store.tables.services.scan_in_steps())}
     return store.index(SERVICES), (yield from mapped(sorted(names), lambda name: ServiceName(name=name)))
 
 
 def node_services(store: Store, watch: WatchSet, node: str) -> tuple[int, Node | None, list[NodeService]]:
-    """A node (by name, or by ID of which at least 2 characters are given uniquely) with its services by ID."""
+    """Look up a node and its services, by name or by a unique ID prefix of at least 2 characters."""
     watch.row(NODES, fold(node))
     watch.prefix(SERVICES, node_prefix(node))
     row = store.tables.nodes.get(fold(node))
@@ -122,7 +122,7 @@ ID_PREFIX_LENGTH_MIN = 2
 
 
 def _nodes_by_id(store: Store, watch: WatchSet, prefix: str) -> list[Node]:
-    """The nodes whose ID begins so, if that can be an ID at all."""
+    """Return the nodes whose ID starts with `prefix`, if it is a valid ID prefix."""
     digits = prefix.replace("-", "")
     if len(prefix) < ID_PREFIX_LENGTH_MIN or len(digits) % 2 or not all(c in "0123456789abcdefABCDEF" for c in digits):
         return []
@@ -133,11 +133,11 @@ def _nodes_by_id(store: Store, watch: WatchSet, prefix: str) -> list[Node]:
 def instances(
     store: Store, watch: WatchSet, name: str, *, connect: bool = False, missing: tuple[str, ...] = (NODES, SERVICES)
 ) -> Steps[tuple[int, list[ServiceRow]]]:
-    """Instances of a service (over Connect: the proxies in front of it) and their index.
+    """Return the index and the instances of a service, or with `connect` the instances that serve it in the mesh.
 
-    With instances that is `service.<name>` of each spelling; without, the index of the last extinction of
-    any service, else `service.<name>` (over Connect, where instances without a proxy may be), else the highest of the
-    tables `missing`. Letter case does not count.
+    If there are instances, the index is the highest `service.<name>` of their spellings. Otherwise it is the index at
+    which any service last lost its final instance, or else `service.<name>` (with `connect`, there may be instances
+    without a proxy), or else the highest index of the tables in `missing`. Names are case-insensitive.
     """
     by, floor = "connect" if connect else "name", 0
     watch.lookup(SERVICES, by, fold(name))
@@ -165,14 +165,14 @@ def connect_index(store: Store, index: int) -> int:
 
 
 def _service_indexes(rows: Iterable[ServiceRow]) -> list[str]:
-    """The index entries of services, as they spell their names."""
+    """Return the index entry names for these instances, one for each spelling of a service name."""
     return [f"service.{name}" for name in sorted({row.service.service for row in rows})]
 
 
 def behind_gateways(store: Store, watch: WatchSet, name: str, kind: str) -> tuple[int, list[ServiceRow]]:
-    """Instances of the gateways of a kind that lead to a service.
+    """Return the instances of the gateways of one kind that route to a service.
 
-    The index is the highest of the mappings and of the gateways' own; it does not fall when a gateway goes.
+    The index is the highest of the mappings and the gateways. It does not decrease when a gateway is removed.
     """
     watch.lookup(GATEWAY_SERVICES, "service", fold(name))
     index, found = 0, []
@@ -186,7 +186,7 @@ def behind_gateways(store: Store, watch: WatchSet, name: str, kind: str) -> tupl
 
 
 def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, list[GatewayService]]:
-    """The services behind a gateway; of all gateways if none is named. Wildcards stand for what they cover."""
+    """List the services behind a gateway, or behind all gateways if none is named. Wildcards are expanded."""
     watch.table(GATEWAY_SERVICES)
     watch.table(CONFIG_ENTRIES)
     watch.row(INDEX, raw(GATEWAY_SERVICES))
@@ -198,7 +198,7 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
         if row.service.name == WILDCARD:
             continue
         if row.gateway_kind == INGRESS_GATEWAY and row.from_wildcard:
-            # A wildcard covers only the services that speak what its listener speaks.
+            # A wildcard covers only the services whose protocol matches its listener's.
             index = max(index, store.index(CONFIG_ENTRIES))
             if protocol_of(store.tables, row.service.name) != row.protocol:
                 continue
@@ -210,17 +210,17 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
 
 
 def _is_destination(store: Store, name: str) -> bool:
-    """Whether a service is known only by the addresses in its defaults."""
+    """Return whether a service has a `Destination` in its defaults and no instances."""
     return has_destination(defaults_of(store.tables, name)) and not store.tables.services.lookup("name", fold(name))
 
 
 def defaults_of(tables: Tables, name: str) -> ConfigEntry | None:
-    """The service-defaults of a service."""
+    """Return the service-defaults entry of a service, or None."""
     return tables.config_entries.get(entry_key(SERVICE_DEFAULTS, name))
 
 
 def instances_at(store: Store, watch: WatchSet, address: str) -> tuple[int, list[ServiceRow]]:
-    """Instances that listen on an address (their own, or the node's when they have none)."""
+    """List the instances at an address. An instance without its own address uses its node's."""
     watch.table(SERVICES)
     watch.table(NODES)
     rows = []
@@ -232,13 +232,13 @@ def instances_at(store: Store, watch: WatchSet, address: str) -> tuple[int, list
 
 
 def has_tags(service: NodeService, wanted: Iterable[str]) -> bool:
-    """Whether a service has every tag, in any letter case."""
+    """Return whether a service has all these tags, ignoring case."""
     have = {tag.lower() for tag in service.tags or ()}
     return all(tag.lower() in have for tag in wanted)
 
 
 def service_node(store: Store, row: ServiceRow) -> ServiceNode:
-    """An instance joined with its node. Tags and metadata are never nil here, as in the original."""
+    """Join an instance with its node. As in Consul, tags and metadata are never nil in the result."""
     node = store.tables.nodes.get(fold(row.node)) or Node(node=row.node)
     service = row.service
     return ServiceNode(

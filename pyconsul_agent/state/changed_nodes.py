@@ -14,12 +14,12 @@ _KEYED_BY_NODE = frozenset({"nodes", "services", "checks"})
 
 
 def node_of(key: bytes) -> bytes:
-    """The node's part of the key of a node, service or check."""
+    """Return the node part of a node, service or check key."""
     return key.partition(SEPARATOR)[0]
 
 
 class ChangedNodes:
-    """A node changes with its services and checks too. Local to this server; a restore is not noted."""
+    """Records which nodes changed, including their services and checks. Local to this server; ignores restores."""
 
     def __init__(self) -> None:
         self.position = 0
@@ -28,12 +28,12 @@ class ChangedNodes:
         """The node keys of the last `min(position, CHANGES_MAX)` changes, newest first."""
 
     def note(self, touched: Iterable[Touch]) -> None:
-        """A commit."""
+        """Record the nodes that a commit touched."""
         nodes = {node_of(key) for table, key in touched if table in _KEYED_BY_NODE}
         self._latest.extendleft(nodes)
         self.position += len(nodes)
 
     def since(self, position: int, at_most: int) -> list[bytes] | None:
-        """The nodes changed since, sorted; None after more than `at_most` changes, or more than are kept."""
+        """Return the nodes changed since `position`, sorted, or None if the changes exceed `at_most` or the history."""
         count = self.position - position
         return sorted(set(islice(self._latest, count))) if count <= min(at_most, CHANGES_MAX) else None

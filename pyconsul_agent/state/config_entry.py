@@ -1,4 +1,4 @@
-"""Config entries: reading and writing them, with what follows for gateways, and the graph they must keep whole."""
+"""Reads and writes config entries, updates the gateway links, and keeps the graph of entries valid."""
 
 from __future__ import annotations
 
@@ -62,15 +62,15 @@ CONFIG_ENTRIES = "config-entries"
 GRAPH_KINDS = (SERVICE_ROUTER, SERVICE_SPLITTER, SERVICE_RESOLVER)
 TRIAL_DATACENTER = "dc1"
 TRIAL_TRUST_DOMAIN = "b6fc9da3-03d4-4b5a-9134-c045e9b20152.consul"
-"""For chains that are compiled only to see whether they can be; both may show up in an error."""
+"""Placeholders for chains that are compiled only for validation. Both may appear in an error message."""
 
 Overrides = Mapping[bytes, ConfigEntry | None]
-"""Entries as they would be after a change: by key, None for one that would be gone."""
+"""A proposed change: entries by key, with None for a deletion."""
 EntryT = TypeVar("EntryT", bound=ConfigEntry)
 
 
 def entry_key(kind: str, name: str) -> bytes:
-    """Key in the table."""
+    """Return the table key of a config entry."""
     return join(fold(kind), fold(name))
 
 
@@ -78,13 +78,13 @@ def entry_key(kind: str, name: str) -> bytes:
 
 
 def get(store: Store, watch: WatchSet, kind: str, name: str) -> tuple[int, ConfigEntry | None]:
-    """One entry. The index is the table's, whether or not it is there."""
+    """Look up one entry. The index is that of the table, whether or not the entry exists."""
     watch.row(CONFIG_ENTRIES, entry_key(kind, name))
     return store.index(CONFIG_ENTRIES), store.tables.config_entries.get(entry_key(kind, name))
 
 
 def by_kind(store: Store, watch: WatchSet, kind: str) -> tuple[int, list[ConfigEntry]]:
-    """Entries of a kind by name; of every kind, by kind and name, if it is empty."""
+    """List the entries of a kind by name, or all entries by kind and name if `kind` is empty."""
     prefix = join(fold(kind), b"") if kind else b""
     watch.prefix(CONFIG_ENTRIES, prefix)
     return store.index(CONFIG_ENTRIES), store.tables.config_entries.scan(prefix)
@@ -98,9 +98,9 @@ def _of_kind(tables: Tables, kind: str) -> list[ConfigEntry]:
 
 
 def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
-    """Insert or replace; the stored `Status` stays unless `with_status`.
+    """Insert or replace an entry. The stored `Status` is kept unless `with_status` is set.
 
-    Raises RPCError when entries would not fit together any more.
+    Raises RPCError if the entry conflicts with other entries.
     """
     existing = txn.tables.config_entries.get(entry_key(kind_of(entry), name_of(entry)))
     created = existing.create_index if existing is not None else txn.index
@@ -122,28 +122,31 @@ def _note_spelling(txn: Txn, entry: ConfigEntry) -> None:
 
 
 def for_log(entry: ConfigEntry) -> ConfigEntry:
-    """The entry as a leader proposes it. Without its `Protocol`, Consul 1.16 validates proxy-defaults as `tcp`."""
+    """Return the entry as a leader proposes it. Without `Protocol`, Consul 1.16 validates proxy-defaults as `tcp`."""
     if isinstance(entry, ProxyConfigEntry):
         return replace(entry, logged_protocol=proxy_protocol(entry) or None)
     return entry
 
 
 def as_stored(entry: EntryT) -> EntryT:
-    """The entry without what only the log has."""
+    """Return the entry without the fields that exist only in the log."""
     if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
         return replace(entry, logged_protocol=None)
     return entry
 
 
 def _as_validated(entry: ConfigEntry) -> ConfigEntry:
-    """compat: a leader of Consul 1.16.4 logs an empty `Protocol`, and its servers go by that instead of `Config`."""
+    """Return the entry in the form to validate.
+
+    compat: a leader of Consul 1.16.4 logs an empty `Protocol`, and its servers go by that instead of `Config`.
+    """
     if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
         return replace(entry, config={"protocol": entry.logged_protocol})
     return entry
 
 
 def with_status_of(entry: EntryT, other: ConfigEntry | None) -> EntryT:
-    """An entry that has a `Status` with that of `other`, or with an empty one."""
+    """Return the entry with the `Status` of `other`, or an empty one. Kinds without a status are unchanged."""
     if not hasattr(entry, "status"):
         return entry
     source: Any = other or type(entry)()
@@ -151,12 +154,12 @@ def with_status_of(entry: EntryT, other: ConfigEntry | None) -> EntryT:
 
 
 def content(entry: EntryT) -> EntryT:
-    """An entry without what each datacenter works out for itself: indexes, hash and status."""
+    """Return the entry without its datacenter-local fields: indexes, hash and status."""
     return with_status_of(replace(as_stored(entry), create_index=0, modify_index=0, hash=0), None)
 
 
 def insert(txn: Txn, entry: ConfigEntry) -> None:
-    """Insert as it is, with what follows for gateways."""
+    """Insert an entry without validating it, and update the gateway links."""
     row_key = entry_key(kind_of(entry), name_of(entry))
     existing = txn.tables.config_entries.get(row_key)
     if isinstance(entry, IngressGatewayConfigEntry):
@@ -175,12 +178,12 @@ def insert(txn: Txn, entry: ConfigEntry) -> None:
 
 
 def has_destination(entry: ConfigEntry | None) -> bool:
-    """Whether these are service-defaults with addresses outside the catalog."""
+    """Return whether this is a service-defaults entry with addresses outside the catalog."""
     return isinstance(entry, ServiceConfigEntry) and entry.destination is not None
 
 
 def compare_and_set(txn: Txn, wanted: int, entry: ConfigEntry, *, with_status: bool = False) -> bool:
-    """Put if the stored entry has this ModifyIndex; 0 wants none there. False when it was not so."""
+    """Store the entry if the current ModifyIndex is `wanted` (0: no entry). Return whether it was stored."""
     existing = txn.tables.config_entries.get(entry_key(kind_of(entry), name_of(entry)))
     if (existing.modify_index if existing is not None else 0) != wanted:
         return False
@@ -189,7 +192,7 @@ def compare_and_set(txn: Txn, wanted: int, entry: ConfigEntry, *, with_status: b
 
 
 def compare_and_delete(txn: Txn, wanted: int, kind: str, name: str) -> bool:
-    """Delete if the stored entry has this ModifyIndex. False when it was not so."""
+    """Delete the entry if its ModifyIndex is `wanted`. Return whether it was deleted."""
     existing = txn.tables.config_entries.get(entry_key(kind, name))
     if existing is None or existing.modify_index != wanted:
         return False
@@ -198,7 +201,7 @@ def compare_and_delete(txn: Txn, wanted: int, kind: str, name: str) -> bool:
 
 
 def delete(txn: Txn, kind: str, name: str) -> None:
-    """Delete; what is not there is fine. Raises RPCError when others depend on it."""
+    """Delete an entry, if it exists. Raises RPCError if other entries depend on it."""
     row_key = entry_key(kind, name)
     if (existing := txn.tables.config_entries.get(row_key)) is None:
         return
@@ -217,7 +220,7 @@ def delete(txn: Txn, kind: str, name: str) -> None:
 def _updated_over(
     entry: ServiceIntentionsConfigEntry, previous: ServiceIntentionsConfigEntry
 ) -> ServiceIntentionsConfigEntry:
-    """The entry with what the old API must not lose: an intention keeps its ID and its time of creation."""
+    """Return the entry with the legacy IDs and creation times of its previous version preserved."""
     by_name = {(source.peer, source.name): source for source in previous.sources or ()}
     by_id = {source.legacy_id: source for source in previous.sources or () if source.legacy_id}
     sources = []
@@ -256,7 +259,8 @@ def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | N
     concerned = _AffectedEntries(tables, kind, name, entry)
     overrides: Overrides = {entry_key(kind, name): entry}
     protocols, tops = {}, {}
-    is_later = bool(enabled_at(tables, VIRTUAL_IPS))  # for the names in a refusal; all servers are later then
+    # selects the names in an error; all servers are newer than 1.10 then
+    is_later = bool(enabled_at(tables, VIRTUAL_IPS))
     exported = _exported(tables, tables.config_entries.get(entry_key(EXPORTED_SERVICES, "default")), overrides)
     for service in sorted(concerned.chains.values()):
         entries = chain_entries(tables, service, overrides)[0]
@@ -275,7 +279,7 @@ def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | N
 
 
 def _check_references(tables: Tables, kind: str, name: str, entry: ConfigEntry | None) -> None:
-    """JWT providers exist while intentions name them, and the mesh must allow permissive mutual TLS."""
+    """Raise RPCError if a referenced JWT provider would be missing, or the mesh forbids permissive mutual TLS."""
     table = tables.config_entries
     if isinstance(entry, ServiceIntentionsConfigEntry) and (named := jwt_providers(entry)):
         if missing := sorted(named - {name_of(each) for each in _of_kind(tables, JWT_PROVIDER)}):
@@ -298,7 +302,7 @@ def _check_references(tables: Tables, kind: str, name: str, entry: ConfigEntry |
 
 
 def is_permissive(entry: ConfigEntry | None) -> bool:
-    """Whether these are defaults that admit connections without mutual TLS."""
+    """Return whether this defaults entry allows connections without mutual TLS."""
     return isinstance(entry, ServiceConfigEntry | ProxyConfigEntry) and entry.mutual_tls_mode == "permissive"
 
 
@@ -378,7 +382,7 @@ def _check_ingress(
             protocol = protocols.get(key(service.name), "")
             if protocol == listener.protocol:
                 continue
-            # A TCP listener may stand before any service whose requests nobody routes.
+            # A TCP listener may serve a service of any protocol, unless its requests are routed or split.
             if strict or listener.protocol != "tcp" or tops.get(key(service.name)) != "resolver":
                 raise RPCError(
                     f"service {quote(service.name)} has protocol {quote(protocol)}, "
@@ -401,7 +405,7 @@ def _check_intentions(intentions: ServiceIntentionsConfigEntry, protocols: Mappi
 
 
 class _Reader:
-    """Entries with a change that is only thought of."""
+    """Reads entries as they would be after a proposed change."""
 
     def __init__(self, tables: Tables, overrides: Overrides) -> None:
         self._table = tables.config_entries
@@ -414,7 +418,7 @@ class _Reader:
 
 
 def chain_entries(tables: Tables, service: str, overrides: Overrides | None = None) -> tuple[ChainEntries, set[bytes]]:
-    """All entries that the chain of a service may use, and the keys of those looked for."""
+    """Return all entries that a service's chain may use, and the keys that were looked up."""
     reader = _Reader(tables, overrides or {})
     found = ChainEntries()
     asked: set[bytes] = set()
@@ -444,7 +448,7 @@ def chain_entries(tables: Tables, service: str, overrides: Overrides | None = No
 
 
 def _follow(todo: dict[str, str], seen: dict[str, str], read: Any, into: dict[str, Any]) -> None:
-    """Read the entries of all services named, then of those that these name, and so on."""
+    """Read the entries of the services in `todo`, and transitively of all services that they refer to."""
     waiting = sorted(todo.items())
     while waiting:
         folded, name = waiting.pop()
@@ -458,7 +462,7 @@ def _follow(todo: dict[str, str], seen: dict[str, str], read: Any, into: dict[st
 
 
 def discovery_chain(store: Store, watch: WatchSet, asked: Evaluation) -> tuple[int, CompiledDiscoveryChain]:
-    """The compiled chain of a service. Raises RPCError."""
+    """Compile the discovery chain of a service. Raises RPCError."""
     entries, looked_at = chain_entries(store.tables, asked.service)
     for row_key in looked_at:
         watch.row(CONFIG_ENTRIES, row_key)
@@ -474,7 +478,7 @@ def discovery_chain(store: Store, watch: WatchSet, asked: Evaluation) -> tuple[i
 
 
 def protocol_of(tables: Tables, service: str) -> str:
-    """The protocol of a service by its own and the proxies' defaults alone."""
+    """Return a service's protocol, based only on its service-defaults and the proxy-defaults."""
     reader = _Reader(tables, {})
     entries = ChainEntries(proxy=reader.get(PROXY_DEFAULTS, PROXY_GLOBAL, ProxyConfigEntry))
     defaults = reader.get(SERVICE_DEFAULTS, service, ServiceConfigEntry)

@@ -16,12 +16,12 @@ HTTP_METHODS = frozenset(["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "CONN
 
 
 def several(problems: list[str]) -> RPCError:
-    """Several complaints in one error, as the original joins them."""
+    """Combine several problems into one error, in Consul's format."""
     return RPCError(multi_error(problems))
 
 
 def meta_problems(meta: Mapping[str, str] | None) -> list[str]:
-    """What is wrong with an entry's metadata."""
+    """Return the problems in an entry's metadata."""
     problems = []
     if len(meta or ()) > META_PAIRS_MAX:
         problems.append(f"Meta exceeds maximum element count {META_PAIRS_MAX}")
@@ -34,7 +34,7 @@ def meta_problems(meta: Mapping[str, str] | None) -> list[str]:
 
 
 def methods_problem(where: str, methods: Iterable[str] | None) -> str | None:
-    """What is wrong with a list of HTTP methods in upper case; None if nothing."""
+    """Return the first problem in a list of uppercase HTTP methods, or None."""
     found = set()
     for method in methods or ():
         if method not in HTTP_METHODS:
@@ -46,5 +46,5 @@ def methods_problem(where: str, methods: Iterable[str] | None) -> str | None:
 
 
 def is_domain_name(host: str) -> bool:
-    """Whether the name and its labels have lengths that DNS allows."""
+    """Return whether the name and its labels have lengths that DNS allows."""
     return len(host) <= HOST_MAX and all(0 < len(label) <= LABEL_MAX for label in host.removesuffix(".").split("."))

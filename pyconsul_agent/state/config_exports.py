@@ -22,7 +22,7 @@ CHAIN_KINDS = (kinds.SERVICE_ROUTER, kinds.SERVICE_SPLITTER, kinds.SERVICE_RESOL
 def exported(
     tables: Tables, exports: kinds.ConfigEntry, overrides: Mapping[bytes, kinds.ConfigEntry | None]
 ) -> list[str]:
-    """The exported services. A wildcard stands for all that have a chain; `overrides` is a proposed change."""
+    """Return the exported services. A wildcard covers all that have a chain. `overrides` is a proposed change."""
     services = exports.services if isinstance(exports, ExportedServicesConfigEntry) else None
     names = {each.name for each in services or () if any(consumer.peer for consumer in each.consumers or ())}
     if kinds.WILDCARD in names:
@@ -33,14 +33,14 @@ def exported(
 
 
 def consumers(exports: kinds.ConfigEntry | None, service: str) -> set[str]:
-    """The peers to which a service is exported, by its name or by the wildcard."""
+    """Return the peers to which a service is exported, by name or by the wildcard."""
     services = exports.services if isinstance(exports, ExportedServicesConfigEntry) else None
     named = [each for each in services or () if each.name in (service, kinds.WILDCARD)]
     return {consumer.peer for each in named for consumer in each.consumers or ()}
 
 
 def check_local(service: str, entries: ChainEntries) -> None:
-    """Raises RPCError if the chain of an exported service leaves this datacenter."""
+    """Raise RPCError if the chain of an exported service leaves this datacenter."""
     if problem := _leaves(entries):
         raise RPCError(f"peer exported service {quote(service)} contains {problem}")
 
@@ -58,7 +58,7 @@ def _leaves(entries: ChainEntries) -> str:
 
 
 def check_targets(old: CompiledDiscoveryChain, new: CompiledDiscoveryChain) -> None:
-    """Raises RPCError if an exported TCP service would lead to an identity that its peers do not expect."""
+    """Raise RPCError if an exported TCP service would route to an identity that its peers do not expect."""
     if is_http_like(new.protocol):
         return
     known = _identities(old)

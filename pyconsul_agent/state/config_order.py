@@ -1,8 +1,8 @@
 """Orders the writes that turn one set of config entries into another, so that each passes validation.
 
 Each write is validated against the stored entries. Entries that changed together, such as a protocol and the gateway
-that names it, can be invalid one without the other in every order. Then the entries that depend on others are taken out
-first and written again at the end. The order is tried on a scratch copy, so nothing is taken out in vain.
+that names it, may have no valid order. The dependent entries are then removed first and rewritten at the end. The order
+is tested on a scratch copy, so nothing is removed for a plan that would fail.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ from pyconsul_agent.structs.slices import Steps, mapped
 UPSERT, DELETE = "upsert", "delete"
 Write = tuple[str, ConfigEntry]
 Entries = dict[bytes, ConfigEntry]
-"""By their key in the table, as `config_entry.content` leaves them."""
+"""Entries by table key, in the form that `config_entry.content` returns."""
 DEPENDENT = (kinds.INGRESS_GATEWAY, kinds.SERVICE_ROUTER, kinds.SERVICE_SPLITTER, kinds.SERVICE_RESOLVER)
 
 
 def by_key(entries: Iterable[ConfigEntry]) -> Entries:
-    """Entries in the form in which two datacenters can compare them."""
+    """Return the entries by key, in a form that can be compared across datacenters."""
     return {config_entry.entry_key(kind_of(each), name_of(each)): config_entry.content(each) for each in entries}
 
 
 def differences(here: Entries, there: Entries) -> list[Write]:
-    """The writes that make `here` equal to `there`, in no particular order."""
+    """Return the writes that make `here` equal to `there`, in no particular order."""
     changed = [(UPSERT, entry) for key, entry in there.items() if here.get(key) != entry]
     return changed + [(DELETE, entry) for key, entry in here.items() if key not in there]
 
 
 def detour(here: Entries, there: Entries) -> Steps[list[Write]]:
-    """Writes from `here` to `there` where no order of the differences is valid. Raises RPCError if there are none."""
+    """Plan writes from `here` to `there` when the differences have no valid order. Raises RPCError if that fails."""
     names = _connected(differences(here, there), [*here.values(), *there.values()])
     concerned = [each for each in here.values() if name_of(each) in names]
     scratch = _Scratch()
@@ -49,7 +49,8 @@ def detour(here: Entries, there: Entries) -> Steps[list[Write]]:
         mesh = here.get(config_entry.entry_key(kinds.MESH, kinds.MESH))
         mesh = mesh if isinstance(mesh, MeshConfigEntry) else MeshConfigEntry()
         yield from scratch.write_all([(UPSERT, replace(mesh, allow_enabling_permissive_mutual_tls=True))])
-    # Defaults first: they decide what the others may say. Then subsets, which resolvers may name in a circle.
+    # Write the defaults first, since they constrain the other entries. Then write the subsets, to which resolvers may
+    # refer in a cycle.
     defaults = (kinds.SERVICE_DEFAULTS, kinds.PROXY_DEFAULTS)
     yield from scratch.write_all([each for each in scratch.missing(there) if kind_of(each[1]) in defaults])
     resolvers = [each for op, each in scratch.missing(there) if op == UPSERT]
@@ -59,7 +60,7 @@ def detour(here: Entries, there: Entries) -> Steps[list[Write]]:
 
 
 def _connected(writes: list[Write], entries: list[ConfigEntry]) -> set[str]:
-    """The names of the entries that the writes can affect."""
+    """Return the names of the entries that the writes can affect."""
     if any(kind_of(entry) == kinds.PROXY_DEFAULTS for _, entry in writes):
         return set(map(name_of, entries))
     names = {name_of(entry) for _, entry in writes}
@@ -70,7 +71,7 @@ def _connected(writes: list[Write], entries: list[ConfigEntry]) -> set[str]:
 
 
 def _taken_out(entry: ConfigEntry) -> list[Write]:
-    """Intentions are not deleted: while their rules for requests are out, those sources are denied."""
+    """Return the writes that temporarily remove an entry. Intentions stay, with their L7 sources set to deny."""
     if isinstance(entry, ServiceIntentionsConfigEntry):
         return [(UPSERT, replace(entry, sources=tuple(map(_without_permissions, entry.sources or ()))))]
     return _bare(entry) + [(DELETE, entry)] * (kind_of(entry) in DEPENDENT)
@@ -112,7 +113,7 @@ class _Scratch:
             writes = [write for write, reason in zip(writes, reasons, strict=True) if reason]
 
     def _write(self, op: str, entry: ConfigEntry) -> str:
-        """Why it is refused; empty if it is not."""
+        """Apply one write. Return the reason if it is rejected, or an empty string."""
         try:
             with self._store.begin(len(self.written) + 2) as txn:
                 if op == DELETE:

@@ -52,7 +52,7 @@ _SUBSET = patterns.pattern(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 
 
 def checked(entry: EntryT, presented: Presented = DEFAULT) -> EntryT:
-    """The entry with its defaults filled in. Raises RPCError when it cannot be used."""
+    """Normalize and validate an entry, and return it. Raises RPCError if it is invalid."""
     from pyconsul_agent.state import config_rules_later
 
     if presented.strict_entry_validation:
@@ -67,7 +67,7 @@ def checked(entry: EntryT, presented: Presented = DEFAULT) -> EntryT:
 
 
 def normalized(entry: EntryT) -> EntryT:
-    """The entry with its defaults filled in and its spelling settled."""
+    """Return the entry with its defaults filled in and its spelling normalized."""
     kind = kind_of(entry)
     result: Any = entry
     for rules in rules_of(kind):
@@ -178,7 +178,7 @@ def _validate_match(where: str, match: ServiceRouteHTTPMatch) -> None:
 
 
 def single(value: float) -> Float32:
-    """The nearest number that fits into four bytes."""
+    """Round a number to single precision."""
     try:
         return Float32(struct.unpack("<f", struct.pack("<f", value))[0])
     except OverflowError:
@@ -186,7 +186,7 @@ def single(value: float) -> Float32:
 
 
 def scaled_weight(weight: float) -> int:
-    """A share of 100 in hundredths, halves rounded away from zero."""
+    """Convert a percentage to hundredths of a percent, rounding halves away from zero."""
     scaled = single(single(weight) * 100.0)
     if not math.isfinite(scaled):
         return 0
@@ -194,7 +194,7 @@ def scaled_weight(weight: float) -> int:
 
 
 def normalized_weight(weight: float) -> Float32:
-    """A share to two places."""
+    """Round a percentage to two decimal places."""
     return single(single(scaled_weight(weight)) / 100.0)
 
 

@@ -197,7 +197,7 @@ def _conditions(field: str, conditions: tuple[Any, ...], types: tuple[str, ...])
 
 
 def _certificate(entry: api.InlineCertificateConfigEntry) -> Problems:
-    """The endpoint parses the pair; that takes a library which the state does not load."""
+    """Yield an inline certificate's basic problems. The endpoint parses it, using a library not loaded here."""
     if entry.private_key == api.HIDDEN_KEY:
         yield "PrivateKey is hidden: the entry was read with a token that may not read its key"
     for name, text in (("private key", entry.private_key), ("certificate", entry.certificate)):
@@ -206,7 +206,7 @@ def _certificate(entry: api.InlineCertificateConfigEntry) -> Problems:
 
 
 def _certificate_files(entry: api.FileSystemCertificateConfigEntry) -> Problems:
-    """Only the gateway's machine has the files, so their content cannot be checked here."""
+    """Yield the problems in the file paths. The files are on the gateway's machine, so their content is not checked."""
     for name, path in (("Certificate", entry.certificate), ("PrivateKey", entry.private_key)):
         if not path:
             yield f"{name} is required: the path of a PEM file on the gateway's machine"

@@ -36,19 +36,19 @@ _CONSTRAINT = patterns.pattern(r"\s*(?:=|!=|>=?|<=?|~>)?\s*v?\d+(?:\.\d+)*(?:[-+
 
 
 def raise_first(problems: Problems) -> None:
-    """Raises RPCError with the first problem, if there is one."""
+    """Raise RPCError with the first problem, if there is one."""
     for problem in problems:
         raise RPCError(problem)
 
 
 def together(problems: Problems) -> Problems:
-    """All problems as one, as Consul lists them."""
+    """Yield all problems as a single message, in Consul's format."""
     if found := list(problems):
         yield str(several(found))
 
 
 def validate_strictly(entry: ConfigEntry) -> None:
-    """Raises RPCError for what Consul 1.10 accepts and 1.16 refuses, or refuses in other words."""
+    """Raise RPCError for entries that Consul 1.16 rejects, and that 1.10 accepts or rejects with another message."""
     if isinstance(entry, entries.ProxyConfigEntry) and entry.name not in ("", PROXY_GLOBAL):
         raise RPCError(f'invalid name ({quote(entry.name)}), only "global" is supported')
     if isinstance(entry, routing.ServiceResolverConfigEntry) and entry.name:
@@ -124,7 +124,10 @@ def _destination(destination: DestinationConfig) -> Problems:
 
 
 def _extensions(extensions: tuple[EnvoyExtension, ...]) -> Problems:
-    """compat: the arguments are left to the agent of Consul that applies the extension."""
+    """Yield the problems in a list of Envoy extensions.
+
+    compat: the arguments are left to the Consul agent that applies the extension.
+    """
     for place, each in enumerate(extensions):
         where = f"invalid EnvoyExtensions[{place}]"
         if not each.name:
@@ -174,7 +177,7 @@ def _access_logs(logs: AccessLogsConfig) -> Problems:
 
 
 def tls_problems(lowest: str, highest: str, suites: tuple[str, ...] | None) -> Problems:
-    """What is wrong with a range of TLS versions and its cipher suites."""
+    """Yield the problems in a range of TLS versions and its cipher suites."""
     for version in (lowest, highest):
         if version not in ("", "TLS_AUTO", *TLS_VERSIONS):
             choices = ", ".join(("TLS_AUTO", *TLS_VERSIONS))
@@ -236,7 +239,7 @@ def _secrets(
     service: entries.IngressService,
     at: str,
 ) -> Problems:
-    """A certificate from a secret discovery service needs a cluster on its own level or above, and the reverse."""
+    """Yield the problems in the SDS settings. A certificate needs a cluster at its level or above, and vice versa."""
     outer, middle, inner = (
         (tls.sds if tls is not None else None) or GatewayTLSSDSConfig()
         for tls in (entry.tls, listener.tls, service.tls)

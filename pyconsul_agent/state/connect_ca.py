@@ -23,25 +23,25 @@ TRUST_DOMAIN = "pyconsul-trust-domain"
 
 
 def roots(store: Store, watch: WatchSet) -> tuple[int, list[CARoot]]:
-    """The roots by ID."""
+    """List the CA roots, sorted by ID."""
     watch.table(ROOTS)
     return store.index(ROOTS), store.tables.ca_roots.scan()
 
 
 def active_root(store: Store) -> CARoot | None:
-    """The root that signs; None while there is no CA."""
+    """Return the root that signs certificates, or None if there is no CA."""
     return next((root for root in store.tables.ca_roots.scan() if root.active), None)
 
 
 def config(store: Store, watch: WatchSet) -> tuple[int, CAConfiguration | None]:
-    """The configuration; its index is the row's own."""
+    """Return the CA configuration and its ModifyIndex."""
     watch.row(CONFIG, SINGLETON)
     row = store.tables.ca_config.get(SINGLETON)
     return (row.modify_index if row is not None else 0), row
 
 
 def set_config(txn: Txn, wanted: CAConfiguration, *, compare: bool = False) -> bool:
-    """Store the configuration; with `compare` only over its own ModifyIndex. Raises RPCError when that differs."""
+    """Store the CA configuration. With `compare`, raise RPCError unless its ModifyIndex matches the stored one."""
     existing = txn.tables.ca_config.get(SINGLETON)
     if compare and (existing.modify_index if existing is not None else 0) != wanted.modify_index:
         raise RPCError("ModifyIndex did not match existing")
@@ -51,7 +51,7 @@ def set_config(txn: Txn, wanted: CAConfiguration, *, compare: bool = False) -> b
 
 
 def set_roots(txn: Txn, index: int, wanted: Sequence[CARoot]) -> bool:
-    """Replace all roots if nobody has since `index`. Raises RPCError."""
+    """Replace all roots if their table is still at `index`, and return whether it was. Raises RPCError."""
     if sum(root.active for root in wanted) != 1:
         raise RPCError("there must be exactly one active CA")
     if txn.store.index(ROOTS) != index:
@@ -77,13 +77,13 @@ def set_provider_state(txn: Txn, state: CAConsulProviderState) -> bool:
 
 
 def delete_provider_state(txn: Txn, provider_id: str) -> bool:
-    """Delete the state of a built-in provider; unknown ones are fine."""
+    """Delete the state of a built-in provider, if it exists."""
     delete_known(txn, txn.tables.ca_provider, raw(provider_id), BUILTIN)
     return True
 
 
 def next_serial(txn: Txn) -> int:
-    """Count on. Serial numbers used to be raft indexes, so the first one follows those."""
+    """Allocate the next serial number. Serial numbers used to be Raft indexes, so the first continues from those."""
     known = txn.tables.index.get(raw(SERIAL))
     value = (txn.store.index(BUILTIN) if known is None else known) + 1
     txn.set_index(SERIAL, value)

@@ -14,20 +14,20 @@ COORDINATES = "coordinates"
 
 
 def is_valid(coord: VivaldiCoordinate | None) -> bool:
-    """Whether every component is a finite number."""
+    """Return whether every component is a finite number."""
     if coord is None:
         return False
     return all(map(math.isfinite, (*(coord.vec or ()), coord.error, coord.adjustment, coord.height)))
 
 
 def list_all(store: Store, watch: WatchSet) -> tuple[int, list[Coordinate]]:
-    """Coordinates of all nodes."""
+    """List the coordinates of all nodes."""
     watch.table(COORDINATES)
     return store.index(COORDINATES), store.tables.coordinates.scan()
 
 
 def of_node(store: Store, watch: WatchSet, node: str) -> tuple[int, list[Coordinate]]:
-    """Coordinates of a node, one per segment."""
+    """List the coordinates of a node, one per segment."""
     watch.prefix(COORDINATES, node_prefix(node))
     return store.index(COORDINATES), store.tables.coordinates.scan(node_prefix(node))
 

@@ -48,14 +48,14 @@ CONNECT_TIMEOUT = Duration(5_000_000_000)
 WILDCARD = "*"
 HTTP_LIKE = frozenset(["http", "http2", "grpc"])
 DEPTH_MAX = 100
-"""Splitters one behind another; more are refused."""
+"""The maximum nesting depth of splitters."""
 
 FLATTENING_MAX = 10_000
-"""Splits of one splitter after splitters behind it have been folded in; more are refused."""
+"""The maximum number of splits in one splitter, after nested splitters are flattened."""
 
 
 class ChainEntries(MutableRecord):
-    """What a chain is made of, by service name as `key` makes it."""
+    """The config entries of a chain, by the `key` of their service name."""
 
     routers: dict[str, ServiceRouterConfigEntry] = field(default_factory=dict)
     splitters: dict[str, ServiceSplitterConfigEntry] = field(default_factory=dict)
@@ -65,12 +65,12 @@ class ChainEntries(MutableRecord):
 
 
 def key(service: str) -> str:
-    """A service name as entries are found by."""
+    """Return the lookup key for a service name."""
     return service.lower()
 
 
 class Evaluation(Record):
-    """For where a chain is compiled, and what of it is overridden."""
+    """The service and datacenter to compile a chain for, and the overrides to apply."""
 
     service: str
     datacenter: str
@@ -85,12 +85,12 @@ class Evaluation(Record):
 
 
 def is_http_like(protocol: str) -> bool:
-    """Whether requests can be routed one by one."""
+    """Return whether the protocol allows routing of individual requests."""
     return protocol.lower() in HTTP_LIKE
 
 
 def compile_chain(asked: Evaluation, entries: ChainEntries) -> CompiledDiscoveryChain:
-    """The chain. Raises RPCError when entries cannot go together."""
+    """Compile a discovery chain. Raises RPCError if the entries conflict."""
     return _Compiler(asked, entries).compile()
 
 
@@ -211,7 +211,7 @@ class _Compiler:
         if entry is None:
             return None
         node = _Node("splitter", name)
-        # Known before what is behind it, so that a circle is met here and not followed for ever.
+        # Register the splitter before its children, so that a cycle stops here.
         self._splitters[name] = self._nodes[node.place] = node
         self._depth += 1
         if self._depth > DEPTH_MAX:
@@ -295,7 +295,7 @@ class _Compiler:
     # --- targets --------------------------------------------------------------------------------------------------
 
     def _target(self, service: str, subset: str = "", datacenter: str = "", peer: str = "") -> DiscoveryTarget:
-        """A target at a peer has neither datacenter nor SNI."""
+        """Return a target, creating it if needed. A target at a peer has no datacenter or SNI."""
         datacenter = "" if peer else datacenter or self._asked.datacenter
         start = f"{subset}.{service}" if subset else service
         name = f"{service}.{self._tenancy}.external.{peer}" if peer else f"{start}.{self._tenancy}.{datacenter}"
@@ -323,7 +323,7 @@ class _Compiler:
     def _configured(
         self, target: DiscoveryTarget, entry: ServiceResolverConfigEntry, timeout: Duration
     ) -> DiscoveryTarget:
-        """The target with what its resolver and its service's defaults say."""
+        """Return the target with the settings of its resolver and service-defaults applied."""
         defaults = self._entries.services.get(key(target.service))
         subset = (entry.subsets or {}).get(target.service_subset, ServiceResolverSubset())
         target = replace(target, connect_timeout=timeout, subset=subset)
@@ -355,7 +355,7 @@ class _Compiler:
         return replace(target, mesh_gateway=MeshGatewayConfig(mode=mode))
 
     def _note_protocol(self, service: str) -> None:
-        """All services of a chain must speak the same protocol."""
+        """Record a service's protocol. Raises RPCError if it differs from the rest of the chain."""
         defaults = self._entries.services.get(key(service))
         protocol = defaults.protocol if defaults is not None else proxy_protocol(self._entries.proxy)
         protocol = (protocol or DEFAULT_PROTOCOL).lower()
@@ -415,7 +415,7 @@ class _Compiler:
 
 
 def _folded(outer: DiscoverySplit, inner: DiscoverySplit) -> DiscoverySplit:
-    """A split behind another one. Headers are changed in the order in which a request and its response pass both."""
+    """Merge a nested split into its parent. Header changes apply in the order that requests and responses pass them."""
     first, second = outer.definition or ServiceSplit(), inner.definition or ServiceSplit()
     definition = replace(
         second,
@@ -438,7 +438,7 @@ def _both(first: HTTPHeaderModifiers | None, second: HTTPHeaderModifiers | None)
 
 
 def proxy_protocol(proxy: ProxyConfigEntry | None) -> str:
-    """The protocol that proxy-defaults name, "" if none."""
+    """Return the protocol set in proxy-defaults, or ""."""
     for name, value in ((proxy.config if proxy is not None else None) or {}).items():
         if name.lower() == "protocol" and isinstance(value, str | int | float):
             return "1" if value is True else "0" if value is False else str(value)
@@ -486,9 +486,9 @@ def _finished(node: _Node, with_partitions: bool) -> DiscoveryGraphNode:
 
 
 def _customization_hash(asked: Evaluation, customized: set[str]) -> str:
-    """Eight digits that name the overrides which made a difference; "" when none did.
+    """Return an eight-digit hash of the overrides that had an effect, or "" if none did.
 
-    The original hashes a struct of them: the struct's name and each pair of a field's name and value, joined by xor.
+    As in Consul, this hashes a struct: its name and each pair of field name and value, combined with XOR.
     """
     if not customized:
         return ""

@@ -13,20 +13,20 @@ NOTES_MAX = 64
 
 
 def note(txn: Txn, what: str) -> None:
-    """Remember the first index at which this was lost."""
+    """Record the first index at which this kind of data was lost."""
     if not txn.store.index(PREFIX + what) and len(txn.tables.index.keys(PREFIX.encode())) < NOTES_MAX:
         txn.set_index(PREFIX + what)
     txn.met_unknown = True
 
 
 def findings(store: Store) -> list[str]:
-    """One line for each kind of thing that was lost, or that is kept without effect."""
+    """Return one line for each kind of data that was lost, or that is stored without effect."""
     stored = [what.decode(errors="replace") for what in store.tables.config_entries.index_keys("unserved")]
     return of_records(store) + [f"stored, without effect here: {what}" for what in stored[:NOTES_MAX]]
 
 
 def of_records(store: Store) -> list[str]:
-    """The same without config entries."""
+    """Return the lines of `findings`, except those for config entries."""
     index = store.tables.index
     lost = [
         f"not applied since index {index.rows[key]}: {key.decode(errors='replace').removeprefix(PREFIX)}"

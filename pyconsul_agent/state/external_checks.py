@@ -21,10 +21,13 @@ IF_SWITCHED_OFF = f"; if that is meant to last, delete the keys below {PREFIX.de
 
 
 class Runners:
-    """The agents with `external_checks`, at one moment."""
+    """A point-in-time view of the agents that have `external_checks` enabled."""
 
     def __init__(self, store: Store) -> None:
-        """`store` is the whole one: what a caller may see depends on the checks, not on these keys."""
+        """Read the agents' keys and reports.
+
+        `store` must be unfiltered: permissions apply to the checks, not these keys.
+        """
         self._sessions: dict[str, str] = {}
         self._reports: dict[str, Report | None] = {}
         for entry in store.tables.kvs.scan(PREFIX):
@@ -33,12 +36,12 @@ class Runners:
             elif entry.key.startswith(REPORTS):
                 self._reports[_name(entry.key, REPORTS)] = _readable(entry.value)
         self.agents = tuple(self._sessions)
-        """Those that take part now."""
+        """The agents that currently run external checks."""
         self.gone = tuple(agent for agent in self._reports if agent not in self._sessions)
-        """Those of which only a report is left."""
+        """The agents that have left a report but no longer hold a session."""
 
     def judged(self, node: Node, check: HealthCheck) -> ExternalCheck:
-        """Who runs a check, and when it last ran."""
+        """Return the check together with the agent that runs it and the time of its last run."""
         name = external.digest(check.node, check.check_id)
         runs = ((each.last_runs.get(name, 0), agent) for agent, each in self._reports.items() if each)
         last_s, last_agent = max(runs, default=(0, ""))
@@ -78,7 +81,7 @@ def _name(key: bytes, prefix: bytes) -> str:
 
 
 def _readable(value: bytes | None) -> Report | None:
-    """None for what is no report: the checks of its agent are then unknown."""
+    """Decode a report, or return None if it is invalid. The state of that agent's checks is then unknown."""
     try:
         return external.decode_report(value or b"")
     except DecodeError:
@@ -86,7 +89,7 @@ def _readable(value: bytes | None) -> Report | None:
 
 
 def external_checks(store: Store, runners: Runners, node_name: str = "") -> Steps[list[ExternalCheck]]:
-    """The checks that need a runner, of one node or of all, by node and ID."""
+    """List the checks that need a runner, for one node or all, sorted by node and ID."""
     if node_name:
         nodes = [node] if (node := store.tables.nodes.get(fold(node_name))) else []
     else:

@@ -23,7 +23,7 @@ class FailingInstance(Record):
 
     @property
     def state(self) -> str:
-        """Its `state_of`."""
+        """The combined state of the failing checks; see `state_of`."""
         return state_of(self.checks)
 
 

@@ -32,7 +32,7 @@ SERVICE, DESTINATION = "service", "destination"
 
 
 def gateway_prefix(gateway: str) -> bytes:
-    """Prefix of the keys of a gateway's services."""
+    """Return the key prefix of a gateway's services."""
     return join(fold(gateway), b"")
 
 
@@ -42,7 +42,7 @@ def _key(row: GatewayService) -> bytes:
 
 
 def link_key(upstream: str, downstream: str) -> bytes:
-    """Key in the table of links."""
+    """Return the key of a link in the mesh topology table."""
     return join(fold(upstream), fold(downstream))
 
 
@@ -50,7 +50,7 @@ def link_key(upstream: str, downstream: str) -> bytes:
 
 
 def ingress_links(entry: IngressGatewayConfigEntry) -> list[GatewayService]:
-    """The services that an ingress gateway offers."""
+    """Return the links to the services that an ingress gateway exposes."""
     return [
         GatewayService(
             gateway=ServiceName(name=entry.name),
@@ -66,7 +66,7 @@ def ingress_links(entry: IngressGatewayConfigEntry) -> list[GatewayService]:
 
 
 def terminating_links(entry: TerminatingGatewayConfigEntry) -> list[GatewayService]:
-    """The services that a terminating gateway leads to."""
+    """Return the links to the services behind a terminating gateway."""
     return [
         GatewayService(
             gateway=ServiceName(name=entry.name),
@@ -95,7 +95,7 @@ def link_gateway(txn: Txn, gateway: str, kind: str, rows: Iterable[GatewayServic
 
 
 def unlink_gateway(txn: Txn, gateway: str, kind: str) -> None:
-    """A gateway's entry goes."""
+    """Remove all links of a gateway whose config entry is deleted."""
     _forget(txn, gateway, kind)
     txn.raise_index(GATEWAY_SERVICES)
 
@@ -110,7 +110,10 @@ def _forget(txn: Txn, gateway: str, kind: str) -> None:
 
 
 def _link_all(txn: Txn, wildcard: GatewayService) -> None:
-    """Link every service that a wildcard covers, unless it is named on its own; keep the wildcard for those to come."""
+    """Link every service that a wildcard covers and that is not listed explicitly.
+
+    Store the wildcard for new services.
+    """
     tables = txn.tables
     names = {fold(row.service.service) for row in tables.services.lookup("kind", b"")}
     defaults = tables.config_entries.scan(join(fold(SERVICE_DEFAULTS), b""))
@@ -123,9 +126,9 @@ def _link_all(txn: Txn, wildcard: GatewayService) -> None:
 
 
 def _covered(tables: Tables, wildcard: GatewayService, name: bytes) -> GatewayService | None:
-    """The link that a wildcard gives the service with this folded name, if it covers it.
+    """Return the link that a wildcard creates for the service with this folded name, or None.
 
-    An ingress gateway reaches only the mesh; a terminating one leads to destinations and to what is not native.
+    An ingress gateway covers only mesh services. A terminating gateway covers destinations and non-native services.
     """
     is_ingress = wildcard.gateway_kind == INGRESS_GATEWAY
     if is_ingress and tables.services.first("connect", name) is None:
@@ -150,7 +153,7 @@ def _kind_of(tables: Tables, name: str) -> str:
 
 
 def cover(txn: Txn, name: str, kind: str = "") -> None:
-    """A service's instances or defaults have changed: wildcards follow. Their links get `kind`, if it is given."""
+    """Update a service's wildcard links after its instances or defaults changed, setting `kind` if it is given."""
     links = txn.tables.gateway_services
     for wildcard in links.lookup("service", fold(WILDCARD)) if name != WILDCARD else ():
         existing = links.get(_key(replace(wildcard, service=ServiceName(name=name))))
@@ -163,14 +166,17 @@ def cover(txn: Txn, name: str, kind: str = "") -> None:
 
 
 def _mark(txn: Txn, name: str, kind: str) -> None:
-    """compat: only the first link of a service is told its `ServiceKind`."""
+    """Set the `ServiceKind` on a service's link.
+
+    compat: only the first link of a service is updated.
+    """
     first = txn.tables.gateway_services.first("service", fold(name))
     if first is not None and name != WILDCARD:
         _put(txn, replace(first, service_kind=kind))
 
 
 def destination_changed(txn: Txn, name: str) -> None:
-    """Defaults with a `Destination` have been written or have gone."""
+    """Update the links after a service-defaults entry with a `Destination` was written or deleted."""
     kind = _kind_of(txn.tables, name)
     cover(txn, name, kind)
     _mark(txn, name, kind)
@@ -179,7 +185,7 @@ def destination_changed(txn: Txn, name: str) -> None:
 def _put(txn: Txn, row: GatewayService) -> None:
     existing = txn.tables.gateway_services.get(_key(row))
     created = existing.create_index if existing is not None else txn.index
-    if not enabled_at(txn.tables, VIRTUAL_IPS):  # servers may be of 1.10, where no link changes for its kind
+    if not enabled_at(txn.tables, VIRTUAL_IPS):  # there may be 1.10 servers, which do not update a link for its kind
         row = replace(row, service_kind="")
     if existing is not None and _same(existing, row):
         return
@@ -203,14 +209,14 @@ def _same(one: GatewayService, other: GatewayService) -> bool:
 
 
 def _names(service: NodeService) -> list[str]:
-    """The services for whose links an instance counts."""
+    """Return the names of the services whose links depend on this instance."""
     if service.kind == CONNECT_PROXY:
         return [service.proxy.destination_service_name]
     return [] if service.kind else [service.service]
 
 
 def service_registered(txn: Txn, node: str, service: NodeService, existing: NodeService | None) -> None:
-    """An instance has been written: wildcards of gateways may cover it, and a proxy names its upstreams."""
+    """Update the wildcard links and a proxy's upstream links after an instance was written."""
     if len(txn.tables.gateway_services):
         for name in _names(service):
             cover(txn, name, SERVICE)
@@ -243,7 +249,7 @@ def _link_proxy(txn: Txn, instance: bytes, service: NodeService, existing: NodeS
 
 
 def service_removed(txn: Txn, row: ServiceRow) -> None:
-    """An instance has gone."""
+    """Update the gateway and topology links after an instance was deleted."""
     if row.service.kind == CONNECT_PROXY:
         instance = service_key(row.node, row.service.id)
         for link in txn.tables.mesh_topology.lookup("downstream", fold(row.service.proxy.destination_service_name)):

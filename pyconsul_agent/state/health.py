@@ -1,4 +1,4 @@
-"""Reads of health: checks, and instances with the checks that concern them."""
+"""Health queries: checks, and service instances with the checks that apply to them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Filters = Mapping[str, str] | None
 
 
 def of_node(store: Store, watch: WatchSet, node: str) -> tuple[int, list[HealthCheck]]:
-    """Checks of a node, its services' included."""
+    """List the checks of a node, including those of its services."""
     watch.prefix(CHECKS, node_prefix(node))
     return store.index(CHECKS), store.tables.checks.scan(node_prefix(node))
 
@@ -30,7 +30,7 @@ def of_node(store: Store, watch: WatchSet, node: str) -> tuple[int, list[HealthC
 def of_service(
     store: Store, watch: WatchSet, name: str, filters: Filters = None
 ) -> Steps[tuple[int, list[HealthCheck]]]:
-    """Checks of all instances of a service (not those of their nodes)."""
+    """List the checks of all instances of a service, excluding node checks."""
     watch.lookup(CHECKS, "service", fold(name))
     rows = yield from store.tables.checks.lookup_in_steps("service", fold(name))
     return (yield from _on_nodes(store, watch, rows, filters))
@@ -39,7 +39,7 @@ def of_service(
 def in_state(
     store: Store, watch: WatchSet, state: str, filters: Filters = None
 ) -> Steps[tuple[int, list[HealthCheck]]]:
-    """Checks with a status, or `any`."""
+    """List the checks with a given status, or all checks for `any`."""
     if state == ANY:
         watch.table(CHECKS)
         rows = yield from store.tables.checks.scan_in_steps()
@@ -61,7 +61,7 @@ def _on_nodes(
 def service_nodes_in_steps(
     store: Store, watch: WatchSet, name: str, *, connect: bool = False
 ) -> Steps[tuple[int, list[CheckServiceNode]]]:
-    """Instances of a service, each with its node, the node's checks and its own."""
+    """List the instances of a service, each with its node, the node's checks and its own."""
     index, rows = yield from instances(store, watch, name, connect=connect, missing=(NODES, SERVICES, CHECKS))
     return index, (yield from mapped(rows, partial(with_checks, store)))
 
@@ -69,23 +69,23 @@ def service_nodes_in_steps(
 def service_nodes(
     store: Store, watch: WatchSet, name: str, *, connect: bool = False
 ) -> tuple[int, list[CheckServiceNode]]:
-    """The same in one step."""
+    """Run `service_nodes_in_steps` to completion."""
     return whole(service_nodes_in_steps(store, watch, name, connect=connect))
 
 
 def service_on_nodes(store: Store, name: str, nodes: Iterable[bytes], *, connect: bool) -> list[CheckServiceNode]:
-    """What `service_nodes` finds on the nodes with these keys, without gateways."""
+    """Return the results of `service_nodes` for the nodes with these keys, excluding gateways."""
     lookup, index = store.tables.services.lookup_under, "connect" if connect else "name"
     return [with_checks(store, row) for node in nodes for row in lookup(index, fold(name), node + SEPARATOR)]
 
 
 def ingress_nodes(store: Store, watch: WatchSet, name: str) -> tuple[int, list[CheckServiceNode]]:
-    """Instances of the ingress gateways that offer a service, each gateway's once."""
+    """List the instances of the ingress gateways that expose a service, without duplicates."""
     return gateway_nodes(store, watch, name, INGRESS_GATEWAY)
 
 
 def gateway_nodes(store: Store, watch: WatchSet, name: str, kind: str) -> tuple[int, list[CheckServiceNode]]:
-    """The same for gateways of any kind."""
+    """List the instances of the gateways of one kind that route to a service, without duplicates."""
     index, gateways = behind_gateways(store, watch, name, kind)
     found: list[CheckServiceNode] = []
     for gateway in sorted({row.service.service.lower() for row in gateways}):
@@ -94,7 +94,7 @@ def gateway_nodes(store: Store, watch: WatchSet, name: str, kind: str) -> tuple[
 
 
 def with_checks(store: Store, row: ServiceRow) -> CheckServiceNode:
-    """An instance with its node, the node's checks first and then its own."""
+    """Join an instance with its node and its checks, node checks first."""
     table = store.tables.checks
     checks = table.lookup("node_service", service_key(row.node, ""))
     if row.service.id:
@@ -104,7 +104,7 @@ def with_checks(store: Store, row: ServiceRow) -> CheckServiceNode:
 
 
 def _all_with_checks(store: Store, rows: Iterable[ServiceRow]) -> Iterator[CheckServiceNode]:
-    """`with_checks` for rows in the order of their nodes: a node and its checks are looked up once."""
+    """Apply `with_checks` to rows sorted by node, looking up each node and its checks only once."""
     lookup = store.tables.checks.lookup
     for name, on_node in groupby(rows, attrgetter("node")):
         node, of_node = store.tables.nodes.get(fold(name)), lookup("node_service", service_key(name, ""))
@@ -114,7 +114,7 @@ def _all_with_checks(store: Store, rows: Iterable[ServiceRow]) -> Iterator[Check
 
 
 def node_info(store: Store, watch: WatchSet, name: str) -> tuple[int, list[NodeInfo]]:
-    """One node with services and checks; an empty list when it is unknown."""
+    """Return one node with its services and checks, or an empty list if it is unknown."""
     for table in (SERVICES, CHECKS):
         watch.prefix(table, node_prefix(name))
     watch.row(NODES, fold(name))
@@ -123,7 +123,7 @@ def node_info(store: Store, watch: WatchSet, name: str) -> tuple[int, list[NodeI
 
 
 def node_dump(store: Store, watch: WatchSet) -> Steps[tuple[int, list[NodeInfo]]]:
-    """Every node with services and checks."""
+    """List all nodes with their services and checks."""
     for table in (NODES, SERVICES, CHECKS):
         watch.table(table)
     dump: list[NodeInfo] = []
@@ -148,7 +148,7 @@ def _dump(store: Store, node: Node) -> NodeInfo:
 
 
 def service_dump(store: Store, watch: WatchSet, kind: str | None = None) -> Steps[tuple[int, list[CheckServiceNode]]]:
-    """Every instance with its checks, or those of one kind."""
+    """List all instances, or those of one kind, with their checks."""
     for table in (NODES, SERVICES, CHECKS):
         watch.table(table)
     if kind is None:

@@ -1,9 +1,9 @@
 """Raises the blocking-query indexes that a command's replaced rows affect (docs/internals/rpc.md#indexes).
 
-A write raises the indexes of the row that it stores. The rules here raise those of the answers that the former row has
-left, so that every answer that changes gets a higher index. They write only to the index table.
+A write raises the indexes of the row that it stores. The rules here raise the indexes of queries that matched the
+previous row, so that every changed result gets a higher index. They write only to the index table.
 
-compat: Consul leaves these indexes as they are, and its blocking queries sleep on.
+compat: Consul leaves these indexes unchanged, so its blocking queries do not wake.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def _instance(txn: Txn, old: ServiceRow | None, new: ServiceRow | None) -> None:
     if is_renamed:
         _name_left(txn, old.service.service)
         _registered_or_not(txn, old.service.service)
-    if is_renamed and new is not None:  # it has gone for those who may not read the new name
+    if is_renamed and new is not None:  # to callers who may not read the new name, this is a deletion
         node_index.service_deleted(txn, new.node)
     if new is None or new.service.kind != old.service.kind:
         txn.raise_index(kind_index(old.service.kind))
@@ -60,7 +60,7 @@ def _instance(txn: Txn, old: ServiceRow | None, new: ServiceRow | None) -> None:
 
 
 def _name_left(txn: Txn, name: str) -> None:
-    """A read takes the indexes of the spellings that are left, and that of the last extinction if none is."""
+    """Raise the indexes for a name that lost an instance: of the remaining spellings, or else the extinction index."""
     other = txn.tables.services.first("name", fold(name))
     if other is None:
         txn.delete_index(service_index(name))
@@ -70,7 +70,7 @@ def _name_left(txn: Txn, name: str) -> None:
 
 
 def _destination_left(txn: Txn, destination: bytes) -> None:
-    """The proxies that are left may have other names, whose indexes say nothing of this one."""
+    """Raise the unlink index if needed, since the remaining proxies may have other names with unchanged indexes."""
     other = txn.tables.services.first("connect", destination)
     own = () if other is None else (service_index(other.service.service),)
     if txn.store.index(catalog.EXTINCTION, *own) < txn.index:
@@ -78,7 +78,7 @@ def _destination_left(txn: Txn, destination: bytes) -> None:
 
 
 def _registered_or_not(txn: Txn, name: str) -> None:
-    """A terminating gateway shows a service as a destination only while it has no instance."""
+    """Raise the gateway index if needed: a service is shown as a destination only while it has no instance."""
     if _is_terminated(txn, name) and has_destination(catalog.defaults_of(txn.tables, name)):
         txn.raise_index(GATEWAY_SERVICES)
 
@@ -130,4 +130,4 @@ _RULES: dict[str, Callable[[Txn, Any, Any], None]] = {
     SYSTEM_METADATA: _metadata,
     connect_ca.CONFIG: _authority,
 }
-"""By table. Each gets a row that was replaced and the one that is there in the end; None for no row."""
+"""The rules by table. Each receives the replaced row and the final row, where None means no row."""

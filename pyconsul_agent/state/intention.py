@@ -41,13 +41,13 @@ DISABLED = "Legacy intention modifications are disabled after the config entry m
 
 
 def in_config_entries(tables: Tables) -> bool:
-    """Whether intentions have been moved to config entries."""
+    """Return whether intentions have been migrated to config entries."""
     row = tables.system_metadata.get(fold(FORMAT))
     return row is not None and row.value == CONFIG_FORMAT
 
 
 def entries(tables: Tables) -> list[ServiceIntentionsConfigEntry]:
-    """All service-intentions entries by name."""
+    """Return all service-intentions entries, sorted by name."""
     rows = tables.config_entries.scan(config_entry.entry_key(SERVICE_INTENTIONS, ""))
     return [row for row in rows if isinstance(row, ServiceIntentionsConfigEntry)]
 
@@ -56,12 +56,12 @@ def entries(tables: Tables) -> list[ServiceIntentionsConfigEntry]:
 
 
 def exist(tables: Tables) -> bool:
-    """Whether there is any intention."""
+    """Return whether any intention exists."""
     return bool(tables.intentions) or tables.config_entries.has_prefix(config_entry.entry_key(SERVICE_INTENTIONS, ""))
 
 
 def index_of_all(store: Store, watch: WatchSet) -> int:
-    """The index of every read of intentions; all of them are watched."""
+    """Watch all intentions, and return the index that every intention query uses."""
     watch.row(SYSTEM_METADATA, fold(FORMAT))
     if not in_config_entries(store.tables):
         watch.table(INTENTIONS)
@@ -78,13 +78,13 @@ def _all(store: Store, watch: WatchSet) -> tuple[int, list[Intention]]:
 
 
 def list_all(store: Store, watch: WatchSet) -> tuple[int, list[Intention]]:
-    """Every intention, those of higher precedence first."""
+    """List all intentions, highest precedence first."""
     index, rows = _all(store, watch)
     return index, sorted(rows, key=by_precedence)
 
 
 def get(store: Store, watch: WatchSet, intention_id: str) -> tuple[int, Intention | None]:
-    """The intention with an ID of the old API. Raises RPCError for what cannot be an ID."""
+    """Look up an intention by its legacy ID. Raises RPCError if the ID is not a UUID."""
     moved = in_config_entries(store.tables)
     try:
         uuid_key(intention_id)
@@ -99,7 +99,7 @@ def get(store: Store, watch: WatchSet, intention_id: str) -> tuple[int, Intentio
 def get_exact(
     store: Store, watch: WatchSet, source: str, destination: str, peer: str = ""
 ) -> tuple[int, Intention | None]:
-    """The intention between two names, wildcards being names like others. Config entries spell sources exactly."""
+    """Look up the intention between two names, treating wildcards literally. In config entries, source case matters."""
     index, rows = _all(store, watch)
     if in_config_entries(store.tables):
         rows = [row for row in rows if row.source_name == source]
@@ -110,7 +110,7 @@ def get_exact(
 
 
 def match(store: Store, watch: WatchSet, name: str, *, by_source: bool) -> tuple[int, list[Intention]]:
-    """Intentions that apply to a source or destination, those of higher precedence first."""
+    """List the intentions that apply to a source or destination, highest precedence first."""
     index, rows = _all(store, watch)
     if by_source:
         rows = [row for row in rows if not row.source_peer]
@@ -164,7 +164,7 @@ def _value(mutation: IntentionMutation) -> SourceIntention:
 
 
 def _refuse_if_edited(entry: ServiceIntentionsConfigEntry) -> None:
-    """The old API knows sources by ID; it may not touch an entry that has sources without."""
+    """Raise RPCError if the entry has sources without IDs, which the legacy API cannot edit."""
     if not all(source.legacy_id for source in entry.sources or ()):
         raise RPCError(
             f"cannot use legacy intention API to edit intentions with a destination of {quote(entry.name)} "
@@ -222,7 +222,10 @@ def _delete_by_name(txn: Txn, mutation: IntentionMutation) -> None:
 
 
 def _place(sources: list[SourceIntention], name: str) -> int:
-    """The first source of that name, or the end. compat: as in Consul's state, it may be one at a peer."""
+    """Return the position of the first source with this name, or the end of the list.
+
+    compat: as in Consul's state, it may be a source at a peer.
+    """
     return next((place for place, source in enumerate(sources) if source.name == name), len(sources))
 
 
@@ -240,7 +243,7 @@ def _upsert(txn: Txn, mutation: IntentionMutation) -> None:
 
 
 def refuse_if_moved(txn: Txn) -> None:
-    """Raises RPCError once the old table is not used any more."""
+    """Raise RPCError if intentions have been migrated out of the legacy table."""
     if in_config_entries(txn.tables):
         raise RPCError(DISABLED)
 
@@ -282,7 +285,7 @@ def _words(row: Intention) -> str:
 
 
 def delete_row(txn: Txn, intention_id: str) -> None:
-    """Delete from the old table; what is not there is fine. Raises RPCError."""
+    """Delete an intention from the legacy table, if it exists. Raises RPCError."""
     try:
         row_key = uuid_key(intention_id)
     except ValueError as error:
@@ -293,7 +296,7 @@ def delete_row(txn: Txn, intention_id: str) -> None:
 
 
 def delete_all_rows(txn: Txn) -> None:
-    """The last step of moving intentions to config entries; every leader writes it once."""
+    """Empty the legacy table, and mark the migration to config entries as complete."""
     for row_key in txn.tables.intentions.keys():  # noqa: SIM118  (a table is not a dict)
         txn.delete(txn.tables.intentions, row_key)
     txn.set_index(INTENTIONS)

@@ -43,12 +43,12 @@ NAMESPACE = "default"
 
 
 def precedence(destination: str, source: str) -> int:
-    """The more exact the names, the higher; the destination counts more."""
+    """Return an intention's precedence. Exact names rank above wildcards, and the destination matters more."""
     return (6 if destination == WILDCARD else 9) - (1 if source == WILDCARD else 0)
 
 
 def normalized_intentions(entry: ServiceIntentionsConfigEntry, *, legacy: bool = False) -> ServiceIntentionsConfigEntry:
-    """Kind, types and precedences filled in, sources sorted by precedence."""
+    """Return the entry with its kind, types and precedences filled in, and its sources sorted by precedence."""
     sources = entry.sources
     if sources is not None:
         done = [_normalized_source(entry.name, source, legacy) for source in sources]
@@ -76,7 +76,7 @@ def _upper_methods(permission: IntentionPermission) -> IntentionPermission:
 
 
 def validate_intentions(entry: ServiceIntentionsConfigEntry, *, legacy: bool = False) -> None:
-    """Raises RPCError unless a normalized entry can be used."""
+    """Raise RPCError if a normalized entry is invalid."""
     if not entry.name:
         raise RPCError("Name is required")
     if (problem := _wildcard_problem(entry.name)) is not None:
@@ -205,7 +205,7 @@ def _header_problem(http: IntentionHTTPPermission) -> str | None:
 
 
 def intention_of(entry: ServiceIntentionsConfigEntry, source: SourceIntention) -> Intention:
-    """A source of an entry as the old API shows it. With an unknown field, which may be a condition, it denies."""
+    """Convert a source to a single intention. It denies if there is an unknown field, which might be a condition."""
     if entry.unknown or source.unknown:
         source = replace(source, action="deny", permissions=None)
     row = Intention(
@@ -232,7 +232,10 @@ def intention_of(entry: ServiceIntentionsConfigEntry, source: SourceIntention) -
 
 
 def as_enforced(entry: ServiceIntentionsConfigEntry) -> ServiceIntentionsConfigEntry:
-    """The entry for servers that know neither peers nor JWTs. It never allows more."""
+    """Convert the entry for servers that support neither peers nor JWTs.
+
+    The result never allows more than the entry.
+    """
     sources = tuple(
         replace(source, action=row.action, permissions=row.permissions, unknown=None)
         for source in entry.sources or ()
@@ -242,7 +245,7 @@ def as_enforced(entry: ServiceIntentionsConfigEntry) -> ServiceIntentionsConfigE
 
 
 def moved_to_entries(rows: Iterable[Intention]) -> list[ServiceIntentionsConfigEntry]:
-    """Rows of the old table as config entries, normalized: one for each destination, by name."""
+    """Convert rows of the legacy table to normalized config entries, one per destination, sorted by name."""
     sources: dict[str, list[SourceIntention]] = {}
     for row in rows:
         sources.setdefault(row.destination_name, []).append(_source_of(row))
@@ -266,7 +269,7 @@ def _source_of(row: Intention) -> SourceIntention:
 
 
 def intention_hash(row: Intention) -> bytes:
-    """The sum by which replication sees that an intention changed."""
+    """Return the hash that replication uses to detect a changed intention."""
     total = hashlib.blake2b(digest_size=32)
     names = (row.source_ns, row.source_name, row.destination_ns, row.destination_name)
     for text in (row.id, row.description, *names, row.source_type, row.action):
@@ -278,5 +281,5 @@ def intention_hash(row: Intention) -> bytes:
 
 
 def by_precedence(row: Intention) -> tuple[int, str, str, str, str, str]:
-    """Sorting key: precedence first, then the names."""
+    """Return a sort key: precedence first, then the names."""
     return -row.precedence, row.source_peer, row.source_ns, row.source_name, row.destination_ns, row.destination_name

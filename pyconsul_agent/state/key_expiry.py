@@ -20,7 +20,7 @@ class Expiry(Record):
     """The replicated part of a key's timer."""
 
     after: Duration
-    """What the write asked for."""
+    """The lifetime that the write requested."""
     left: Duration
     """`after`, minus the time that leaders have recorded as passed."""
     index: int

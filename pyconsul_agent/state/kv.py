@@ -17,21 +17,24 @@ from pyconsul_agent.structs.slices import LARGE, Steps, in_slices, mapped
 KVS = "kvs"
 TOMBSTONES = "tombstones"
 TREE_DELETED = "pyconsul-kvs-tree-deleted"
-"""Index of the last deletion of a tree that had tombstones in it. Those alone would date an emptied part too early."""
+"""Index of the last tree deletion that covered tombstones.
+
+Their own indexes would be too low for an emptied subtree.
+"""
 
 
 # --- reads ----------------------------------------------------------------------------------------------------
 
 
 def get(store: Store, watch: WatchSet, key: bytes) -> tuple[int, DirEntry | None]:
-    """The row and its ModifyIndex, or (highest index of the table, None)."""
+    """Return the ModifyIndex and the row, or the table's index and None."""
     watch.row(KVS, key)
     row = store.tables.kvs.get(key)
     return (store.index(KVS, TOMBSTONES), None) if row is None else (row.modify_index, row)
 
 
 def list_prefix(store: Store, watch: WatchSet, prefix: bytes) -> Steps[tuple[int, list[DirEntry]]]:
-    """Rows with `prefix` in key order, and the index of that subtree (deletions count)."""
+    """Return the index of a subtree, including deletions, and its rows in key order."""
     watch.prefix(KVS, prefix)
     rows = yield from store.tables.kvs.scan_in_steps(prefix)
     whole = store.index(KVS, TOMBSTONES)
@@ -45,7 +48,7 @@ def list_prefix(store: Store, watch: WatchSet, prefix: bytes) -> Steps[tuple[int
 
 
 def list_keys(store: Store, watch: WatchSet, prefix: bytes, separator: bytes) -> Steps[tuple[int, list[str]]]:
-    """Keys with `prefix`; with a separator cut after its first occurrence past the prefix, each once."""
+    """List the keys with `prefix`. With a separator, cut each key after the next separator and remove duplicates."""
 
     def names(rows: Sequence[DirEntry]) -> list[str]:
         keys = [row.key for row in rows]
@@ -59,9 +62,9 @@ def list_keys(store: Store, watch: WatchSet, prefix: bytes, separator: bytes) ->
 
 
 def page(store: Store, watch: WatchSet, asked: KeyPageRequest, sees: Callable[[bytes], bool]) -> Steps[KeyPage]:
-    """A part of `list_prefix` or `list_keys`, at a cost that does not grow with the tree; the index is the table's.
+    """Return one page of `list_prefix` or `list_keys`, at a cost that is independent of the tree's size.
 
-    Keys that are not seen do not count.
+    The index is that of the table. Keys that `sees` rejects do not count toward the limit.
     """
     watch.prefix(KVS, asked.prefix)
     table, prefix, separator = store.tables.kvs, asked.prefix, asked.seperator if asked.names_only else b""
@@ -74,7 +77,7 @@ def page(store: Store, watch: WatchSet, asked: KeyPageRequest, sees: Callable[[b
             if 0 < asked.limit <= len(names):
                 break
             if (looked_at := looked_at + 1) % LARGE == 0:
-                start = key  # the table may be written during the pause, which ends `keys`
+                start = key  # a write during the pause would invalidate the `keys` iterator
                 yield
                 break
             if not sees(key):
@@ -98,7 +101,7 @@ def page(store: Store, watch: WatchSet, asked: KeyPageRequest, sees: Callable[[b
 
 
 def put(txn: Txn, entry: DirEntry, *, keep_session: bool = True, keep_expiry: bool = False) -> DirEntry:
-    """Store `entry` and return the row as it is then; an unchanged one is not written and moves no index."""
+    """Store `entry` and return the stored row. An unchanged row is not written, and no index changes."""
     if not keep_expiry:
         txn.cancel_expiry(entry.key)
     existing = txn.tables.kvs.get(entry.key)
@@ -122,7 +125,7 @@ def put(txn: Txn, entry: DirEntry, *, keep_session: bool = True, keep_expiry: bo
 
 
 def set_value(store: Store, index: int, key: bytes, value: bytes | None) -> None:
-    """As a transaction of one `put` of an entry with nothing but key and value: the most frequent command."""
+    """Set a key's value without a transaction. This is a fast path for `put`, for the most frequent command."""
     old = store.tables.kvs.rows.get(key)
     if store.expiries.rows:
         store.expiries.discard(key)
@@ -150,7 +153,7 @@ def _index_matches(existing: DirEntry | None, index: int) -> bool:
 
 
 def compare_and_set(txn: Txn, entry: DirEntry) -> DirEntry | None:
-    """Store if the row's ModifyIndex is the entry's (0: if absent); None when it is not."""
+    """Store the entry if its ModifyIndex matches the row's (0: no row). Return the stored row, or None."""
     if not _index_matches(txn.tables.kvs.get(entry.key), entry.modify_index):
         return None
     return put(txn, entry)
@@ -193,7 +196,7 @@ def delete_tree(txn: Txn, prefix: bytes) -> None:
 
 
 def find_session(store: Store, session_id: str) -> Session | None:
-    """The session; raises RPCError when the ID is not a UUID."""
+    """Look up a session. Raises RPCError if the ID is not a UUID."""
     try:
         key = uuid_key(session_id)
     except ValueError as error:
@@ -202,7 +205,7 @@ def find_session(store: Store, session_id: str) -> Session | None:
 
 
 def lock(txn: Txn, entry: DirEntry) -> DirEntry | None:
-    """Take the lock for the entry's session; None when another holds it."""
+    """Acquire the lock for the entry's session. Return None if another session holds it."""
     if not entry.session:
         raise RPCError("missing session")
     if find_session(txn.store, entry.session) is None:
@@ -220,7 +223,7 @@ def lock(txn: Txn, entry: DirEntry) -> DirEntry | None:
 
 
 def unlock(txn: Txn, entry: DirEntry) -> DirEntry | None:
-    """Give the lock back, updating value and flags; None when this session does not hold it."""
+    """Release the lock, updating the value and flags. Return None if this session does not hold it."""
     if not entry.session:
         raise RPCError("missing session")
     existing = txn.tables.kvs.get(entry.key)

@@ -12,12 +12,12 @@ from pyconsul_agent.structs.central_config import merged_proxy, request_for
 
 
 def merged_index(store: Store, index: int) -> int:
-    """The index of a read whose services are merged."""
+    """Return the index for a query whose services are merged with their defaults."""
     return max(index, store.index(CONFIG_ENTRIES))
 
 
 def merged(store: Store, watch: WatchSet, service: NodeService) -> NodeService:
-    """The service as its proxy is to run; an ordinary one as it is. Raises RPCError as `resolve`."""
+    """Return a proxy or gateway with its central defaults merged in, and other services unchanged. Raises RPCError."""
     if not service.kind:
         return service
     central = resolve(store, watch, replace(request_for(service), upstreams=None))

@@ -58,7 +58,7 @@ def local_chain(store: Store, watch: WatchSet, service: str, datacenter: str) ->
 
 
 def calling_peers(store: Store, watch: WatchSet, service: str, datacenter: str) -> tuple[int, set[str]]:
-    """Return the index, and the peers that get a service, or another one whose chain leads to it."""
+    """Return the index, and the peers that import this service or another one whose chain routes to it."""
     index, entry = config_entry.get(store, watch, EXPORTED_SERVICES, "default")
     peers = consumers(entry, service)
     for name in chain_names(store, watch) if entry is not None else ():

@@ -1,4 +1,4 @@
-"""Finds the features in a Consul's state that are `Unsupported` by our agents, for `migrate check`."""
+"""Finds the features in a Consul cluster's state that pyconsul does not support, for `migrate check`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ RIGHTS = (
 
 
 def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()) -> dict[str, list[str]]:
-    """Each thing that stops working, with the names of the rows, or of the services in files, that it concerns."""
+    """Return each feature that would stop working, with the names of the affected rows or service definitions."""
     tables = store.tables
     found: dict[str, dict[str, None]] = {line: {} for line in dropped_data.of_records(store)}
     for entry in tables.config_entries.scan():
@@ -50,7 +50,7 @@ def unsupported_features(store: Store, defined: Iterable[ServiceDefinition] = ()
 
 
 def unknowns(store: Store) -> list[str]:
-    """What may stop working, though the state does not show whether it will."""
+    """Return the features that might stop working, where the state does not show whether they will."""
     tables = store.tables
     is_possible = {
         Unsupported.OLD_ENVOY.effect: any(row.service.kind for row in tables.services.scan()),

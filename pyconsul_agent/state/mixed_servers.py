@@ -23,26 +23,26 @@ MISSPELLED_ENTRY = "a config entry changed whose service others spell otherwise;
 
 
 def note(txn: Txn, what: str) -> None:
-    """The command differs in this way if it commits."""
+    """Record that Consul would apply this command differently, if it commits."""
     txn.splits += (what,)
 
 
 def keep(txn: Txn, *kinds: str) -> None:
-    """Remember the first index at which each of these differences came about."""
+    """Record the first index at which each of these differences occurred."""
     for what in kinds:
         txn.store.splits.setdefault(what, txn.index)
 
 
 def misspelled_checks(tables: Tables, row: ServiceRow) -> list[HealthCheck]:
-    """The checks of an instance that keep Consul from deleting it."""
+    """Return the checks that prevent Consul from deleting this instance."""
     checks = tables.checks.lookup("node_service", service_key(row.node, row.service.id))
     return [check for check in checks if check.service_id != row.service.id]
 
 
 def other_spelling(tables: Tables, entry: ConfigEntry) -> str:
-    """Another letter case in which the chains of an entry name its service; empty if there is none.
+    """Return a differently cased spelling of the entry's service name in its chains, or an empty string.
 
-    Consul validates a change with the former entry wherever the name is spelled otherwise.
+    Wherever the spelling differs, Consul validates a change against the previous entry.
     """
     kind, name = kind_of(entry), name_of(entry)
     if kind not in ENTRY_KINDS or kind == SERVICE_INTENTIONS:

@@ -15,7 +15,7 @@ from pyconsul_agent.structs.config_routing import ServiceSplit, ServiceSplitterC
 
 
 def unmergeable(tables: Tables, entry: ServiceSplitterConfigEntry) -> str:
-    """Names two such splitters, were this entry written; empty if there are none."""
+    """Return the names of two splitters that Consul could not merge after this write, or an empty string."""
     stored = tables.config_entries.scan(join(fold(SERVICE_SPLITTER), b""))
     splitters = {fold(each.name): each for each in (*stored, entry) if isinstance(each, ServiceSplitterConfigEntry)}
     for splitter in splitters.values():
@@ -33,7 +33,7 @@ def unmergeable(tables: Tables, entry: ServiceSplitterConfigEntry) -> str:
 def _below(
     splitters: Mapping[bytes, ServiceSplitterConfigEntry], owner: str, split: ServiceSplit
 ) -> Iterator[tuple[str, ServiceSplit]]:
-    """The splits that a split leads to, each with the name of its splitter."""
+    """Yield the splits nested below a split, each with the name of its splitter."""
     seen, waiting = {fold(owner)}, [split]
     while waiting:
         each = waiting.pop()

@@ -16,26 +16,28 @@ EXTINCTION = "node_last_extinction"
 
 
 def service_deleted(txn: Txn, node: str) -> None:
-    """A node has lost an instance."""
+    """Raise a node's index after one of its instances was deleted."""
     if enabled_at(txn.tables, NODE_INDEXES):
         txn.set_index(PREFIX + node.lower())
 
 
 def node_deleted(txn: Txn, node: str) -> None:
-    """A node has gone, after its services."""
+    """Remove a node's index after the node and its services were deleted."""
     txn.delete_index(PREFIX + node.lower())
     id_lost(txn)
 
 
 def id_lost(txn: Txn) -> None:
-    """No node is found any more by an ID that one had."""
+    """Raise the extinction index, because a node ID no longer resolves to a node."""
     if enabled_at(txn.tables, NODE_INDEXES):
         txn.set_index(EXTINCTION)
 
 
 def index_of(store: Store, node: Node | None, services: Iterable[NodeService], seen: int = 0) -> int:
-    """0 while the feature is off. Deletions before it was switched on left no trace, so it is never below that index,
-    unless the node does not exist and the caller has `seen` nothing of it.
+    """Return the blocking-query index of a node and its services, or 0 while the feature is disabled.
+
+    Deletions from before the feature was enabled left no trace. So the result is never below the index at which it was
+    enabled, unless the node does not exist and the caller has never `seen` it.
     """
     since = enabled_at(store.tables, NODE_INDEXES)
     if not since:  # the index of all nodes still wakes the watcher of a deleted one

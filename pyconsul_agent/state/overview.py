@@ -13,7 +13,7 @@ Counts = defaultdict[str, Counter[str]]
 
 
 def overview(store: Store) -> Steps[CatalogSummary]:
-    """A node or an instance has the worst status of its own checks."""
+    """Count nodes, instances and checks by status. A node or instance has the worst status of its own checks."""
     tables = store.tables
     nodes, services, checks = Counts(Counter), Counts(Counter), Counts(Counter)
     worst: dict[bytes, str] = {}

@@ -16,7 +16,7 @@ _EMPTY = Tables()
 
 
 class _PeerRows(Generic[RowT]):
-    """The reading half of a `Table`, for the rows whose keys and index keys start with a peer's prefix."""
+    """A read-only view of a `Table`, limited to the rows whose keys start with a peer's prefix."""
 
     def __init__(self, table: Table[RowT], prefix: bytes) -> None:
         self._table = table
@@ -46,7 +46,7 @@ class _PeerRows(Generic[RowT]):
 
 
 class _PeerTables:
-    """Stands for `Tables`. Local gateways and config entries do not apply to a peer's rows, so they are empty here."""
+    """A substitute for `Tables`. Local gateways and config entries do not apply to a peer, so they appear empty."""
 
     def __init__(self, tables: Tables, peer: str, *, is_hidden: bool) -> None:
         source, prefix = _EMPTY if is_hidden else tables, peer_key(peer, "")
@@ -61,7 +61,7 @@ class _PeerTables:
 
 
 class _PeerStore:
-    """What queries use of a `Store`."""
+    """The part of the `Store` interface that queries use."""
 
     hidden_services: frozenset[str] = frozenset()
 

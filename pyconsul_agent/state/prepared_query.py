@@ -14,23 +14,23 @@ QUERIES = "prepared-queries"
 NAME_BYTES_TRIED_MAX = 256
 """Of a longer name, only the prefixes that are as long as some template's name are looked up."""
 NAME_PREFIX_MATCH = "name_prefix_match"
-"""The one type of templates. What else makes a template a bad one is judged before the log."""
+"""The only template type. Other template validation happens before the command reaches the log."""
 
 
 def get(store: Store, watch: WatchSet, query_id: str) -> tuple[int, PreparedQuery | None]:
-    """A query by ID."""
+    """Look up a query by ID."""
     watch.row(QUERIES, row_id(query_id))
     return store.index(QUERIES), store.tables.prepared_queries.get(row_id(query_id))
 
 
 def list_all(store: Store, watch: WatchSet) -> tuple[int, list[PreparedQuery]]:
-    """Every query."""
+    """List all queries."""
     watch.table(QUERIES)
     return store.index(QUERIES), store.tables.prepared_queries.scan()
 
 
 def resolve(store: Store, id_or_name: str) -> PreparedQuery | None:
-    """A query by ID, else by name, else the template whose name is the longest prefix of it."""
+    """Find a query by ID, then by name, then as the template whose name is the longest matching prefix."""
     table = store.tables.prepared_queries
     found = table.get(row_id(id_or_name)) or table.first("name", fold(id_or_name))
     if found is not None:
@@ -45,7 +45,7 @@ def resolve(store: Store, id_or_name: str) -> PreparedQuery | None:
 
 
 def put(txn: Txn, query: PreparedQuery) -> PreparedQuery:
-    """Create or update a query; raises RPCError when ID, name or session do not allow it."""
+    """Create or update a query. Raises RPCError if its ID, name or session is invalid."""
     table = txn.tables.prepared_queries
     if not query.id:
         raise RPCError("Missing Query ID")
@@ -70,7 +70,7 @@ def put(txn: Txn, query: PreparedQuery) -> PreparedQuery:
 
 
 def delete(txn: Txn, query_id: str) -> None:
-    """Delete a query; unknown ones are fine."""
+    """Delete a query, if it exists."""
     delete_known(txn, txn.tables.prepared_queries, row_id(query_id), QUERIES)
 
 

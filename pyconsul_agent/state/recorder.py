@@ -15,10 +15,10 @@ Cleared = tuple[Table[Any], list[bytes], list[Any], int]
 
 
 class Recorder(Protocol):
-    """Called when the tables hold the new rows, before watchers are woken. It changes nothing of what it is given."""
+    """Receives each commit after the tables are updated and before watchers wake. It must not modify its arguments."""
 
     def key_committed(self, old: DirEntry | None, new: DirEntry) -> None:
-        """A commit of one key."""
+        """Record a commit that wrote a single key."""
 
     def committed(self, index: int, replaced: Sequence[Replaced], cleared: Sequence[Cleared]) -> None:
-        """Any other commit."""
+        """Record a commit that did not go through `key_committed`."""

@@ -1,4 +1,4 @@
-"""Writes of the catalog: registering and deregistering nodes, services and checks, with all that follows from it."""
+"""Catalog writes: registers and deregisters nodes, services and checks, and updates the data that depends on them."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def register(txn: Txn, request: RegisterRequest) -> None:
 
 
 def node_of(request: RegisterRequest) -> Node:
-    """The node that a registration describes."""
+    """Return the node that a registration describes."""
     return converted(request, Node, meta=request.node_meta)
 
 
@@ -61,7 +61,7 @@ def _put_matching_check(txn: Txn, node: str, check: HealthCheck) -> None:
 
 
 def find_node(txn: Txn, node: Node) -> Node | None:
-    """The stored node by ID if one is given, else by name."""
+    """Look up the stored node by ID if it has one, and otherwise by name."""
     if node.id:
         return txn.tables.nodes.first("id", fold(node.id))
     return txn.tables.nodes.get(fold(node.node))
@@ -127,7 +127,7 @@ def _touch_services_of(txn: Txn, node: str) -> None:
 
 
 def stored_form(service: NodeService) -> NodeService:
-    """An instance with valid weights, and without what only its agent knows."""
+    """Return the instance with valid weights and without agent-local fields."""
     weights = service.weights
     if weights is None or weight_problem(weights):
         weights = Weights(passing=1, warning=1)
@@ -135,7 +135,7 @@ def stored_form(service: NodeService) -> NodeService:
 
 
 def _is_registered(txn: Txn, node: str, service: NodeService) -> bool:
-    """Whether exactly this is stored already. One that leaves out its weights never is."""
+    """Return whether an identical instance is already stored. One without weights never matches."""
     existing = txn.tables.services.get(service_key(node, service.id))
     return existing is not None and equal_but_for_indexes(existing.service, service)
 
@@ -162,14 +162,17 @@ def put_service(txn: Txn, node: str, service: NodeService) -> None:
 
 
 def _is_unseen_change(old: NodeService, new: NodeService) -> bool:
-    """compat: Consul leaves these two fields out when it asks whether an instance has changed."""
+    """Return whether the instances differ only in their socket path or locality.
+
+    compat: Consul ignores these two fields when it checks whether an instance has changed.
+    """
     if (old.socket_path, old.locality) == (new.socket_path, new.locality):
         return False
     return equal_but_for_indexes(old, replace(new, socket_path=old.socket_path, locality=old.locality))
 
 
 def same_check(one: HealthCheck, other: HealthCheck) -> bool:
-    """Whether two checks agree in what a caller would notice."""
+    """Return whether two checks are equal in all fields that callers can see."""
     return all(getattr(one, name) == getattr(other, name) for name in _CHECK_FIELDS)
 
 
@@ -188,7 +191,7 @@ _CHECK_FIELDS = (
 
 
 def put_check(txn: Txn, check: HealthCheck) -> None:
-    """Insert or update a check; a critical one ends its sessions even when nothing else changed. Raises RPCError."""
+    """Insert or update a check. A critical check invalidates its sessions even if it is unchanged. Raises RPCError."""
     owner = txn.tables.nodes.get(fold(check.node))
     if owner is None:
         raise RPCError("Missing node registration")
@@ -213,7 +216,7 @@ def put_check(txn: Txn, check: HealthCheck) -> None:
 
 
 def touch_check_services(txn: Txn, check: HealthCheck, service: ServiceRow | None) -> None:
-    """Raise the indexes of the services for whose health a check counts. `service` is the instance that it names."""
+    """Raise the indexes of the services that a check applies to. `service` is the instance that it names."""
     if service is not None:
         txn.raise_index(service_index(service.service.service), kind_index(service.service.kind))
     elif not check.service_id:
@@ -221,7 +224,7 @@ def touch_check_services(txn: Txn, check: HealthCheck, service: ServiceRow | Non
 
 
 def _end_sessions(txn: Txn, key: bytes) -> None:
-    """End the sessions of a failed check, and those of the checks that fail with them."""
+    """Invalidate the sessions of a failed check, and of the checks that fail as a result."""
     failed = [key]
     while failed:
         for session in txn.tables.sessions.lookup("check", failed.pop()):
@@ -230,13 +233,13 @@ def _end_sessions(txn: Txn, key: bytes) -> None:
 
 
 def session_changed(txn: Txn, session: Session) -> None:
-    """A session was created or has ended: the checks of type `session` that name it follow."""
+    """Update the checks of type `session` that refer to a session that was created or destroyed."""
     for key in _set_session_checks(txn, session):
         _end_sessions(txn, key)
 
 
 def _set_session_checks(txn: Txn, session: Session) -> list[bytes]:
-    """Returns the keys of the checks that have become critical."""
+    """Update the checks that refer to this session. Return the keys of those that became critical."""
     failed = []
     for check in txn.tables.checks.lookup("session", fold(session.node)):
         if not sessions.sets_check(session, check):
@@ -261,7 +264,7 @@ def _set_session_checks(txn: Txn, session: Session) -> list[bytes]:
 
 
 def deregister(txn: Txn, node: str, service_id: str, check_id: str) -> None:
-    """Delete a service, else a check, else the whole node. What is not there is fine."""
+    """Delete the service if one is given, else the check, else the whole node. A missing row is ignored."""
     if service_id:
         deregister_service(txn, node, service_id)
     elif check_id:
@@ -271,7 +274,7 @@ def deregister(txn: Txn, node: str, service_id: str, check_id: str) -> None:
 
 
 def deregister_service(txn: Txn, node: str, service_id: str) -> None:
-    """Delete an instance whose node stays."""
+    """Delete an instance, keeping its node."""
     row = txn.tables.services.get(service_key(node, service_id))
     if row is not None and mixed_servers.misspelled_checks(txn.tables, row):
         mixed_servers.note(txn, mixed_servers.MISSPELLED_CHECK)
@@ -298,7 +301,7 @@ def delete_node(txn: Txn, node: str) -> None:
 
 
 def delete_service(txn: Txn, node: str, service_id: str) -> None:
-    """Delete an instance with its checks; the last of its name leaves the extinction index behind."""
+    """Delete an instance and its checks. Deleting a service's last instance raises the extinction index."""
     key = service_key(node, service_id)
     row = txn.tables.services.get(key)
     if row is None:
@@ -320,7 +323,7 @@ def delete_service(txn: Txn, node: str, service_id: str) -> None:
 
 
 def delete_check(txn: Txn, node: str, check_id: str) -> None:
-    """Delete a check and end its sessions."""
+    """Delete a check and invalidate its sessions."""
     key = check_key(node, check_id)
     row = txn.tables.checks.get(key)
     if row is None:

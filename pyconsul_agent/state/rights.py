@@ -20,12 +20,12 @@ NO_BASIS = RightsBasis()
 
 
 def no_basis(secret: str) -> RightsBasis:
-    """While ACLs are off."""
+    """Return an empty basis, for use while ACLs are disabled."""
     return NO_BASIS
 
 
 def basis_of(store: Store, secret_id: str) -> RightsBasis:
-    """What the rights of a secret follow from."""
+    """Return the token, roles and policies that determine a secret's permissions."""
     tables, watch = store.tables, WatchSet()
     token = tables.acl_tokens.get(raw(secret_id))
     if token is None:

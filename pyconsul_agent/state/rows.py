@@ -12,7 +12,7 @@ RowT = TypeVar("RowT")
 
 
 def put_indexed(txn: Txn, table: Table[RowT], key: bytes, row: RowT, **changes: Any) -> RowT:
-    """Store `row` with `changes`, modified now and created when the row that it replaces was. Returns it as stored."""
+    """Store and return `row` with `changes` and the current modify index. A replaced row's create index is kept."""
     existing: Any = table.get(key)
     created = txn.index if existing is None else existing.create_index
     stored: RowT = replace(cast(Any, row), create_index=created, modify_index=txn.index, **changes)

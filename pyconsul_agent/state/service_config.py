@@ -31,7 +31,7 @@ from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
 
 def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> ServiceConfigResponse:
-    """The merged configuration of a service. Raises RPCError when a global protocol is no text."""
+    """Return the merged configuration of a service. Raises RPCError if the global protocol is not a string."""
     reader = _Reader(store, watch)
     proxy, service = reader.proxy(), reader.service(request.name)
     reply = ServiceConfigResponse(index=store.index(CONFIG_ENTRIES))
@@ -74,7 +74,7 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
 
 
 def _asked(request: ServiceConfigRequest) -> list[Peered]:
-    """The upstreams, from whichever field the agent's version has."""
+    """Return the requested upstreams, from whichever field the agent's version uses."""
     local = [each.id for each in request.upstream_ids or ()] or request.upstreams or ()
     named = request.upstream_service_names or ()
     return [("", name) for name in local] or [(each.peer, each.service_name.name) for each in named]
@@ -83,7 +83,7 @@ def _asked(request: ServiceConfigRequest) -> list[Peered]:
 def _named(
     configs: dict[Peered, dict[str, Any]], request: ServiceConfigRequest, reply: ServiceConfigResponse
 ) -> tuple[NamedUpstreamConfig, ...] | None:
-    """The form of 1.16."""
+    """Return the upstream configurations in the format of Consul 1.16."""
     rows = (
         NamedUpstreamConfig(upstream=PeeredServiceName(service_name=ServiceName(name=name), peer=peer), config=each)
         for (peer, name), each in with_gateway_modes(configs, request.mesh_gateway, reply).items()
@@ -92,7 +92,7 @@ def _named(
 
 
 class _Reader:
-    """Reads entries and notes that it did."""
+    """Reads config entries and adds them to a watch set."""
 
     def __init__(self, store: Store, watch: WatchSet) -> None:
         self._store = store
@@ -103,12 +103,12 @@ class _Reader:
         return self._store.tables.config_entries.get(entry_key(kind, name))
 
     def proxy(self) -> ProxyConfigEntry | None:
-        """The proxies' defaults."""
+        """Return the proxy-defaults entry, or None."""
         found = self._get(PROXY_DEFAULTS, PROXY_GLOBAL)
         return found if isinstance(found, ProxyConfigEntry) else None
 
     def service(self, name: str) -> ServiceConfigEntry | None:
-        """A service's defaults."""
+        """Return a service's service-defaults entry, or None."""
         found = self._get(SERVICE_DEFAULTS, name)
         return found if isinstance(found, ServiceConfigEntry) else None
 
@@ -161,7 +161,7 @@ def _upstreams(
     protocol: str,
     gateway: MeshGatewayConfig,
 ) -> dict[Peered, dict[str, Any]]:
-    """Configuration by upstream; that for all others under the wildcard."""
+    """Return the configuration of each upstream. The wildcard key holds the default for all others."""
     upstreams = service.upstream_config if service is not None else None
     defaults = upstreams.defaults if upstreams is not None else None
     named = (upstreams.overrides if upstreams else None) or ()
@@ -180,7 +180,7 @@ def _upstreams(
 
 
 def _settings(config: UpstreamConfig | None) -> dict[str, Any]:
-    """What is set in an upstream's configuration, under the names that proxies know."""
+    """Return the fields that are set in an upstream's configuration, under the names that proxies use."""
     if config is None:
         return {}
     found = {

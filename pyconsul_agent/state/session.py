@@ -1,6 +1,6 @@
 """Reads, creates and invalidates sessions.
 
-Locks live as long as their session, and it lives as long as its node and checks are well.
+A lock is held as long as its session exists, and a session is invalidated when its node or one of its checks fails.
 """
 
 from __future__ import annotations
@@ -20,31 +20,31 @@ DELETE = "delete"
 
 
 def get(store: Store, watch: WatchSet, session_id: str) -> tuple[int, Session | None]:
-    """A session by ID; raises RPCError when that is not a UUID."""
+    """Look up a session by ID. Raises RPCError if the ID is not a UUID."""
     row = kv.find_session(store, session_id)
     watch.row(SESSIONS, row_id(session_id))
     return store.index(SESSIONS), row
 
 
 def list_all(store: Store, watch: WatchSet) -> tuple[int, list[Session]]:
-    """Every session."""
+    """List all sessions."""
     watch.table(SESSIONS)
     return store.index(SESSIONS), store.tables.sessions.scan()
 
 
 def of_node(store: Store, watch: WatchSet, node: str) -> tuple[int, list[Session]]:
-    """Sessions of a node."""
+    """List the sessions of a node."""
     watch.table(SESSIONS)
     return store.index(SESSIONS), store.tables.sessions.lookup("node", fold(node))
 
 
 def sets_check(session: Session, check: HealthCheck) -> bool:
-    """Whether a check of the session's node passes just while a session of this name exists."""
+    """Return whether the check is of type `session` and refers to this session's name."""
     return check.type == "session" and check.definition.session_name == session.name != ""
 
 
 def create(txn: Txn, session: Session) -> Session:
-    """Store a session whose ID the endpoint made; raises RPCError when node or checks do not allow it."""
+    """Store a session with an ID from the endpoint. Raises RPCError if its node or a check is missing or failing."""
     if not session.id:
         raise RPCError("Missing session ID")
     if session.behavior not in ("", RELEASE, DELETE):
@@ -69,7 +69,7 @@ def create(txn: Txn, session: Session) -> Session:
 
 
 def destroy(txn: Txn, session_id: str) -> Session | None:
-    """End a session by ID and return it; unknown ones are fine. Raises RPCError when the ID is not a UUID."""
+    """Invalidate and return the session with this ID, if it exists. Raises RPCError if the ID is not a UUID."""
     session = kv.find_session(txn.store, session_id)
     if session is not None:
         invalidate(txn, session)
@@ -77,7 +77,7 @@ def destroy(txn: Txn, session_id: str) -> Session | None:
 
 
 def invalidate(txn: Txn, session: Session) -> None:
-    """End a session: release or delete what it holds, delay new locks, drop its prepared queries."""
+    """Delete a session: release or delete its keys, start their lock delays, and delete its prepared queries."""
     key = row_id(session.id)
     remove_row(txn, session)
     for held in txn.tables.kvs.lookup("session", key):

@@ -1,9 +1,8 @@
-"""The state store, a server's replicated data: typed tables, an index number for each, and transactions.
+"""The state store, a server's replicated data: typed tables, an index for each, and transactions.
 
-Pure and synchronous. A transaction changes the tables in place and remembers how to undo; because nothing here awaits,
-no reader can see one half done. The rules of what a command does are in the modules beside this one;
-docs/internals/raft.md#state-store-rules tells them. Nothing here knows a clock: times come in as `now` (monotonic
-seconds).
+The store is synchronous and does no I/O. A transaction changes the tables in place and keeps an undo log. Since nothing
+here awaits, readers never see a partial transaction. The other modules of this package define what each command does;
+see docs/internals/raft.md#state-store-rules. Nothing here reads a clock: callers pass `now` in monotonic seconds.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from pyconsul_agent.structs.slices import LARGE
 from pyconsul_agent.structs.system import SystemMetadataEntry
 from pyconsul_agent.structs.virtual_ip import FreeVirtualIP, ServiceVirtualIP
 
-if TYPE_CHECKING:  # their modules are read by the first command that needs them
+if TYPE_CHECKING:  # these modules are imported on first use
     from pyconsul_agent.structs.acl import ACLAuthMethod, ACLBindingRule, ACLPolicy, ACLRole, ACLToken
     from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderState, CARoot
 
@@ -46,7 +45,7 @@ PEERING_INDEX = "peering"
 LOCK_DELAY_MAX_S = 60.0
 UUIDS_CACHED = 1024
 SINGLETON = b""
-"""Key of the row of a table that has one."""
+"""The key of the row in a single-row table."""
 
 KV, CATALOG = "kv", "catalog"
 """Parts of the state whose changes are counted apart, see `Store.version`."""
@@ -65,7 +64,7 @@ class ServiceRow(Record):
 
 
 class Tombstone(Record):
-    """What is left of a deleted key (or of all keys with a prefix)."""
+    """The record of a deleted key or key prefix."""
 
     key: bytes
     index: int
@@ -78,15 +77,15 @@ class OpaqueRecord(Record):
     kind: int
     body: bytes
     what: str
-    """What operators are told is kept without effect. It is empty for the rows of peerings, which are served."""
+    """The name under which operators see this row reported as unused. Empty for peerings, which are served."""
     aliases: tuple[bytes, ...] = ()
-    """What commands may find it by, beside its key."""
+    """Additional keys by which commands can find the row."""
 
 
 @lru_cache(maxsize=UUIDS_CACHED)  # one write with a lock needs its session's key up to three times
 def uuid_key(text: str) -> bytes:
-    """A UUID as a key. Raises ValueError with the original's words ("UUID must be 36 characters", ...)."""
-    if _UUID.fullmatch(text):  # the rest takes four times as long
+    """Convert a UUID to a key. Raises ValueError with Consul's messages, such as "UUID must be 36 characters"."""
+    if _UUID.fullmatch(text):  # fast path: the code below takes four times as long
         return bytes.fromhex(text.replace("-", ""))
     if len(text.encode("utf-8", "surrogateescape")) != 36:
         raise ValueError("UUID must be 36 characters")
@@ -103,7 +102,7 @@ def uuid_key(text: str) -> bytes:
 
 
 def row_id(text: str) -> bytes:
-    """A UUID as a key for rows that are known to be well formed; other text is its own key."""
+    """Convert a UUID to a key without raising. Any other text is used as the key directly."""
     try:
         return uuid_key(text)
     except ValueError:
@@ -111,12 +110,12 @@ def row_id(text: str) -> bytes:
 
 
 def session_check_keys(session: Session) -> list[bytes]:
-    """Keys, in the checks table, of the checks that a session depends on."""
+    """Return the table keys of the checks that a session depends on."""
     return [check_key(session.node, check) for check in dict.fromkeys(session_checks(session))]
 
 
 def session_checks(session: Session) -> list[str]:
-    """The check IDs of a session: the old undivided list, node checks, service checks."""
+    """Return a session's check IDs: the legacy list, then node checks, then service checks."""
     ids = list(session.checks or ())
     ids += list(session.node_checks or ())
     ids += [check.id for check in session.service_checks or ()]
@@ -124,49 +123,49 @@ def session_checks(session: Session) -> list[str]:
 
 
 def service_key(node: str, service_id: str) -> bytes:
-    """Key in the services table."""
+    """Return a key in the services table."""
     return join(fold(node), fold(service_id))
 
 
 def check_key(node: str, check_id: str) -> bytes:
-    """Key in the checks table."""
+    """Return a key in the checks table."""
     return join(fold(node), fold(check_id))
 
 
 def node_prefix(node: str) -> bytes:
-    """Prefix of all keys of a node's services, checks and coordinates."""
+    """Return the key prefix of a node's services, checks and coordinates."""
     return fold(node) + b"\0"
 
 
 def peer_key(peer: str, *names: str) -> bytes:
-    """Key, or key of a secondary index, in a table of imported rows."""
+    """Return a primary or secondary key in a table of imported rows."""
     return join(fold(peer), *map(fold, names))
 
 
 def peer_index(peer: str, name: str) -> str:
-    """Name of a peer's own entry in the index table."""
+    """Return the name of a peer's entry in the index table."""
     return f"peer.{peer.lower()}:{name}"
 
 
 def service_index(name: str) -> str:
-    """Name of a service's entry in the index table."""
+    """Return the name of a service's entry in the index table."""
     return f"service.{name}"
 
 
 def kind_index(kind: str) -> str:
-    """Name of the index entry of a kind of services."""
+    """Return the name of a service kind's entry in the index table."""
     return f"service_kind.{kind or 'typical'}"
 
 
 def connect_names(row: ServiceRow) -> tuple[bytes, ...]:
-    """The service that can be reached over Connect through this instance."""
+    """Return the folded name of the service that this instance serves in the mesh, if any."""
     if row.service.kind == "connect-proxy":
         return (fold(row.service.proxy.destination_service_name),)
     return (fold(row.service.service),) if row.service.connect.native else ()
 
 
 class MeshLink(Record):
-    """That a service (or an ingress gateway) reaches another. `instances` are the proxies that say so."""
+    """A link from a service or ingress gateway to its upstream. `instances` are the proxies that declare it."""
 
     upstream: str
     downstream: str
@@ -176,36 +175,36 @@ class MeshLink(Record):
 
 
 def raw(text: str) -> bytes:
-    """Text as a key that compares bytewise."""
+    """Encode text as a case-sensitive key."""
     return text.encode("utf-8", "surrogateescape")
 
 
 def linked_services(entry: ConfigEntry) -> list[bytes]:
-    """Services that a config entry refers to."""
+    """Return the folded names of the services that a config entry refers to."""
     return [fold(name) for name in sorted(related_services(entry))]
 
 
 def unserved_parts(entry: ConfigEntry) -> list[bytes]:
-    """The lines that a config entry contributes to `Divergence`."""
+    """Return the lines that a config entry contributes to `Divergence`."""
     from pyconsul_agent.structs.config_effect import unserved
 
     return [raw(line) for line in unserved(entry)]
 
 
 def legacy_intention_ids(entry: ConfigEntry) -> list[bytes]:
-    """IDs by which the old API finds the intentions of a config entry."""
+    """Return the legacy IDs of the intentions in a config entry."""
     if not isinstance(entry, ServiceIntentionsConfigEntry):
         return []
     return sorted({row_id(source.legacy_id) for source in entry.sources or () if source.legacy_id})
 
 
 def intention_names(row: Intention) -> bytes:
-    """The four names that only one intention may have."""
+    """Return an intention's unique key: the namespace and name of its source and destination."""
     return join(fold(row.source_ns), fold(row.source_name), fold(row.destination_ns), fold(row.destination_name))
 
 
 def is_template(query: PreparedQuery) -> bool:
-    """Whether a prepared query is a template."""
+    """Return whether a prepared query is a template."""
     return query.template.type != ""
 
 
@@ -331,31 +330,31 @@ class Tables:
         """Snapshot records that are stored undecoded."""
 
     def all(self) -> list[Table[Any]]:
-        """Every table, the index table first."""
+        """Return all tables, starting with the index table."""
         return [value for value in vars(self).values() if isinstance(value, Table)]
 
 
 class LockDelays:
-    """Until when keys whose holder was invalidated may not be locked. Local to this server, never replicated."""
+    """The lock delays of keys whose session was invalidated. Local to this server, never replicated."""
 
     def __init__(self) -> None:
         self._until: dict[bytes, float] = {}
-        """Key -> monotonic end of its delay. Ended entries may linger, and mean the same as none."""
+        """Key -> monotonic time at which its delay expires. Expired entries may remain, and have no effect."""
         self._sweep_at = _SWEEP_AT
-        """The size at which ended entries are dropped: twice what the last sweep left, at least `_SWEEP_AT`."""
+        """The size at which expired entries are swept: twice what the last sweep left, and at least `_SWEEP_AT`."""
 
     def __len__(self) -> int:
         return len(self._until)
 
     def note(self, key: bytes, until: float, now: float) -> None:
-        """Refuse locks of `key` until then. Entries that ended are dropped on the way, so the table stays small."""
+        """Refuse locks on `key` until `until`. Expired entries are swept occasionally to keep the table small."""
         if len(self._until) >= self._sweep_at:
             self._until = {held: end for held, end in self._until.items() if end > now}
             self._sweep_at = max(_SWEEP_AT, 2 * len(self._until))
         self._until[key] = until
 
     def remaining_s(self, key: bytes, now: float) -> float:
-        """Seconds for which `key` may not yet be locked; 0 when it may."""
+        """Return the seconds until `key` may be locked, or 0."""
         until = self._until.get(key, 0.0)
         if until <= now:
             self._until.pop(key, None)
@@ -363,13 +362,13 @@ class LockDelays:
         return until - now
 
     def clear(self) -> None:
-        """Forget all (the state was replaced)."""
+        """Remove all delays, after the state was replaced."""
         self._until.clear()
 
 
 _SWEEP_AT = 1024
 _BULK_PART = 64
-"""A deletion in bulk rebuilds its table, which pays from this part of the rows on."""
+"""A bulk deletion rebuilds its table, which is worthwhile above 1/_BULK_PART of the rows."""
 
 
 class Image(Record):
@@ -378,7 +377,7 @@ class Image(Record):
     rows: dict[str, dict[bytes, Any]] = field(default_factory=dict)
     """Table name -> key -> row. The dicts are copies; the rows are shared with the store, and immutable."""
     order: dict[str, list[bytes]] = field(default_factory=dict)
-    """Keys of each table, sorted. To sort a large one anew would stop every other thread for tens of milliseconds."""
+    """The sorted keys of each table. Sorting a large table again would block other threads for tens of milliseconds."""
     expiries: dict[bytes, Expiry] = field(default_factory=dict)
 
     @property
@@ -388,7 +387,7 @@ class Image(Record):
 
 
 class Store:
-    """The current state and those who watch it. `tables` is replaced as a whole by a restore."""
+    """The current state and its watchers. A restore replaces `tables` as a whole."""
 
     hidden_services: frozenset[str] = frozenset()
     """In a caller's view of the store: services of which instances were left out. Their indexes still count."""
@@ -403,25 +402,25 @@ class Store:
         self.changed_nodes = ChangedNodes()
         self.lock_delays = LockDelays()
         self.recorder: Recorder | None = None
-        """Hears of every commit that wrote a row, before the watchers do; not of a restore."""
+        """Notified of every commit that wrote a row, before the watchers. It is not notified of restores."""
         self.generation = 0
         """Counts restores. A table or a position in `changed_nodes` taken under another generation is out of date."""
         self.on_replaced: Callable[[], None] | None = None
-        """Hears of a restore that takes the place of some state, as that of a server's start does not."""
+        """Called when a restore replaces existing state, which excludes the restore at startup."""
         self.on_peerings_changed: Callable[[], None] = lambda: None
-        """Hears of each command about peerings while it is applied, and of each restore."""
+        """Called while each peering command is applied, and on each restore."""
         self.splits: dict[str, int] = {}
-        """A way in which Consul's servers apply a command otherwise (`state.mixed_servers`) -> the first index at
-        which that happened since the last restore."""
+        """Each difference from Consul's servers (`state.mixed_servers`) -> its first index since the last restore."""
         self._versions = {KV: 0, CATALOG: 0}
         """See `version`. Both only grow, and a restore raises both."""
         self._open = False
         """True from `begin` until that transaction commits or aborts. The tables hold uncommitted rows only then."""
 
     def version(self, part: str) -> int:
-        """A number that grows with every change that a read of `part` could see.
+        """Return a counter that increases with every change that a read of `part` could see.
 
-        KV is keys, values and tombstones; CATALOG is everything but those. What belongs to neither counts for both.
+        KV covers keys, values and tombstones, and CATALOG covers the rest. Changes that belong to neither count for
+        both.
         """
         return self._versions[part]
 
@@ -439,13 +438,13 @@ class Store:
         self._versions[CATALOG] += catalog
 
     def begin(self, index: int, now: float = 0.0) -> Txn:
-        """A write transaction at raft index `index`; `now` only dates lock delays and expiries. One at a time."""
+        """Start the only open write transaction, at Raft index `index`. `now` is used for lock delays and expiries."""
         assert not self._open, "a transaction is open"
         self._open = True
         return Txn(self, index, now)
 
     def commit_key(self, row: DirEntry) -> None:
-        """What a transaction does that puts this row and sets its table's index. It cannot fail, so it has no undo."""
+        """Store a KV row and commit it, without a transaction. This cannot fail, so it needs no undo log."""
         assert not self._open, "a transaction is open"
         old = self.tables.kvs.put(row.key, row)
         if self.recorder is not None:
@@ -455,26 +454,26 @@ class Store:
         self.watchers.notify(Changes(row.modify_index, {("kvs", row.key), (INDEX_TABLE, b"kvs")}))
 
     def index(self, *names: str) -> int:
-        """The highest number of the named entries of the index table, 0 if none exists."""
+        """Return the highest of these entries in the index table, or 0 if none exists."""
         return max(
             (self.tables.index.rows.get(name.encode("utf-8", "surrogateescape"), 0) for name in names), default=0
         )
 
     def snapshot(self) -> Image:
-        """All rows as they are now (a shallow copy per table)."""
+        """Return a shallow copy of all tables."""
         tables = self.tables.all()
         rows = {table.name: dict(table.rows) for table in tables}
         return Image(rows, {table.name: table.keys() for table in tables}, dict(self.expiries.rows))
 
     def frozen(self) -> Store:
-        """The state as it is now, for a read in slices: later commits do not show in it."""
+        """Return a view of the current state that later commits do not affect, for reads that yield."""
         view = copy(self)
         view.tables = copy(self.tables)
         vars(view.tables).update({name: table.frozen() for name, table in vars(self.tables).items()})
         return view
 
     def restore(self, fresh: Store) -> None:
-        """Become what `fresh` holds and wake every watcher."""
+        """Replace the state with that of `fresh`, and wake all watchers."""
         assert not self._open
         if self.on_replaced is not None and self.tables.index.rows:
             self.on_replaced()
@@ -518,11 +517,11 @@ class Txn:
         self.now = now
         """This server's monotonic time. It differs between servers, so it must never reach a row."""
         self.op = self.of = ""
-        """What the command says that it does, and to which kind of things: for metrics only."""
+        """The command's operation and object kind. Used only for metrics."""
         self.met_unknown = False
         """Whether the command held something that only a later version understands."""
         self.splits: tuple[str, ...] = ()
-        """How Consul's servers differ if this commits."""
+        """The ways in which Consul's servers will differ from ours if this commits."""
         self._undo: list[Replaced] = []
         """Every single write in order, with the row that it replaced. Undone backwards, together with `_cleared`, it
         gives the tables as they were at `begin`."""
@@ -530,7 +529,7 @@ class Txn:
         """(table, key) of every write; of a deletion in bulk only its first key. Empty exactly if nothing was written.
         """
         self._cleared: list[Cleared] = []
-        """Deletions in bulk, each with the length that `_undo` had then."""
+        """Bulk deletions, each with the length of `_undo` at that point."""
         self._delays: list[tuple[bytes, float]] = []
         """(key, seconds) of lock delays, at most `LOCK_DELAY_MAX_S` each. They begin only with the commit."""
         self._expiries: dict[bytes, Expiry | None] = {}
@@ -569,16 +568,16 @@ class Txn:
                 self.delete(table, key)
 
     def replaced(self) -> list[Replaced]:
-        """The writes so far, but for deletions in bulk."""
+        """Return the writes so far, excluding bulk deletions."""
         return self._undo.copy()
 
     def set_index(self, name: str, value: int | None = None) -> None:
-        """Set an entry of the index table, to this transaction's index unless told otherwise."""
+        """Set an entry of the index table, by default to this transaction's index."""
         key = name.encode("utf-8", "surrogateescape")
         self.put(self.tables.index, key, self.index if value is None else value)
 
     def raise_index(self, *names: str) -> None:
-        """Entries of the index table become this transaction's index unless they are higher."""
+        """Raise entries of the index table to this transaction's index, unless they are already higher."""
         for name in names:
             if self.tables.index.rows.get(raw(name), 0) < self.index:
                 self.set_index(name)
@@ -602,7 +601,7 @@ class Txn:
             self._expiries[key] = None
 
     def commit(self) -> Changes:
-        """Make it final and wake the watchers."""
+        """Commit the transaction and wake the watchers."""
         if self._expiries:
             self.store.expiries.update(self._expiries, self.now)
         for key, delay_s in self._delays:
@@ -621,7 +620,7 @@ class Txn:
         return changes
 
     def _touch_indexes(self) -> None:
-        """Where the changed rows were in the watched secondary indexes, and where they are now."""
+        """Mark the old and new secondary index keys of the changed rows as touched."""
         for table, key, old in self._undo:
             for index in WATCHED_INDEXES.get(table.name, ()):
                 for row in (old, table.get(key)):
@@ -629,12 +628,12 @@ class Txn:
                         self._touched.update((f"{table.name}.{index}", at) for at in table.keys_of(index, row))
 
     def abort(self) -> None:
-        """Undo everything; nobody is woken."""
+        """Roll back and close the transaction without waking any watcher."""
         self.undo()
         self.store._closed()
 
     def undo(self) -> None:
-        """Take back what was written so far, and go on."""
+        """Roll back all writes so far, keeping the transaction open."""
         for table, keys, rows, at in reversed(self._cleared):
             self._undo_to(at)
             table.put_all(keys, rows)

@@ -1,4 +1,4 @@
-"""Single rows and small tables of the cluster itself: autopilot's configuration, metadata, federation states."""
+"""Cluster-wide settings: the autopilot configuration, system metadata and federation states."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ FEDERATION_STATES = "federation-states"
 
 VIRTUAL_IPS = "virtual-ips"
 GATEWAY_VIRTUAL_IPS = "virtual-ips-term-gateway"
-"""Keys of system metadata that switch rules of the state on, at the same index on every server."""
+"""System metadata keys that enable features of the state store, at the same index on every server."""
 SERVER_TOKEN = "server-management-token"  # noqa: S105  (a key)
-"""The secret with which servers of Consul 1.14 and later ask for their own certificates. It may do everything."""
+"""The token with which servers of Consul 1.14 and later request their certificates. It has all permissions."""
 NODE_INDEXES = "pyconsul-node-indexes"
-"""Such a switch of our own, and the operation that sets it. It is in the index table, which Consul 1.8 can restore."""
+"""A pyconsul feature switch, and the operation that sets it. It is in the index table, which Consul 1.8 can restore."""
 
 
 def enabled_at(tables: Tables, feature: str) -> int:
-    """The index at which a feature was switched on; 0 while it is off."""
+    """Return the index at which a feature was enabled, or 0 if it is disabled."""
     if feature == NODE_INDEXES:
         return tables.index.get(fold(feature)) or 0
     row = tables.system_metadata.get(fold(feature))
@@ -31,7 +31,7 @@ def enabled_at(tables: Tables, feature: str) -> int:
 
 
 def autopilot_config(store: Store, watch: WatchSet) -> tuple[int, AutopilotConfig | None]:
-    """Autopilot's configuration; its index is the row's own."""
+    """Return the autopilot configuration and its ModifyIndex."""
     watch.row("autopilot-config", SINGLETON)
     row = store.tables.autopilot.get(SINGLETON)
     return (row.modify_index if row else 0), row
@@ -47,24 +47,24 @@ def set_autopilot_config(txn: Txn, config: AutopilotConfig, *, compare: bool = F
 
 
 def set_metadata(txn: Txn, entry: SystemMetadataEntry) -> None:
-    """Store one pair."""
+    """Store a system metadata entry."""
     put_indexed(txn, txn.tables.system_metadata, fold(entry.key), entry)
     txn.set_index(SYSTEM_METADATA)
 
 
 def delete_metadata(txn: Txn, name: str) -> None:
-    """Delete one pair; unknown ones are fine."""
+    """Delete a system metadata entry, if it exists."""
     delete_known(txn, txn.tables.system_metadata, fold(name), SYSTEM_METADATA)
 
 
 def federation_state(store: Store, watch: WatchSet, datacenter: str) -> tuple[int, FederationState | None]:
-    """A datacenter's state."""
+    """Look up a datacenter's federation state."""
     watch.row(FEDERATION_STATES, fold(datacenter))
     return store.index(FEDERATION_STATES), store.tables.federation_states.get(fold(datacenter))
 
 
 def federation_states(store: Store, watch: WatchSet) -> tuple[int, list[FederationState]]:
-    """The states of all datacenters by name."""
+    """List the federation states of all datacenters, sorted by name."""
     watch.table(FEDERATION_STATES)
     return store.index(FEDERATION_STATES), store.tables.federation_states.scan()
 
@@ -77,5 +77,5 @@ def set_federation_state(txn: Txn, state: FederationState) -> None:
 
 
 def delete_federation_state(txn: Txn, datacenter: str) -> None:
-    """Delete a datacenter's state; unknown ones are fine."""
+    """Delete a datacenter's federation state, if it exists."""
     delete_known(txn, txn.tables.federation_states, fold(datacenter), FEDERATION_STATES)

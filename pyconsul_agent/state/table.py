@@ -20,22 +20,25 @@ Index: TypeAlias = "dict[bytes, tuple[bytes, ...] | SortedList]"
 
 SEPARATOR = b"\0"
 FEW_MAX = 16
-"""So many keys under one key of a secondary index are a tuple: most have one, and a SortedList takes 600 bytes."""
+"""Up to this many rows under one secondary key are stored as a tuple.
+
+Most have one, and a SortedList takes 600 bytes.
+"""
 SCAN_SLICE = 8192
 
 
 def fold(text: str) -> bytes:
-    """A name that compares case-insensitively, as a key."""
+    """Encode a name as a case-insensitive key."""
     return text.lower().encode("utf-8", "surrogateescape")
 
 
 def join(*parts: bytes) -> bytes:
-    """A composite key."""
+    """Join parts into a composite key."""
     return SEPARATOR.join(parts)
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
-    """The smallest key above every key with `prefix`; None if there is none."""
+    """Return the smallest key above all keys with `prefix`, or None if there is none."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
@@ -61,7 +64,10 @@ class Table(Generic[RowT]):
         table, so every write first gives it copies (`_detach`)."""
 
     def frozen(self) -> Table[RowT]:
-        """The table as it is now, for reading. It is copied only if a write comes while somebody holds the result."""
+        """Return a read-only view of the current rows.
+
+        They are copied only if a write occurs while the view is in use.
+        """
         found = None if self._frozen is None else self._frozen()
         if found is None:
             found = copy(self)
@@ -69,7 +75,7 @@ class Table(Generic[RowT]):
         return found
 
     def _detach(self) -> None:
-        """Before a write."""
+        """Give the frozen view, if any, its own copy of the data. Must be called before each write."""
         reader, self._frozen = None if self._frozen is None else self._frozen(), None
         if reader is not None:
             reader.rows, reader._order = self.rows.copy(), self._order.copy()
@@ -82,78 +88,78 @@ class Table(Generic[RowT]):
         return len(self.rows)
 
     def get(self, key: bytes) -> RowT | None:
-        """The row under `key`."""
+        """Return the row with this key, or None."""
         return self.rows.get(key)
 
     def keys(self, prefix: bytes = b"") -> list[bytes]:
-        """Keys with `prefix`, in order."""
+        """Return the keys with `prefix`, in order."""
         if not prefix:
             return list(self._order)
         return list(self._order.irange(prefix, prefix_end(prefix), inclusive=(True, False)))
 
     def count(self, prefix: bytes) -> int:
-        """How many keys have `prefix`, without a look at each."""
+        """Count the keys with `prefix`, without iterating over them."""
         end = prefix_end(prefix)
         return int((len(self) if end is None else self._order.bisect_left(end)) - self._order.bisect_left(prefix))
 
     def keys_from(self, start: bytes, prefix: bytes) -> Iterator[bytes]:
-        """Keys with `prefix` from `start` on, in order. Good until the next write."""
+        """Iterate over the keys with `prefix`, starting at `start`. A write invalidates the iterator."""
         keys: Iterator[bytes] = self._order.irange(max(start, prefix), prefix_end(prefix), inclusive=(True, False))
         return keys
 
     def has_prefix(self, prefix: bytes) -> bool:
-        """Whether any key has `prefix`."""
+        """Return whether any key has `prefix`."""
         return next(self._order.irange(prefix, prefix_end(prefix), inclusive=(True, False)), None) is not None
 
     def scan(self, prefix: bytes = b"") -> list[RowT]:
-        """Rows whose keys have `prefix`, in key order."""
+        """Return the rows whose keys have `prefix`, in key order."""
         return list(self._rows_of(self.keys(prefix)))
 
     def lookup(self, index: str, key: bytes) -> list[RowT]:
-        """Rows found under `key` in the secondary `index`, in primary key order."""
+        """Return the rows under `key` in the secondary `index`, in primary key order."""
         return [self.rows[primary] for primary in self._indexes[index].get(key, ())]
 
     def count_under(self, index: str, key: bytes) -> int:
-        """How many rows `lookup` would return."""
+        """Count the rows that `lookup` would return."""
         return len(self._indexes[index].get(key, ()))
 
     def each(self, index: str, key: bytes) -> Iterable[RowT]:
-        """As `lookup`, one row at a time. The table must not change meanwhile."""
+        """Iterate over the rows that `lookup` would return. The table must not change during the iteration."""
         return self._rows_of(self._indexes[index].get(key, ()))
 
     def scan_in_steps(self, prefix: bytes = b"") -> Steps[list[RowT]]:
-        """As `scan`."""
+        """Run `scan` in slices."""
         return in_slices(self.keys(prefix), self._rows_of, SCAN_SLICE)
 
     def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[RowT]]:
-        """As `lookup`."""
+        """Run `lookup` in slices."""
         return in_slices(tuple(self._indexes[index].get(key, ())), self._rows_of, SCAN_SLICE)
 
     def _rows_of(self, keys: Iterable[bytes]) -> Iterable[RowT]:
         return map(self.rows.__getitem__, keys)
 
     def lookup_under(self, index: str, key: bytes, prefix: bytes) -> list[RowT]:
-        """Those of `lookup` whose primary keys have `prefix`."""
+        """Return the rows of `lookup` whose primary keys have `prefix`."""
         found = self._indexes[index].get(key, ())
         if isinstance(found, tuple):
             return [self.rows[primary] for primary in found if primary.startswith(prefix)]
         return [self.rows[primary] for primary in found.irange(prefix, prefix_end(prefix), inclusive=(True, False))]
 
     def first(self, index: str, key: bytes) -> RowT | None:
-        """The first of `lookup`."""
+        """Return the first row that `lookup` would return, or None."""
         found = self._indexes[index].get(key)
         return self.rows[found[0]] if found else None
 
     def index_keys(self, index: str) -> Iterator[bytes]:
-        """Every key of a secondary index, sorted."""
+        """Iterate over the keys of a secondary index, in order."""
         return iter(sorted(self._indexes[index]))
 
     def keys_of(self, index: str, row: RowT) -> Iterable[bytes]:
-        """Under which keys of a secondary index a row belongs."""
+        """Return a row's keys in a secondary index."""
         return self._functions[index](row)
 
     def put(self, key: bytes, row: RowT) -> RowT | None:
-        """Insert or replace; returns the row that was there."""
+        """Insert or replace a row, and return the previous one."""
         if self._frozen is not None:
             self._detach()
         old = self.rows.get(key)
@@ -170,7 +176,7 @@ class Table(Generic[RowT]):
         return old
 
     def put_all(self, keys: list[bytes], rows: list[RowT]) -> None:
-        """Take back what `remove_prefix` has given, as fast."""
+        """Reinsert in bulk the keys and rows that `remove_prefix` returned."""
         self._detach()
         self.rows.update(zip(keys, rows, strict=True))
         self._order.update(keys)
@@ -180,7 +186,7 @@ class Table(Generic[RowT]):
                     _index(self._indexes[index], key, under)
 
     def remove(self, key: bytes) -> RowT | None:
-        """Delete; returns the row that was there."""
+        """Delete a row and return it, or None if it did not exist."""
         if self._frozen is not None:
             self._detach()
         old = self.rows.pop(key, None)
@@ -191,7 +197,7 @@ class Table(Generic[RowT]):
         return old
 
     def remove_prefix(self, prefix: bytes) -> tuple[list[bytes], list[RowT]]:
-        """Delete all rows with `prefix`, ten times as fast as one by one; returns their keys in order, and them."""
+        """Delete all rows with `prefix`, ten times as fast as one by one. Return their keys and rows, in order."""
         self._detach()
         keys = self.keys(prefix)
         rows = list(map(self.rows.pop, keys))
@@ -203,7 +209,7 @@ class Table(Generic[RowT]):
                     entries[at] = tuple(left) if len(left) <= FEW_MAX else SortedList(left)
                 else:
                     del entries[at]
-        self.rows = dict(self.rows)  # a dict does not shrink by itself
+        self.rows = dict(self.rows)  # a dict does not shrink automatically
         return keys, rows
 
 

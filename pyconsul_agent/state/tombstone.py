@@ -1,4 +1,4 @@
-"""Reaping of tombstones: they only keep list indexes from going backwards, and not for ever."""
+"""Deletes old tombstones, which are only needed for a while to keep list indexes from decreasing."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pyconsul_agent.state.store import Txn
 
 
 def reap(txn: Txn, index: int) -> int:
-    """Delete tombstones with an index up to `index`; returns how many. Moves no index."""
+    """Delete the tombstones up to `index` and return their number. No index changes."""
     table = txn.tables.tombstones
     old = [stone.key for stone in table.rows.values() if stone.index <= index]
     for key in sorted(old):

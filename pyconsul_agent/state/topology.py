@@ -29,18 +29,18 @@ from pyconsul_agent.structs.topology import ServiceTopology
 
 TABLES = (NODES, SERVICES, CHECKS, MESH_TOPOLOGY, GATEWAY_SERVICES, config_entry.CONFIG_ENTRIES, intention.INTENTIONS)
 UPSTREAM_TABLES = (SERVICES, config_entry.CONFIG_ENTRIES, intention.INTENTIONS)
-"""Those behind the upstreams of a transparent proxy, which no change of a check should wake."""
+"""The tables that determine a transparent proxy's upstreams. Check changes must not wake that query."""
 REGISTRATION = "proxy-registration"
 ROUTING = (SERVICE_ROUTER, SERVICE_SPLITTER, SERVICE_RESOLVER)
 
 
 class Mesh:
-    """One reading of the state."""
+    """A view of the mesh for one query."""
 
     def __init__(
         self, store: Store, watch: WatchSet, datacenter: str, *, default_allow: bool, tables: Sequence[str] = TABLES
     ) -> None:
-        """`tables` are those on which the caller's result depends."""
+        """Read the mesh, and watch the `tables` on which the caller's result depends."""
         self._store = store
         self._watch = watch
         self._datacenter = datacenter
@@ -55,10 +55,10 @@ class Mesh:
         self._proxies = [row.service.proxy for row in store.tables.services.lookup("kind", CONNECT_PROXY.encode())]
 
     def around(self, name: str, kind: str, shows: Callable[[str], bool] = lambda name: True) -> ServiceTopology:
-        """The neighbors of a service, an ingress gateway or an API gateway.
+        """Return the upstreams and downstreams of a service, an ingress gateway or an API gateway.
 
-        A neighbor that `shows` refuses is only named, so that the reply's filter can say that it left one out: its
-        instances are not read, and the chains of its other upstreams are not compiled.
+        A neighbor that `shows` rejects is included only by name, so that the response filter can report an omission.
+        Its instances are not read, and the chains of its other upstreams are not compiled.
         """
         upstreams, downstreams = self._by_intentions(name)
         every = self._store.tables.mesh_topology.scan()
@@ -97,20 +97,22 @@ class Mesh:
         ]
 
     def allowed_upstreams(self, name: str) -> dict[str, str]:
-        """The services with an instance or a virtual IP that intentions let a service call, each with the reason."""
+        """Return the services with an instance or a virtual IP that intentions allow `name` to call,
+        with the reason.
+        """
         called = {row.service.service for row in self._store.tables.services.lookup("kind", b"")}
         addressed = (row.service for row in self._store.tables.virtual_ips.scan())
         called |= {each.service_name.name for each in addressed if not each.peer}
         return {other: why for other in sorted(called - {CONSUL, name}) if (why := self._reason(name, other))}
 
     def allowed_destinations(self, name: str) -> list[str]:
-        """The services outside the catalog, given by `Destination` in their defaults, that a service may call."""
+        """Return the external services, defined by a `Destination` in their defaults, that `name` may call."""
         _, defaults = config_entry.by_kind(self._store, self._watch, SERVICE_DEFAULTS)
         external = [each.name for each in defaults if isinstance(each, ServiceConfigEntry) and each.destination]
         return [other for other in external if other != name and self._reason(name, other)]
 
     def _by_intentions(self, name: str) -> tuple[dict[str, str], dict[str, str]]:
-        """Upstreams and downstreams, each with its reason: a transparent proxy may call whatever is not denied."""
+        """Return the upstreams and downstreams implied by intentions for transparent proxies, each with its reason."""
         callers = {proxy.destination_service_name for proxy in self._proxies if proxy.mode == "transparent"}
         return (
             self.allowed_upstreams(name) if name in callers else {},
@@ -146,7 +148,7 @@ class Mesh:
         """
         entries = self._store.tables.config_entries
         if all(entries.get(config_entry.entry_key(kind, upstream)) is None for kind in ROUTING):
-            return [upstream]  # most upstreams of a mesh, whose chains would take long to compile
+            return [upstream]  # the common case, which avoids compiling a chain
         asked = Evaluation(upstream, self._datacenter, config_entry.TRIAL_TRUST_DOMAIN)
         try:
             _, chain = config_entry.discovery_chain(self._store, self._watch, asked)
@@ -155,7 +157,7 @@ class Mesh:
         return [each.service for each in (chain.targets or {}).values() if each.datacenter == self._datacenter]
 
     def _instances(self, names: Iterable[str]) -> tuple[CheckServiceNode, ...] | None:
-        """Of the services and of their proxies."""
+        """Return the instances of these services and of their proxies."""
         found: list[CheckServiceNode] = []
         for name in sorted(names):
             found += health.service_nodes(self._store, self._watch, name)[1]

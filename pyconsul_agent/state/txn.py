@@ -33,20 +33,20 @@ GET_OR_EMPTY = "get-or-empty"
 
 
 class Outcome(Record):
-    """The rows that the operations gave, or their errors. Only the server that answers makes results of the rows."""
+    """The rows or errors of a transaction. Only the responding server converts the rows to results."""
 
     rows: Sequence[TxnResult | DirEntry]
     errors: Sequence[TxnError]
     commits_at_consul: bool = False
-    """Whether Consul overlooks all of the errors, and has other operations to commit."""
+    """Whether Consul would ignore all of these errors and commit the other operations."""
 
     def results(self) -> Steps[list[TxnResult]]:
-        """In slices: one `get-tree` may give the whole table."""
+        """Convert the rows to results in slices, since one `get-tree` may return the whole table."""
         return mapped(self.rows, lambda row: TxnResult(kv=row) if isinstance(row, DirEntry) else row)
 
 
 def run(txn: Txn, ops: Sequence[TxnOp]) -> Outcome:
-    """Try every operation."""
+    """Run all operations, and collect their rows or errors."""
     rows: list[TxnResult | DirEntry] = []
     errors: list[TxnError] = []
     for place, op in enumerate(ops):
@@ -60,7 +60,7 @@ def run(txn: Txn, ops: Sequence[TxnOp]) -> Outcome:
 
 
 def is_overlooked(ops: Sequence[TxnOp], error: TxnError) -> bool:
-    """Whether Consul passes over an error: that of a `cas` of a node or check with another cause than the index."""
+    """Return whether Consul ignores this error: a node or check `cas` that failed for a reason other than its index."""
     part = ops[error.op_index].node or ops[error.op_index].check
     return part is not None and part.verb == "cas" and not error.what.endswith("index is stale")
 
@@ -191,7 +191,7 @@ _KV_VERBS: dict[str, Callable[[Txn, DirEntry], DirEntry | None]] = {
 
 
 def _stale(stored: int | None, wanted: int) -> bool:
-    """Whether compare-and-set must fail: `stored` is the row's ModifyIndex, None if absent; 0 wants it absent."""
+    """Return whether a compare-and-set must fail. `stored` is None for a missing row, which `wanted` 0 requires."""
     return stored is not None if wanted == 0 else stored != wanted
 
 
@@ -276,7 +276,7 @@ def _session(txn: Txn, op: TxnSessionOp) -> list[TxnResult]:
 
 
 def _intention(txn: Txn, op: TxnIntentionOp) -> None:
-    """A row of the old table. Servers of 1.9 and later do not write such operations."""
+    """Apply an operation on the legacy intentions table. Servers of 1.9 and later do not write these."""
     if op.op in ("create", "update") and op.intention is not None:
         intention.put_row(txn, op.intention)
     elif op.op == "delete" and op.intention is not None:

@@ -37,22 +37,22 @@ ENTRY_KINDS = (
     kinds.SERVICE_ROUTER,
     kinds.SERVICE_SPLITTER,
 )
-"""Config entries that give their service an address, and hold it."""
+"""The kinds of config entries that assign an address to their service and keep it reserved."""
 
 
 def row_key(name: str, peer: str = "") -> bytes:
-    """Key in the table of assigned addresses."""
+    """Return a key in the table of assigned addresses."""
     return join(fold(peer), fold(name))
 
 
 def address_of(tables: Tables, name: str, peer: str = "") -> str:
-    """The virtual IP of a service; empty if it has none."""
+    """Return the virtual IP of a service, or an empty string."""
     row = tables.virtual_ips.get(row_key(name, peer))
     return "" if row is None else ".".join(map(str, (NETWORK | _offset(row.ip)).to_bytes(4)))
 
 
 def get(store: Store, watch: WatchSet, name: str) -> tuple[int, ServiceVirtualIP | None]:
-    """The addresses of a service and their ModifyIndex, or (index of the table, None)."""
+    """Return the ModifyIndex and the addresses of a service, or the table's index and None."""
     watch.row(TABLE, row_key(name))
     row = store.tables.virtual_ips.get(row_key(name))
     return store.index(TABLE) if row is None else row.modify_index, row
@@ -113,7 +113,7 @@ def release(txn: Txn, name: str, *, gateway: str = "", peer: str = "") -> None:
 
 
 def with_addresses(txn: Txn, service: NodeService, peer: str = "") -> NodeService:
-    """An instance that is being registered, with the virtual IPs that lead to it. Raises RPCError."""
+    """Return an instance that is being registered, with its virtual IPs assigned. Raises RPCError."""
     added: dict[str, ServiceAddress] = {}
     is_proxy = service.kind == CONNECT_PROXY
     name = service.proxy.destination_service_name if is_proxy else service.service
@@ -133,12 +133,12 @@ def _behind(txn: Txn, entry: kinds.ConfigEntry | None) -> dict[str, ServiceAddre
 
 
 def entry_has_address(kind: str, name: str) -> bool:
-    """Whether such a config entry gives its service an address."""
+    """Return whether a config entry of this kind and name assigns an address to its service."""
     return kind in ENTRY_KINDS and bool(name) and not (kind == kinds.SERVICE_INTENTIONS and kinds.WILDCARD in name)
 
 
 def entry_written(txn: Txn, entry: kinds.ConfigEntry, existing: kinds.ConfigEntry | None) -> None:
-    """A config entry is about to replace `existing`. Raises RPCError."""
+    """Assign and release virtual IPs for a config entry that is about to replace `existing`. Raises RPCError."""
     name = kinds.name_of(entry)
     if entry_has_address(kinds.kind_of(entry), name) and enabled_at(txn.tables, VIRTUAL_IPS):
         _assign(txn, name)
@@ -155,7 +155,10 @@ def entry_written(txn: Txn, entry: kinds.ConfigEntry, existing: kinds.ConfigEntr
 
 
 def _is_reachable(tables: Tables, name: str) -> bool:
-    """Whether an instance leads to a service over Connect. compat: that of the gateway which lets it go counts too."""
+    """Return whether any instance serves this service in the mesh.
+
+    compat: an instance of the gateway that is dropping the service counts too.
+    """
     links = tables.gateway_services.lookup("service", fold(name))
     gateways = (link.gateway.name for link in links if link.gateway_kind == kinds.TERMINATING_GATEWAY)
     return bool(tables.services.first("connect", fold(name))) or any(
@@ -175,7 +178,7 @@ def _readdress(txn: Txn, row: ServiceRow, addresses: dict[str, ServiceAddress]) 
 
 
 def set_manual(txn: Txn, asked: ServiceVirtualIP) -> ManualIPsResponse:
-    """Give a service further addresses, which other services lose. Nothing changes if it has no virtual IP."""
+    """Assign manual addresses to a service, removing them from others. Does nothing if it has no virtual IP."""
     table, key = txn.tables.virtual_ips, row_key(asked.service.service_name.name, asked.service.peer)
     if key not in table.rows:
         return ManualIPsResponse()

@@ -17,7 +17,7 @@ WATCHES_PER_READ_MAX = 2048
 """A read that looks at more keys of a table than this watches the table instead."""
 
 WATCHERS_MAX = 65_536
-"""Blocked reads per server; beyond it a read is answered at once (the caller asks again)."""
+"""Limit on blocked reads per server. Further reads return immediately, and their callers retry."""
 
 Touch = tuple[str, bytes]
 """(table name, key)"""
@@ -36,7 +36,7 @@ WATCHED_INDEXES = {
 
 
 class WatchSet(MutableRecord):
-    """What one read looked at. Filled by the query functions of this package."""
+    """The rows and prefixes that one read depends on. Filled by the query functions of this package."""
 
     rows: set[Touch] = field(default_factory=set)
     """Rows, and keys of secondary indexes. Once there are `WATCHES_PER_READ_MAX`, `row` watches whole tables instead.
@@ -45,30 +45,30 @@ class WatchSet(MutableRecord):
     """(table, key prefix); the empty prefix is the whole table."""
 
     def row(self, table: str, key: bytes) -> None:
-        """The read depends on this row, or on its absence."""
+        """Watch a row, whether or not it exists."""
         if len(self.rows) >= WATCHES_PER_READ_MAX:
             self.prefixes.add((table, b""))
         else:
             self.rows.add((table, key))
 
     def lookup(self, table: str, index: str, key: bytes) -> None:
-        """The read depends on the rows that are, or come to be, under this key of a secondary index."""
+        """Watch the current and future rows under this key of a secondary index."""
         assert index in WATCHED_INDEXES[table]
         self.row(f"{table}.{index}", key)
 
     def prefix(self, table: str, prefix: bytes) -> None:
-        """The read depends on every row with this key prefix."""
+        """Watch all rows with this key prefix."""
         if len(self.prefixes) >= WATCHES_PER_READ_MAX:
             self.prefixes.add((table, b""))
         else:
             self.prefixes.add((table, prefix))
 
     def table(self, table: str) -> None:
-        """The read depends on the whole table."""
+        """Watch the whole table."""
         self.prefixes.add((table, b""))
 
     def include(self, other: WatchSet) -> None:
-        """The read depends on all that another one does."""
+        """Watch everything that `other` watches."""
         self.rows |= other.rows
         self.prefixes |= other.prefixes
 
@@ -82,14 +82,14 @@ class Changes(MutableRecord):
     """Deletions too large for `touched`: the table, and the keys in order."""
 
     def meets(self, watch: WatchSet) -> bool:
-        """Whether it concerns a read."""
+        """Return whether the commit touched anything in `watch`."""
         registry = WatchRegistry()
         registry.register(watch, lambda: None)
         return bool(registry.match(self.touched, self.cleared))
 
 
 class WatchRegistry:
-    """Sleeping reads by what they wait for."""
+    """Blocked reads, indexed by what they watch."""
 
     def __init__(self) -> None:
         self._next = 0
@@ -110,7 +110,7 @@ class WatchRegistry:
 
     @contextmanager
     def journal(self) -> Iterator[list[Changes]]:
-        """The commits made meanwhile, for a read in slices: it knows only at its end what it has looked at."""
+        """Collect the commits made during the block, for a sliced read that knows its watch set only at the end."""
         token, self._next = self._next, self._next + 1
         self._journals[token] = []
         try:
@@ -152,7 +152,7 @@ class WatchRegistry:
                 del lengths[len(prefix)]
 
     def match(self, touched: Iterable[Touch], cleared: Iterable[tuple[str, Sequence[bytes]]] = ()) -> list[int]:
-        """Tokens whose watch meets these parts of `Changes`, in order of registration."""
+        """Return the tokens whose watches match these changes, in order of registration."""
         found: set[int] = set()
         prefixes: set[Touch] = set()
         for table, key in touched:
@@ -170,16 +170,16 @@ class WatchRegistry:
         return sorted(found)
 
     def notify(self, changes: Changes) -> None:
-        """Wake those whom a commit concerns. Called after the commit is visible."""
+        """Wake the reads that a commit affects. Called after the commit is visible."""
         for journal in self._journals.values():
             journal.append(changes)
-        for touch in changes.touched:  # most commits concern nobody
+        for touch in changes.touched:  # most commits affect no watcher
             if touch in self._rows or self._lengths.get(touch[0]) or changes.cleared:
                 self._call(self.match(changes.touched, changes.cleared))
                 return
 
     def wake_all(self) -> None:
-        """The whole store was replaced."""
+        """Wake all reads, after the whole store was replaced."""
         self._call(sorted(self._wakes))
 
     def _call(self, tokens: list[int]) -> None:
