@@ -29,9 +29,9 @@ from pyconsul_agent.xds.resources import ProxyResources
 
 FIRST_REQUEST_S = 30.0
 REVIEW_S = 30.0
-"""How often a quiet stream offers rejected resources again; how long a registration may lack."""
+"""The interval at which an idle stream resends rejected resources, and how long a proxy may remain unregistered."""
 ABSENT_S = 60.0
-"""How long a service of a gateway may have no instance before the log says so."""
+"""How long a gateway's service may have no instances before a warning is logged."""
 UPSTREAMS_WAIT_S = 2.0
 """How long an update is held back for upstreams that are still being looked up."""
 UNSERVED_S = 20.0
@@ -39,7 +39,7 @@ UNSERVED_S = 20.0
 REFUSAL_SHOWN_S = 60.0
 """How long a refused stream stays a finding. Envoy reconnects within 30 s, so after that it has been stopped."""
 EVIDENCE_MAX = 240
-"""Characters of Envoy's error in a finding, whose summary is limited too."""
+"""The maximum length of Envoy's error in a finding, whose summary also has a length limit."""
 
 Receive = Callable[[], Awaitable[bytes | None]]
 Send = Callable[[bytes], Awaitable[None]]
@@ -83,7 +83,7 @@ class Discovery:
         return tuple(dict.fromkeys(found))
 
     async def serve(self, headers: Mapping[str, str], receive: Receive, send: Send) -> None:
-        """One stream. Raises GRPCError and DecodeError."""
+        """Serve one ADS stream. Raises GRPCError or DecodeError."""
         try:
             async with timeout(FIRST_REQUEST_S):
                 message = await receive()
@@ -107,7 +107,7 @@ class Discovery:
             self._streams.remove(stream)
 
     async def authorized(self, proxy_id: str, token: str) -> NodeService | None:
-        """The proxy, None if nothing is registered under its ID. Raises GRPCError."""
+        """Authorize the token and return the proxy, or None if its ID is not registered. Raises GRPCError."""
         try:
             rights = (await self._tokens.promptly(token)).authorizer
         except TokenNotFound as error:
@@ -126,7 +126,7 @@ class Discovery:
         return service
 
     async def wait(self, proxy_id: str, token: str, wait: Awaitable[object]) -> None:
-        """Wait on behalf of a proxy, but no longer than its token may serve it."""
+        """Wait on behalf of a proxy, but stop as soon as its token is no longer authorized for it."""
 
         def holds(who: ResolvedToken) -> bool:
             service = self.state.service(proxy_id)
@@ -148,7 +148,7 @@ def _check_node(request: DeltaRequest) -> None:
 
 
 class _Stream:
-    """Wakes for a request, a change or a timer; checks the token; sends what is due."""
+    """One proxy's stream. On each request, change or timer, it checks the token and sends any pending updates."""
 
     def __init__(self, discovery: Discovery, proxy_id: str, token: str) -> None:
         self._discovery = discovery
@@ -167,7 +167,7 @@ class _Stream:
         """The service whose checks this proxy exposes."""
         self.is_authorized = False
         self._waits_since: float | None = None
-        """Since when no snapshot can be made."""
+        """The time since which no snapshot could be built, or None if the stream is not waiting for one."""
 
     def faults(self) -> Iterator[ProxyFault]:
         """Yield what keeps this Envoy from having its whole current configuration."""
@@ -224,7 +224,7 @@ class _Stream:
     def _receive(self, request: DeltaRequest) -> None:
         if not request.type_url:
             raise GRPCError(Status.INVALID_ARGUMENT, "type URL is required for ADS")
-        # Several rejected resources are sent again one by one, which tells the bad one.
+        # If several resources are rejected, they are resent one at a time, which identifies the invalid one.
         if request.error is not None and len(names := self._delta.answered_by(request)) <= 1:
             proxy, reason = self.proxy_id[:STATUS_TEXT_MAX], rejection_reason(request.error)
             name = "".join(names)[:STATUS_TEXT_MAX]
@@ -255,7 +255,7 @@ class _Stream:
         self._has_offered = True
 
     def _report(self, built: ProxyResources) -> None:
-        """Each problem once. A service that is deployed together with its gateway has time to appear."""
+        """Log each problem once. A service deployed together with its gateway gets a grace period to appear."""
         now, log = self._loop.time(), self._discovery.log
         for problem in built.problems:
             if problem not in self._problems:
@@ -286,7 +286,10 @@ class _Stream:
 
 
 def rejection_reason(text: str, characters_max: int = STATUS_TEXT_MAX) -> str:
-    """Envoy's error for the log. It may quote a whole resource, private key included, before or after the reason."""
+    """Return Envoy's error, redacted and shortened for the log.
+
+    The original may quote a whole resource, including its private key, before or after the reason.
+    """
     text = re.sub(r"-----BEGIN [^\"]*", "<PEM>", " ".join(text.split()))
     text = re.sub(
         r'(inline_(?:string|bytes): )"(?!<PEM>)(?:[^"\\]|\\.)*"?', r'\1"<hidden>"', text

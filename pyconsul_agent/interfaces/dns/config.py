@@ -10,7 +10,7 @@ from pyconsul_agent.version import REFERENCE, Presented
 
 
 class DNSConfig(Record, kw_only=True):
-    """Times are seconds. Domains are lower case with a final dot; `alt_domain` may be empty."""
+    """The DNS settings. Times are in seconds. Domains are lowercase with a trailing dot; `alt_domain` may be empty."""
 
     node_name: str = ""
     datacenter: str = "dc1"
@@ -20,7 +20,7 @@ class DNSConfig(Record, kw_only=True):
     token: str = field(default="", repr=False)
     recursors: tuple[tuple[str, int], ...] = ()
     recursion_for: tuple[IPv4Network | IPv6Network, ...] | None = None
-    """Networks whose questions may go to the recursors; None: any."""
+    """The client networks whose queries may be forwarded to the recursors. None allows all clients."""
     shuffle_recursors: bool = False
     recursor_timeout_s: float = 2.0
     allow_stale: bool = True
@@ -40,4 +40,4 @@ class DNSConfig(Record, kw_only=True):
     translate_wan_addresses: bool = False
     use_cache: bool = False
     cache_max_age_s: float = 0.0
-    """How old a cached answer of a prepared query may be; 0: as old as it is."""
+    """The maximum age of a cached prepared query result. 0 means no limit."""

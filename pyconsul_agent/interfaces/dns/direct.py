@@ -25,31 +25,37 @@ from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.wire.dns import AAAA, CNAME, NOERROR, NXDOMAIN, SRV, A, Query
 
 Answer = tuple[bytes, Instances | FixedReply | None]
-"""A reply, and what further ones to the same question can be made of."""
+"""A reply, and the source from which later replies to the same question can be built."""
 
 _USUAL_TYPES = frozenset({A, AAAA, SRV})
 
 
 class Rows(Protocol):
-    """A server's catalog as the owner of a secret sees it. None: this server may not answer at once."""
+    """A server's catalog, filtered by a token's ACLs.
+
+    A read returns None if this server cannot serve it immediately.
+    """
 
     def node(self, name: str, secret: str, stale: bool) -> Sequence[Node] | None:
-        """The node of `Catalog.NodeServices`, or nothing."""
+        """Return the node that `Catalog.NodeServices` would return, or an empty sequence."""
 
     def instances(self, service: str, tag: str, secret: str, stale: bool) -> Sequence[CheckServiceNode] | None:
-        """The rows of `Health.ServiceNodes`."""
+        """Return the rows that `Health.ServiceNodes` would return."""
 
     def named(self, name: bytes, secret: str) -> Node | None:
-        """The node with this lower-case name, if it may be shown. The caller judges the catalog's age, and counts."""
+        """Return the node with this lowercase name, if the token may see it.
+
+        The caller must check the catalog's age and call `count_read`.
+        """
 
     def count_read(self) -> None:
-        """A question was answered from what `named` gave."""
+        """Record that a query was answered from the result of `named`."""
 
 
 class DirectAnswers:
     """Builds replies under one DNS configuration.
 
-    Whatever answers raises CannotPack, and gives None if a host name must be followed.
+    The methods that build replies may raise CannotPack, and return None if a host name must be resolved.
     """
 
     def __init__(self, config: DNSConfig, clock: Clock, draw: random.Random) -> None:
@@ -60,7 +66,7 @@ class DirectAnswers:
         self._service_parents = _parents("service", ServiceLookup("x", "", config.datacenter), config)
 
     def plan(self, name: str, type_: int) -> plans.Plan:
-        """As `plan.plan`, which is spared for one label before `node` or `service`."""
+        """Return the same plan as `plan.plan`, with a fast path for a single label before `node` or `service`."""
         label, _, parent = name.partition(".")
         if type_ in _USUAL_TYPES and "\\" not in label and label != "_tcp":
             if parent in self._node_parents:
@@ -70,7 +76,7 @@ class DirectAnswers:
         return plans.plan(name, type_, self._config)
 
     def covers(self, plan: NodeLookup | ServiceLookup, type_: int) -> bool:
-        """Whether the answer is made of one node, or of the instances with a name and a tag, in this datacenter."""
+        """Return True if the plan needs only one node, or a service's instances by name and tag, in this datacenter."""
         if plan.datacenter != self._config.datacenter:
             return False
         if isinstance(plan, NodeLookup):
@@ -78,7 +84,7 @@ class DirectAnswers:
         return bool(plan.service) and not (plan.connect or plan.ingress or plan.port or plan.place)
 
     def node(self, query: Query, node: Node | None) -> Answer | None:
-        """The answer to a question for a node."""
+        """Build the reply to a node query."""
         if node is None:
             return self.negative(query, NXDOMAIN)
         config = self._config
@@ -89,7 +95,7 @@ class DirectAnswers:
         return reply, FixedReply(reply[2:], None)
 
     def service(self, query: Query, service: str, instances: Iterable[CheckServiceNode]) -> Answer | None:
-        """The answer to a question for a service, of its instances in the catalog's order."""
+        """Build the reply to a service query from its instances, which must be in catalog order."""
         config = self._config
         whole = [row for row in instances if row.node is not None and row.service is not None]
         rows = resolve.healthy(whole, only_passing=config.only_passing)
@@ -105,7 +111,7 @@ class DirectAnswers:
         return finish_udp(query, NOERROR, built, (), config), Instances(rows, asked)
 
     def negative(self, query: Query, rcode: int) -> Answer:
-        """The answer with nothing but the SOA."""
+        """Build a reply that contains only the SOA record."""
         soa = resolve.soa(self._zone(query), self._config, self._clock.wall_ns() // NANOSECONDS_PER_SECOND)
         reply, numbers = finish_udp(query, rcode, AnswerRecords([], []), (soa,), self._config), soa.data[-1]
         assert isinstance(numbers, bytes), "an SOA ends with its numbers"
@@ -117,15 +123,16 @@ class DirectAnswers:
 
 
 def node_parents(config: DNSConfig) -> frozenset[str]:
-    """The names below which every single label is a node of this datacenter."""
+    """Return the parent names under which any single label names a node in this datacenter."""
     return _parents("node", NodeLookup("x", config.datacenter), config)
 
 
 def _parents(kind: str, expected: plans.Plan, config: DNSConfig) -> frozenset[str]:
-    """The names below which every single label is planned as `x` is in `expected`."""
+    """Return the parent names under which any single label gets the plan that `expected` shows for the label `x`."""
     domains = [domain for domain in (config.domain, config.alt_domain) if domain]
     names = {f"{kind}.{datacenter}{domain}" for domain in domains for datacenter in ("", f"{config.datacenter}.")}
-    names -= {domain.partition(".")[2] for domain in domains}  # there, one label is the other domain
+    # under these names, one particular label spells the other domain
+    names -= {domain.partition(".")[2] for domain in domains}
     return frozenset(
         name for name in names if all(plans.plan(f"x.{name}", type_, config) == expected for type_ in _USUAL_TYPES)
     )

@@ -35,10 +35,10 @@ _WITHOUT_SCOPE = frozenset({NXDOMAIN, SERVFAIL, REFUSED, NOTIMP})
 
 
 class Outcome:
-    """The sections and the rcode of a reply, and whether the client's subnet mattered to it.
+    """The sections and rcode of a reply, and whether it depends on the client's subnet.
 
-    `is_fixed` says that this catalog and configuration lead to this reply whenever it is asked for, but for the time in
-    an SOA; `made_of` has the instances when only their order is drawn each time.
+    `is_fixed` means that the same catalog and configuration always produce this reply, apart from the time in an SOA
+    record. `made_of` holds the instances if only their order varies between replies.
     """
 
     __slots__ = ("additional", "answers", "authority", "is_fixed", "made_of", "rcode", "uses_subnet")
@@ -54,35 +54,35 @@ class Outcome:
 
     @property
     def soa_numbers(self) -> bytes | None:
-        """The octets of the SOA that begin with its serial, which is the time; None without one."""
+        """Return the SOA's numeric fields, starting with the serial (a timestamp), or None if there is no SOA."""
         numbers = self.authority[0].data[-1] if self.authority else None
         return numbers if isinstance(numbers, bytes) else None
 
 
 class Instances:
-    """What a service answer is made of: healthy instances in the catalog's order, none of them with a host name."""
+    """The source of a service reply: healthy instances in catalog order, none of which has a host name as address."""
 
     __slots__ = ("asked", "enough", "rows")
 
     def __init__(self, rows: Sequence[CheckServiceNode], asked: RecordContext, enough: int = 0) -> None:
-        """With `enough`, each instance gives one answer of its own, and so many of them fill the reply."""
+        """Store the rows. A nonzero `enough` means that each yields a distinct answer, and that many fill the reply."""
         self.enough = enough
         self.rows = rows
         self.asked = asked
 
     def reply(self, query: Query, places: Sequence[int]) -> bytes:
-        """The UDP reply with the instances at `places`. Raises CannotPack."""
+        """Build the UDP reply from the instances at the indexes `places`. Raises CannotPack."""
         rows = [self.rows[place] for place in places]
         return finish_udp(query, NOERROR, service_answer(rows, self.asked, {}), (), self.asked.config)
 
 
 def finish(query: Query, outcome: Outcome, config: DNSConfig, *, tcp: bool, may_trim: bool) -> bytes:
-    """Pack an outcome as it fits its transport. Raises CannotPack."""
+    """Pack an outcome into a reply that fits its transport. Raises CannotPack."""
     return whole(finish_in_steps(query, outcome, config, tcp=tcp, may_trim=may_trim))
 
 
 def finish_in_steps(query: Query, outcome: Outcome, config: DNSConfig, *, tcp: bool, may_trim: bool) -> Steps[bytes]:
-    """The same with a pause after each time that many records were packed."""
+    """Pack an outcome like `finish`, but pause after each large batch of records."""
     flags = own_flags(config) | _copied(query) | outcome.rcode
     message = Message(query.id, flags, _question(query), outcome.answers, outcome.authority, outcome.additional)
     if query.edns is not None:
@@ -104,7 +104,10 @@ def finish_in_steps(query: Query, outcome: Outcome, config: DNSConfig, *, tcp: b
 
 
 def finish_udp(query: Query, rcode: int, built: AnswerRecords, authority: Sequence[Record], config: DNSConfig) -> bytes:
-    """As `finish`, which is spared for a usual query whose reply needs no cutting. Raises CannotPack."""
+    """Pack a UDP reply like `finish`, with a fast path for ordinary queries that need no truncation.
+
+    Raises CannotPack.
+    """
     count, limit = len(built.answers), config.udp_answer_limit
     if query.question and fits_udp(count, 0, limit) and not config.disable_compression:
         additional = built.additional if query.edns is None else [*built.additional, opt_record(query.edns)]
@@ -117,12 +120,12 @@ def finish_udp(query: Query, rcode: int, built: AnswerRecords, authority: Sequen
 
 
 def refusal(query: Query) -> bytes:
-    """The reply to a name outside every zone, without recursors."""
+    """Build a REFUSED reply, as for a name outside all zones when no recursors are configured."""
     return pack(Message(query.id, QR | _copied(query) | REFUSED, _question(query), additional=opt_section(query)))
 
 
 def failure(query: Query) -> bytes:
-    """SERVFAIL of the recursive side: not authoritative, recursion available."""
+    """Build a SERVFAIL reply as a recursive server would: not authoritative, recursion available."""
     flags = QR | RA | _copied(query) | SERVFAIL
     return pack(Message(query.id, flags, _question(query), additional=opt_section(query)))
 
@@ -136,12 +139,12 @@ def opt_section(query: Query) -> list[Record]:
 
 
 def own_flags(config: DNSConfig) -> int:
-    """The flags of every reply from the agent's own zones."""
+    """Return the flags set on every reply from the agent's own zones."""
     return QR | AA | (RA if config.recursors else 0)
 
 
 def _copied(query: Query) -> int:
-    """The flags of the query that its reply repeats."""
+    """Return the query flags that are copied into the reply."""
     opcode = query.flags & OPCODE
     return opcode if opcode else query.flags & COPIED
 

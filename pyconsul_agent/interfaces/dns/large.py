@@ -12,11 +12,14 @@ from pyconsul_agent.wire.dns import SRV, UDP_BYTES, Query
 from pyconsul_agent.wire.dns_trim import TCP_ANSWERS_MAX, TCP_SRV_ANSWERS_MAX, UDP_ANSWERS_MAX
 
 RECORD_BYTES_MIN = 16
-"""An A record whose name is compressed."""
+"""The size of an A record with a compressed name."""
 
 
 def distinct(rows: Sequence[CheckServiceNode], asked: RecordContext) -> Steps[list[CheckServiceNode]]:
-    """The instances that each add one answer, in their order; without any, the first one that has a host name."""
+    """Return the instances that each add a distinct answer, in order.
+
+    If there are none, return the first instance that has a host name.
+    """
     keys = yield from in_slices(rows, lambda part: [resolve.answer_key(row, asked) for row in part])
     first: dict[object, CheckServiceNode] = {}
     for key, row in zip(keys, rows, strict=True):
@@ -27,7 +30,7 @@ def distinct(rows: Sequence[CheckServiceNode], asked: RecordContext) -> Steps[li
 
 
 def instances_needed(asked: RecordContext) -> int:
-    """How many distinct instances fill any reply. One more than fits, so that it counts as cut."""
+    """Return how many distinct instances fill any reply: one more than fits, so that the reply counts as truncated."""
     if asked.type == SRV:
         return TCP_SRV_ANSWERS_MAX + 1
     limit = asked.config.a_record_limit
@@ -35,13 +38,13 @@ def instances_needed(asked: RecordContext) -> int:
 
 
 def enough_for_udp(query: Query, asked: RecordContext) -> int:
-    """The same for the UDP reply to this query."""
+    """Return how many distinct instances fill the UDP reply to this query, like `instances_needed`."""
     size = query.edns.udp_size if query.edns is not None else 0
     return min(instances_needed(asked), 1 + (size // RECORD_BYTES_MIN if size > UDP_BYTES else UDP_ANSWERS_MAX))
 
 
 def service_answer(rows: Sequence[CheckServiceNode], asked: RecordContext, chased: Chased) -> Steps[AnswerRecords]:
-    """As `resolve.service_answer`, of distinct instances."""
+    """Build the records of distinct instances like `resolve.service_answer`, one slice at a time."""
     built, ranks = AnswerRecords([], []), dict[str, int]()
     for start in range(0, len(rows), SLICE):
         yield

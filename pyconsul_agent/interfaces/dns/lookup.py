@@ -51,17 +51,17 @@ RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 CACHED: dict[str, Kind[Any, Any]] = {kind.method.name: kind for kind in (HEALTH_NODES, NODE_SERVICES, QUERY_EXECUTE)}
-"""What `use_cache` takes from the cache, by method; reverse names are always asked for."""
+"""The results that `use_cache` reads from the cache, by RPC method. Reverse lookups never use the cache."""
 
 CHASE_DEPTH_MAX = 3
-"""Names in our own zone that point to further names in it are followed so many times."""
+"""The maximum depth to which names in the agent's zone that point to other names in it are followed."""
 
 CHASED_HOSTS_MAX = 64
-"""Host names that are followed for one answer; instances beyond get a bare CNAME or no glue."""
+"""The maximum number of host names resolved for one reply. Further instances get a bare CNAME or no glue."""
 
 FAILOVERS_MAX = 8
 FAILOVER_S = 2.0
-"""So many other datacenters are asked for a `nearest` name, each for so long."""
+"""The maximum number of other datacenters tried for a `nearest` name, and the timeout for each."""
 
 SERVERS_SERVICE = "consul"
 """The service that servers register themselves under."""
@@ -71,17 +71,20 @@ _ABSENT = (NoPathToDatacenter, Forbidden, UnknownQuery, UnknownMethod)
 
 
 class Failed(Exception):
-    """The catalog could not be asked, or has no such thing: the rcode to answer with."""
+    """The catalog was unreachable or has no matching entry. `rcode` is the response code to return."""
 
     def __init__(self, rcode: int, *, by_catalog: bool = False) -> None:
         super().__init__(rcode)
         self.rcode = rcode
         self.by_catalog = by_catalog
-        """Whether the catalog itself has no such thing."""
+        """True if the catalog was read and has no matching entry."""
 
 
 class Unanswered(Exception):
-    """A reverse name that the catalog does not know: others may. `is_sure` unless it could not be asked."""
+    """A reverse name is not in the catalog, but a recursor may know it.
+
+    `is_sure` is False if the catalog could not be queried.
+    """
 
     def __init__(self, *, is_sure: bool = True) -> None:
         super().__init__()
@@ -89,7 +92,7 @@ class Unanswered(Exception):
 
 
 class Recursor(Protocol):
-    """Who knows names outside our zones: `recursor.Recursor`."""
+    """A resolver for names outside the agent's zones, implemented by `recursor.Recursor`."""
 
     async def addresses(self, host: str, type_: int, /) -> Sequence[Record]: ...
 
@@ -110,7 +113,7 @@ class Lookups:
         local: LocalCatalog | None = None,
         stale: Callable[[], None] = lambda: None,
     ) -> None:
-        """`stale` is called for each answer from an old catalog."""
+        """Set up the lookups. `stale` is called for each reply that is built from stale data."""
         self.config = config
         self._stale = stale
         self._cache = cache
@@ -130,7 +133,7 @@ class Lookups:
         }
 
     async def answer(self, query: Query, plan: plans.Plan, peer: str, depth: int = CHASE_DEPTH_MAX) -> Outcome:
-        """Answer a question of our zone or a reverse one. Raises Unanswered, and CannotPack."""
+        """Answer a query for the agent's zone or a reverse name. Raises Unanswered or CannotPack."""
         try:
             if isinstance(plan, plans.Reverse):
                 return await self._reverse(query, plan)
@@ -142,7 +145,7 @@ class Lookups:
                 return Outcome(NOERROR, AnswerRecords(list(plan.records), list(plan.additional)))
             handler = self._handlers.get(type(plan))
             if handler is None:
-                raise Failed(NXDOMAIN, by_catalog=True)  # whatever it holds
+                raise Failed(NXDOMAIN, by_catalog=True)  # regardless of the catalog's contents
             outcome: Outcome = await handler(query, plan, peer, depth)
             return outcome
         except Failed as failure:
@@ -170,13 +173,16 @@ class Lookups:
         return resolve.soa(zone, self.config, self._clock.wall_ns() // NANOSECONDS_PER_SECOND)
 
     def _zone(self, query: Query) -> str:
-        """The domain that was asked; the first one for reverse names."""
+        """Return the domain that was queried, or the primary domain for a reverse name."""
         return plans.zone_of((query.name or ".").lower(), self.config) or self.config.domain
 
     # --- the catalog ----------------------------------------------------------------------------------------------
 
     async def _call(self, method: Method[RequestT, ReplyT], request: RequestT, *, may_cache: bool = True) -> ReplyT:
-        """Ask any server if that is allowed, and the leader if the reply is too old. Raises Failed."""
+        """Call any server if stale reads are allowed, and retry on the leader if the result is too old.
+
+        Raises Failed.
+        """
         config = self.config
         fill(request, token=config.token, allow_stale=config.allow_stale)
         try:
@@ -199,7 +205,7 @@ class Lookups:
         return Failed(SERVFAIL)
 
     async def _cached(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT | None:
-        """The agent's cached answer, fetched if there is none; None when the cache is not for this."""
+        """Return the result from the agent's cache, fetching it on a miss, or None if the cache does not apply."""
         config = self.config
         kind = CACHED.get(method.name)
         if kind is None or self._cache is None:
@@ -214,7 +220,7 @@ class Lookups:
         return reply
 
     def _is_local(self, datacenter: str) -> bool:
-        """Whether this process has that datacenter's catalog and may answer from it."""
+        """Return True if this process holds that datacenter's catalog and may answer from it."""
         config, local = self.config, self._local
         if local is None or not config.allow_stale or datacenter != config.datacenter:
             return False
@@ -222,7 +228,7 @@ class Lookups:
         return age_s is not None and age_s <= config.max_stale_s
 
     async def _instances(self, plan: plans.ServiceLookup, peer_name: str = "") -> list[CheckServiceNode]:
-        """Healthy instances. Raises Failed."""
+        """Return the healthy instances that match the plan. Raises Failed."""
         request = ServiceSpecificRequest(
             datacenter=plan.datacenter,
             service_name=plan.service,
@@ -284,7 +290,7 @@ class Lookups:
     async def _nearest(
         self, query: Query, plan: plans.ServiceLookup, rows: Sequence[CheckServiceNode], ttl: int, depth: int
     ) -> Outcome:
-        """`rows` in their order; without any, the instances of the nearest datacenter that has some."""
+        """Answer with `rows` in order or, if it is empty, with the instances of the nearest datacenter that has any."""
         if rows:
             outcome = await self._rows(query, rows, plan.datacenter, ttl, depth, is_ranked=True)
             outcome.is_fixed, outcome.made_of = outcome.is_fixed or outcome.made_of is not None, None
@@ -296,7 +302,7 @@ class Lookups:
                     rows = await self._instances(replace(plan, datacenter=name, place=""))
             except (Failed, TimeoutError) as error:
                 if not isinstance(error, Failed) or error.rcode == SERVFAIL:
-                    rcode = SERVFAIL  # it may have some
+                    rcode = SERVFAIL  # that datacenter may have instances
                 self._log.debug("no answer from a datacenter for a nearest service", datacenter=name)
             if rows:
                 outcome = await self._rows(query, self._shuffled(rows), name, ttl, depth)
@@ -305,7 +311,7 @@ class Lookups:
         raise Failed(rcode)
 
     async def _datacenters(self) -> Sequence[str]:
-        """The nearest first. Raises Failed."""
+        """Return the datacenters, nearest first. Raises Failed."""
         try:
             return await self._caller.call(
                 CATALOG_LIST_DATACENTERS, DatacentersRequest(token=self.config.token, allow_stale=True)
@@ -314,7 +320,10 @@ class Lookups:
             raise self._failed(CATALOG_LIST_DATACENTERS.name, error) from error
 
     async def _branch(self, query: Query, plan: plans.Branch, peer: str, depth: int) -> Outcome:
-        """compat: Consul denies such a name, and with it all below it."""
+        """Return an empty NOERROR reply for a name that only has names below it.
+
+        compat: Consul returns NXDOMAIN for such a name, which also denies every name below it.
+        """
         if plan.datacenter != self.config.datacenter and plan.datacenter not in await self._datacenters():
             raise Failed(NXDOMAIN)
         outcome = Outcome()
@@ -322,7 +331,7 @@ class Lookups:
         return outcome
 
     def _is_repeatable(self, plan: plans.Plan) -> bool:
-        """Whether nothing but nodes, services, checks and coordinates of this datacenter decides over the answer."""
+        """Return True if the reply depends only on this datacenter's nodes, services, checks and coordinates."""
         if isinstance(plan, plans.ServiceLookup) and (plan.connect or plan.ingress):
             return False
         if isinstance(plan, plans.ServiceLookup | plans.NodeLookup):
@@ -339,7 +348,7 @@ class Lookups:
         *,
         is_ranked: bool = False,
     ) -> Outcome:
-        """The records of instances; NXDOMAIN without any, the SOA when none has a record of the type."""
+        """Build the instances' records: NXDOMAIN if there are no instances, or the SOA if none has the queried type."""
         if not rows:
             raise Failed(NXDOMAIN, by_catalog=True)
         config = plans.under(self._zone(query), self.config) if self.config.alt_domain else self.config
@@ -368,7 +377,7 @@ class Lookups:
         if not outcome.answers:
             self._add_soa(outcome, query)
             outcome.is_fixed = True
-        elif not hosts and (enough <= SLICE + 1 or asked.is_ranked):  # a cached reply is made without a pause
+        elif not hosts and (enough <= SLICE + 1 or asked.is_ranked):  # building a cached reply cannot pause
             outcome.made_of = Instances(rows, asked, enough)
         return outcome
 
@@ -410,14 +419,14 @@ class Lookups:
         outcome = await self._rows(
             query, rows, _site_of(reply.peer_name) or reply.datacenter or plan.datacenter, ttl, depth
         )
-        outcome.made_of, outcome.is_fixed = None, False  # the server has its own order, and judges by the client
+        outcome.made_of, outcome.is_fixed = None, False  # the server chooses the order, which depends on the client
         outcome.uses_subnet = True
         return outcome
 
     async def _virtual(
         self, query: Query, plan: plans.VirtualLookup, peer: str, depth: int, peer_name: str = ""
     ) -> Outcome:
-        """The address belongs to the service, so the health of its instances does not count."""
+        """Look up a service's virtual IP. It belongs to the service, so instance health is ignored."""
         config = self.config
         request = ServiceSpecificRequest(
             datacenter=plan.datacenter,
@@ -457,7 +466,7 @@ class Lookups:
         return outcome
 
     async def _name_servers(self, zone: str, depth: int) -> AnswerRecords:
-        """The NS records of a zone and their glue. Raises Failed."""
+        """Return the NS records of a zone and their glue. Raises Failed."""
         config = plans.under(zone, self.config)
         rows = await self._instances(plans.ServiceLookup(SERVERS_SERVICE, "", config.datacenter))
         nodes = resolve.name_servers(self._shuffled(rows))
@@ -467,7 +476,7 @@ class Lookups:
         )
 
     async def _reverse(self, query: Query, plan: plans.Reverse) -> Outcome:
-        """The node, else the service, with that address. Raises Unanswered."""
+        """Answer with the node that has this address or, failing that, the service. Raises Unanswered."""
         record, is_sure = None, True
         for find in (self._node_at, self._service_at):
             try:
@@ -537,10 +546,10 @@ def _subnet_address(subnet: tuple[int, int, bytes]) -> str:
 
 
 def _query_ttl(text: str) -> int | None:
-    """Whole seconds of a prepared query's own TTL; None when it has none or one that cannot be read."""
+    """Return a prepared query's own TTL in whole seconds, or None if it is unset or invalid."""
     return resolve.whole_seconds(text) if text else None
 
 
 def _site_of(peer_name: str) -> str:
-    """Return what stands for a cluster peer where names have the datacenter, or an empty text without a peer."""
+    """Return the labels that replace the datacenter in a cluster peer's names, or "" if there is no peer."""
     return f"{peer_name}.peer" if peer_name else ""

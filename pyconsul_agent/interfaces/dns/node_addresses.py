@@ -43,7 +43,7 @@ class NodeAddresses:
         self._parents = _packed(node_parents(config) if is_usual else ())
 
     def question(self, data: bytes) -> AddressQuestion | None:
-        """What a datagram asks, if it is such a question."""
+        """Parse a datagram as a query for a node's address. Return None if it is anything else."""
         found = _QUERY.fullmatch(data)
         if found is None:
             return None
@@ -53,7 +53,10 @@ class NodeAddresses:
         return label.lower(), question, opt
 
     def reply(self, data: bytes, asked: AddressQuestion, node: Node) -> bytes | None:
-        """The reply to that datagram, after its id; None for a host name, or metadata that cannot be packed."""
+        """Build the reply without its ID.
+
+        Return None if the address is a host name or the metadata cannot be packed.
+        """
         _, question, opt = asked
         config, type_ = self._config, question[-3]
         address = resolve.packed_address(resolve.node_address(node, type_, config.datacenter, config))
@@ -68,7 +71,7 @@ class NodeAddresses:
                 for key, value in node.meta.items():
                     records += owned_record(TXT, config.node_ttl_s, *text_data(resolve.meta_text(key, value)))
             except CannotPack:
-                return None  # the general way leaves it out
+                return None  # the general path omits such metadata
         if opt is not None:
             additional += 1
             records += opt + _OPT_END
@@ -77,6 +80,6 @@ class NodeAddresses:
 
 
 def _packed(names: Iterable[str]) -> frozenset[bytes]:
-    """The wire form of those that need no escapes."""
+    """Return the wire format of the names that need no escaping."""
     plain = [name.encode().split(b".") for name in names if re.fullmatch(r"([a-z0-9_-]{1,63}\.)+", name)]
     return frozenset(b"".join(b"%c%b" % (len(label), label) for label in labels) for labels in plain)

@@ -18,37 +18,40 @@ from pyconsul_agent.wire.dns import AAAA, ANY, AXFR, DS, NS, SOA, SRV, A, Record
 KINDS = frozenset({"service", "connect", "ingress", "node", "query", "addr"})
 LATER_KINDS = KINDS | {"virtual"}
 LOCAL, NEAREST, TAGGED = PLACES = ("local", "nearest", "tagged")
-"""Kinds of ours. They count only in names that mean nothing else: in `web.service.local` the word is a datacenter."""
+"""The lookup kinds that pyconsul adds.
+
+They apply only to names with no other meaning: in `web.service.local`, `local` is a datacenter.
+"""
 
 _LABEL = patterns.pattern(r"(?:\\.|[^\\.])+")
 
 
 class Refuse(BaseRecord):
-    """Outside of every zone and no recursor to ask."""
+    """The name is outside all zones, and no recursor is configured."""
 
 
 class Recurse(BaseRecord):
-    """Pass through to the recursors."""
+    """The query must be forwarded to the recursors."""
 
 
 class Reverse(BaseRecord):
-    """An address, by a name below `arpa.`; `address` is None when the name spells none."""
+    """A reverse lookup of a name under `arpa.`. `address` is None if the name does not encode an address."""
 
     address: str | None
 
 
 class Apex(BaseRecord):
-    """SOA or NS of the zone."""
+    """A query for the zone's SOA or NS records."""
 
     type: int
 
 
 class Unsupported(BaseRecord):
-    """Zone transfer."""
+    """A zone transfer request, which is not supported."""
 
 
 class Absent(BaseRecord):
-    """No name of ours."""
+    """The name is in the agent's zone but matches no known form."""
 
 
 class Branch(BaseRecord):
@@ -58,21 +61,21 @@ class Branch(BaseRecord):
 
 
 class Literal(BaseRecord):
-    """An address that is spelled in the name; empty `records` answer with nothing at all."""
+    """An address encoded in the name itself. If `records` is empty, the reply has no answers."""
 
     records: tuple[Record, ...]
     additional: tuple[Record, ...] = ()
 
 
 class NodeLookup(BaseRecord):
-    """A node, in `datacenter`."""
+    """A lookup of a node in `datacenter`."""
 
     node: str
     datacenter: str
 
 
 class ServiceLookup(BaseRecord):
-    """Instances of a service, with `tag` unless it is empty."""
+    """A lookup of a service's instances, filtered by `tag` unless it is empty."""
 
     service: str
     tag: str
@@ -80,32 +83,32 @@ class ServiceLookup(BaseRecord):
     connect: bool = False
     ingress: bool = False
     port: str = ""
-    """Only instances with a port of this name, and that port."""
+    """If set, only instances that have a port with this name are returned, with that port."""
     place: str = ""
     """One of PLACES."""
 
     @property
     def tags(self) -> tuple[str, ...]:
-        """Those that an instance must have. Only below `tagged` does a dot separate them."""
+        """Return the tags that an instance must have. Dots separate tags only under `tagged`."""
         return () if not self.tag else tuple(_labels(self.tag)) if self.place == TAGGED else (self.tag,)
 
 
 class VirtualLookup(BaseRecord):
-    """The virtual IP of a service in the mesh."""
+    """A lookup of a mesh service's virtual IP."""
 
     service: str
     datacenter: str
 
 
 class PeerLookup(BaseRecord):
-    """One of those three lookups, among the rows that were imported from a cluster peer."""
+    """A node, service or virtual IP lookup among the rows imported from a cluster peer."""
 
     peer: str
     lookup: NodeLookup | ServiceLookup | VirtualLookup
 
 
 class QueryLookup(BaseRecord):
-    """A prepared query, by name or id."""
+    """A lookup that executes a prepared query, by name or ID."""
 
     query: str
     datacenter: str
@@ -131,8 +134,8 @@ _ABSENT = Absent()
 
 
 def plan(name: str, type_: int, config: DNSConfig) -> Plan:
-    """What to do for a question. `name` is lower case with a final dot."""
-    if type_ == DS and config.recursors:  # it belongs to the parent zone
+    """Decide how to answer a question. `name` must be lowercase with a trailing dot."""
+    if type_ == DS and config.recursors:  # DS records belong to the parent zone
         return Recurse()
     if _left_of("arpa.", name) is not None:
         return Reverse(reverse_address(name))
@@ -159,24 +162,24 @@ def plan(name: str, type_: int, config: DNSConfig) -> Plan:
 
 
 def is_by_distance(plan: Plan) -> bool:
-    """Whether network coordinates decide over the answer."""
+    """Return True if the reply depends on network coordinates."""
     return isinstance(plan, ServiceLookup) and plan.place == NEAREST
 
 
 def under(zone: str, config: DNSConfig) -> DNSConfig:
-    """The configuration by which names in the answers to a question in `zone` are made."""
+    """Return the configuration used to build names in replies to a query in `zone`."""
     if zone == config.domain or not config.presented.dns_answers_in_asked_domain:
         return config
     return replace(config, domain=zone)
 
 
 def in_zone(name: str, config: DNSConfig) -> bool:
-    """Whether a lower-case name is below one of the agent's domains."""
+    """Return True if a lowercase name is under one of the agent's domains."""
     return any(name.endswith(f".{domain}") for domain in (config.domain, config.alt_domain) if domain)
 
 
 def zone_of(name: str, config: DNSConfig) -> str:
-    """The agent's domain that a lower-case name belongs to, the longer one if both do; "" outside."""
+    """Return the agent's domain that contains a lowercase name (the longer one if both do), or "" if neither does."""
     for domain in sorted((config.domain, config.alt_domain), key=len, reverse=True):
         if domain and _left_of(domain, name) is not None:
             return domain
@@ -184,7 +187,7 @@ def zone_of(name: str, config: DNSConfig) -> str:
 
 
 def _left_of(domain: str, name: str) -> str | None:
-    """What of the name is left of a domain, "" when it is the domain itself; None when it is not below it."""
+    """Return the part of `name` before `domain`: "" for the domain itself, or None if the name is outside it."""
     if name == domain:
         return ""
     body = name[: -len(domain) - 1]
@@ -194,7 +197,7 @@ def _left_of(domain: str, name: str) -> str | None:
 
 
 def _labels(body: str) -> list[str]:
-    """Labels of a name in presentation form, where a backslash takes a dot's meaning away."""
+    """Split a name in presentation format into labels. A dot escaped with a backslash is not a separator."""
     return _LABEL.findall(body) if "\\" in body else body.split(".")
 
 
@@ -249,7 +252,7 @@ def _at_peer(body: str, type_: int, config: DNSConfig) -> Plan | None:
 
 
 def _by_place(labels: list[str], config: DNSConfig) -> Plan:
-    """`[<tags>.]<service>.<place>[.<dc>[.dc]]`, also as in RFC 2782; only `tagged` may name another datacenter."""
+    """Plan `[<tags>.]<service>.<place>[.<dc>[.dc]]` or its RFC 2782 form. Only `tagged` may name another datacenter."""
     datacenter = config.datacenter
     if labels[-1] == "dc" and labels[-3:-2] and labels[-3] in PLACES:
         datacenter, labels = labels[-2], labels[:-2]
@@ -264,7 +267,7 @@ def _by_place(labels: list[str], config: DNSConfig) -> Plan:
 
 
 def _branch(labels: list[str], config: DNSConfig) -> Branch | None:
-    """`[_tcp.][<kind>][.<dc>[.dc]]`, which is what remains of a name of ours without its service, node or query."""
+    """Plan `[_tcp.][<kind>][.<dc>[.dc]]`, which is a valid name without its service, node or query."""
     later = config.presented.dns_later_names
     if config.presented.named_ports:
         labels = _without_port(labels)
@@ -278,7 +281,7 @@ def _branch(labels: list[str], config: DNSConfig) -> Branch | None:
 
 
 def _without_port(labels: list[str]) -> list[str]:
-    """The labels without the `[<name>.]port` that stands last, or before `<dc>.dc`."""
+    """Return the labels without a `[<name>.]port` that comes last or just before `<dc>.dc`."""
     end = len(labels) - (2 if labels[-1:] == ["dc"] else 0)
     return labels[: max(end - 2, 0)] + labels[end:] if end > 0 and labels[end - 1] == "port" else labels
 
@@ -311,7 +314,7 @@ def _literal(parts: list[str], body: str, config: DNSConfig) -> Plan:
 
 
 def reverse_address(name: str) -> str | None:
-    """The address of a name below `in-addr.arpa.` or `ip6.arpa.`, in its usual spelling; None if it spells none."""
+    """Return the address encoded in an `in-addr.arpa.` or `ip6.arpa.` name in standard notation, or None if invalid."""
     labels = name.split(".")[:-1]
     if labels[-2:] == ["in-addr", "arpa"]:
         address = ".".join(reversed(labels[:-2]))

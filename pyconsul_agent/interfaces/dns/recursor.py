@@ -42,7 +42,7 @@ LOOP = "it is this agent itself"
 
 
 class Recursor:
-    """Asks the configured servers one after another. `token_bytes` is the operating system's randomness."""
+    """Queries the configured recursors in turn. `token_bytes` supplies random bytes from the operating system."""
 
     def __init__(
         self, net: Net, config: DNSConfig, token_bytes: Callable[[int], bytes], log: Log, health: RecursorHealth
@@ -60,7 +60,9 @@ class Recursor:
         return self._health.failing(self.config.recursors)
 
     async def forward(self, data: bytes, query: Query, client: Address, *, tcp: bool) -> bytes | None:
-        """The first usable reply to a client's message, packed for that client; None when no server gives one."""
+        """Forward a client's query and return the first usable reply, packed for that client, or None if
+        there is none.
+        """
         if (asked := self._in_flight.get((data[:2], client[1]))) is not None:
             self._health.failed(asked, LOOP)
             return None
@@ -80,7 +82,7 @@ class Recursor:
         return None
 
     async def addresses(self, host: str, type_: int) -> Sequence[Record]:
-        """Answer records to a question of this type for `host`, of the first server that answers at all."""
+        """Resolve `host` for this record type, and return the answer records from the first recursor that responds."""
         try:
             body = pack(Message(0, RD, (host, type_, IN)))[2:]
         except CannotPack as error:
@@ -93,14 +95,14 @@ class Recursor:
         return ()
 
     def _in_order(self) -> Sequence[Address]:
-        """As configured, or with `recursor_strategy = "random"` in another order for each question."""
+        """Return the recursors in configured order, or shuffled for each query if `recursor_strategy = "random"`."""
         servers = self.config.recursors
         return sorted(servers, key=lambda _: self._token_bytes(4)) if self.config.shuffle_recursors else servers
 
     async def _ask(
         self, server: Address, body: bytes, question: tuple[str, int, int], size: int, *, tcp: bool
     ) -> Message | None:
-        """Send `body` (a message without its id) and wait for the reply to it; None when there is none in time."""
+        """Send `body` (a message without its ID) and return the reply, or None on an error or timeout."""
         id_ = self._token_bytes(2)
         try:
             if tcp:
@@ -131,7 +133,10 @@ class Recursor:
             self._in_flight.pop(key, None)
 
     async def _over_udp(self, server: Address, message: bytes, question: tuple[str, int, int], size: int) -> Message:
-        """Raises NetError, TimeoutError, or DecodeError for a reply that is broken or over `size`."""
+        """Exchange a message over UDP.
+
+        Raises NetError, TimeoutError, or DecodeError if the reply is malformed or larger than `size`.
+        """
         arrived: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
 
         def receive(data: bytes, from_: Address) -> None:
@@ -163,7 +168,7 @@ class Recursor:
             arrived.cancel()
 
     async def _over_tcp(self, server: Address, message: bytes) -> bytes:
-        """Raises NetError, OSError, EOFError or TimeoutError."""
+        """Exchange a message over TCP. Raises NetError, OSError, EOFError or TimeoutError."""
         timeout_s = self.config.recursor_timeout_s
         reader, writer = await open_stream(self._net, *server, timeout_s=timeout_s)
         try:
@@ -177,7 +182,7 @@ class Recursor:
 
 
 def _answers(reply: Message, id_: bytes, question: tuple[str, int, int]) -> bool:
-    """Whether this is a reply to that question."""
+    """Return True if `reply` matches the query's ID and question."""
     if not reply.flags & QR or reply.id != int.from_bytes(id_, "big"):
         return False
     if reply.question is None:

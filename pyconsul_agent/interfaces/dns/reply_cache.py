@@ -40,24 +40,24 @@ from pyconsul_agent.wire.dns import AAAA, SRV, UDP_BYTES, A, CannotPack, Message
 from pyconsul_agent.wire.dns_trim import UDP_ANSWERS_MAX
 
 QUESTIONS_MAX = 4096
-"""Questions whose replies are kept. What the client may vary (letter case, EDNS) makes another question."""
+"""The maximum number of cached questions. Variations in letter case or EDNS count as separate questions."""
 
 QUESTION_BYTES_MAX = 320
-"""Longer messages (padding, garbage at the end) are never keys."""
+"""The maximum size of a cacheable query. Longer ones (with padding or trailing garbage) are never used as keys."""
 
 BYTES_MAX = 32 * 1024 * 1024
-"""Octets of kept replies and of keys, together."""
+"""The maximum combined size of cached replies and their keys."""
 
 PERMUTED_MAX = 4
 _SERIAL = Struct("!I")
 _ORDERS = {count: tuple(itertools.permutations(range(count))) for count in range(PERMUTED_MAX + 1)}
 
 ENTRY_BYTES, ROW_BYTES, PIECE_BYTES = 1024, 160, 48
-"""About what an entry takes beside its content, an instance in it, and a piece of a reply beside its octets."""
+"""The approximate memory overhead of an entry, of each instance in it, and of each piece of a reply."""
 
 
 def order(draw: random.Random, count: int, wanted: int) -> Sequence[int]:
-    """The first `wanted` of `count` places in a random order; more wanted only adds places at the end."""
+    """Return the first `wanted` of `count` indexes in random order. A larger `wanted` only appends indexes."""
     if count <= 1:
         return range(min(count, wanted))
     if count <= PERMUTED_MAX:
@@ -72,7 +72,7 @@ def order(draw: random.Random, count: int, wanted: int) -> Sequence[int]:
 
 
 class Stamp:
-    """Something read from the catalog is current as long as the stamp taken before is valid."""
+    """A validity marker, taken before a catalog read. The data that was read is current while the stamp is valid."""
 
     __slots__ = ("valid",)
 
@@ -81,26 +81,29 @@ class Stamp:
 
 
 class LocalCatalog(Protocol):
-    """The catalog of this process, as a server has one."""
+    """The catalog held by this process, which exists only on servers."""
 
     def catalog_age_s(self) -> float | None:
-        """How long ago it was surely current (0 on the leader); None when this server cannot answer even stale."""
+        """Return the time since the catalog was last known to be current (0 on the leader).
+
+        Return None if this server cannot serve even stale reads.
+        """
 
     def watch_catalog(self, changed: Callable[[], None]) -> None:
-        """Call `changed` after each commit that touches nodes, services, checks or ACLs, before anybody can read it."""
+        """Call `changed` after each commit that touches nodes, services, checks or ACLs, before readers can see it."""
 
     def watch_coordinates(self, changed: Callable[[], None]) -> None:
-        """The same for network coordinates."""
+        """Call `changed` when network coordinates change, like `watch_catalog`."""
 
     def is_told_of(self, secret: str) -> bool:
-        """Whether `watch_catalog` tells of every change of what the owner of a secret may see."""
+        """Return True if `watch_catalog` reports every change to what this token may see."""
 
 
 # --- ways to reply ------------------------------------------------------------------------------------------------
 
 
 class Reply(Protocol):
-    """Gives the reply's octets after its id. Raises CannotPack where the reply cannot be packed."""
+    """A callable that returns a reply's bytes without the ID. Raises CannotPack if the reply cannot be packed."""
 
     def __call__(self) -> bytes: ...
 
@@ -122,7 +125,7 @@ def _permuted(instances: Instances, query: Query, draw: random.Random, grown: Ca
 
 
 def _sampled(instances: Instances, query: Query, draw: random.Random, grown: Callable[[int], None]) -> Reply | None:
-    """None unless every instance gives one address record of the same size."""
+    """Return a builder that joins packed records, or None unless each instance yields one same-sized address record."""
     count, asked = len(instances.rows), instances.asked
     sample = instances.rows[: instances.enough or count]
     each = [resolve.service_answer([row], asked, {}) for row in sample]
@@ -160,17 +163,19 @@ def _sampled(instances: Instances, query: Query, draw: random.Random, grown: Cal
 
 
 def _shortened(instances: Instances, query: Query, draw: random.Random) -> Reply | None:
-    """None unless the reply keeps but a few SRV records, and each instance gives one."""
+    """Return a builder that uses only a few instances, or None unless few SRV records fit and each
+    instance yields one.
+    """
     config, count = instances.asked.config, len(instances.rows)
     limit = min(UDP_ANSWERS_MAX, config.udp_answer_limit)
     if (query.edns is not None and query.edns.udp_size > UDP_BYTES) or count <= limit + 1 or query.type != SRV:
         return None
-    # Glue needs no look at the others: the first record that a target owns comes from an instance of that target.
+    # Glue does not depend on the other instances: a target's first record comes from an instance of that target.
     if len(resolve.service_answer(instances.rows, instances.asked, {}).answers) != count:
-        return None  # some are given once for several
+        return None  # some instances share a record
 
     def reply() -> bytes:
-        # One more than survives: that there were more than the limit is what decides how sizes are taken.
+        # Pass one more instance than is kept, because exceeding the limit determines how sizes are calculated.
         return instances.reply(query, order(draw, count, limit + 1))[2:]
 
     return reply
@@ -191,7 +196,7 @@ def _strategy(instances: Instances, query: Query, draw: random.Random, grown: Ca
 
 
 class FixedReply:
-    """A reply that is always the same, after its id, but for the serial in `soa_numbers` if it holds these."""
+    """A reply, without its ID, that never changes except for the serial in `soa_numbers`, if present."""
 
     __slots__ = ("body", "soa_numbers")
 
@@ -200,7 +205,7 @@ class FixedReply:
         self.soa_numbers = soa_numbers
 
     def reply(self, clock: Clock) -> Reply | None:
-        """None when the place of the serial is ambiguous."""
+        """Return a builder for this reply, or None if the position of the serial is ambiguous."""
         whole, numbers = self.body, self.soa_numbers
         if numbers is None:
             return lambda: whole
@@ -212,14 +217,14 @@ class FixedReply:
 
 
 def source_of(outcome: Outcome, reply: bytes) -> Instances | FixedReply | None:
-    """What further replies to the same question can be made of, if anything."""
+    """Return the source from which later replies to the same question can be built, if any."""
     return FixedReply(reply[2:], outcome.soa_numbers) if outcome.is_fixed else outcome.made_of
 
 
 def prepare(
     source: Instances | FixedReply, query: Query, draw: random.Random, clock: Clock, grown: Callable[[int], None]
 ) -> Reply:
-    """What puts replies together; `grown` hears of the bytes that it keeps. Raises CannotPack."""
+    """Return a reply builder, which calls `grown` with the number of bytes it retains. Raises CannotPack."""
     if isinstance(source, Instances):
         return _strategy(source, query, draw, grown)
     found = source.reply(clock)
@@ -245,7 +250,7 @@ class _Entry:
 
 
 class PreparedReplies:
-    """Questions with their replies, bounded; those not asked for a while are dropped first."""
+    """A bounded cache of replies by question. Entries that have not been used recently are evicted first."""
 
     def __init__(self, local: LocalCatalog, draw: random.Random, clock: Clock, meter: DNSMeter) -> None:
         self._meter = meter
@@ -260,9 +265,9 @@ class PreparedReplies:
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         self._bytes = 0
         self._asked_once = BoundedCache[bytes, bytes](QUESTIONS_MAX)
-        """Whole replies after their id, by question; one becomes an entry when it is asked for again."""
+        """Complete replies without their ID, by question. A reply is promoted to an entry on the second query."""
         self.unknown: Callable[[bytes], bytes | None] = lambda data: None
-        """May answer a datagram for which nothing is kept."""
+        """A fallback that may answer a datagram on a cache miss."""
         self._max_stale_s = -1.0
         self._secret = ""
         local.watch_catalog(self.clear)
@@ -273,22 +278,22 @@ class PreparedReplies:
 
     @property
     def kept_bytes(self) -> int:
-        """About how much memory is in use."""
+        """Return the approximate memory usage."""
         return self._bytes
 
     def stamp(self, *, by_distance: bool = False) -> Stamp | None:
-        """To be taken before the catalog is read for an entry; None when its replies may not be kept."""
+        """Return the stamp to take before reading the catalog for an entry, or None if the reply must not be cached."""
         stamp = self._distance_stamp if by_distance else self._stamp
         return stamp if self._is_fresh() and self._local.is_told_of(self._secret) else None
 
     def use(self, config: DNSConfig) -> None:
-        """Answer by another configuration; never, when it wants every answer from the leader."""
+        """Switch to a new configuration. If it requires every read to go to the leader, the cache serves nothing."""
         self._max_stale_s = config.max_stale_s if config.allow_stale else -1.0
         self._secret = config.token
         self.clear()
 
     def clear(self) -> None:
-        """Forget everything: the catalog or the configuration has changed."""
+        """Drop all entries, because the catalog or the configuration has changed."""
         self._stamp.valid = False
         self._stamp = Stamp()
         self._asked_once.clear()
@@ -298,7 +303,7 @@ class PreparedReplies:
             self._bytes = 0
 
     def _forget_distances(self) -> None:
-        """Coordinates change every few seconds, so only the replies that depend on them go."""
+        """Drop only the replies that depend on coordinates, which change every few seconds."""
         self._distance_stamp.valid = False
         self._distance_stamp = Stamp()
         for key in self._by_distance:
@@ -306,7 +311,7 @@ class PreparedReplies:
         self._by_distance.clear()
 
     def is_current(self) -> bool:
-        """Whether a reply made in this turn of the loop may be kept, and does not count as stale."""
+        """Return True if a reply built in this event loop iteration may be cached and does not count as stale."""
         age = self._age_s()
         return age is not None and age <= STALE_S and age <= self._max_stale_s and self._local.is_told_of(self._secret)
 
@@ -315,7 +320,7 @@ class PreparedReplies:
         return age is not None and age <= self._max_stale_s
 
     def get(self, data: bytes) -> bytes | None:
-        """The reply to a datagram; None when it must be made."""
+        """Return the cached reply to a datagram, or None if the caller must build it."""
         entry = self._entries.get(data[2:])
         if entry is None:
             if data[2:] not in self._asked_once:
@@ -332,7 +337,7 @@ class PreparedReplies:
                 reply = self._prepare(entry)
             whole = data[:2] + reply()
         except CannotPack:
-            return None  # the general way reports it
+            return None  # the general path reports the error
         entry.hits.count += 1
         if age > STALE_S:
             self._meter.stale_hits.count += 1
@@ -356,7 +361,7 @@ class PreparedReplies:
     def put(
         self, data: bytes, stamp: Stamp, query: Query, source: Instances | FixedReply, *, reverse: bool = False
     ) -> None:
-        """Keep what a datagram's reply is made of."""
+        """Cache the source from which the reply to a datagram is built."""
         key = data[2:]
         if not stamp.valid or len(data) > QUESTION_BYTES_MAX or key in self._entries:
             return
@@ -370,13 +375,13 @@ class PreparedReplies:
         self._make_room()
 
     def put_whole(self, data: bytes, body: bytes) -> None:
-        """As `put` while `is_current`, for a reply that is always the same: cheap if the question never comes again."""
+        """Cache a fixed reply while `is_current` is true. This is cheaper than `put` if the query is never repeated."""
         self._asked_once.put(data[2:], body)
         if len(body) > UDP_BYTES:
             self._promote(data)  # entries are bounded in bytes too
 
     def _make_room(self) -> None:
-        """Drop the oldest that were not used since they came or were passed over last."""
+        """Evict the oldest entries that have not been used since they were added or last spared."""
         while self._entries and (len(self._entries) > QUESTIONS_MAX or self._bytes > BYTES_MAX):
             key, entry = self._entries.popitem(last=False)
             if entry.used and self._bytes <= BYTES_MAX:

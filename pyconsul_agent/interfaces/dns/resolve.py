@@ -38,14 +38,14 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 
 NODE_TYPES = frozenset({A, AAAA, ANY, TXT})
 ADDRESS_TYPES = frozenset({ANY, SRV, NS, TXT})
-"""Types that take an address of either family; besides them A takes IPv4 and AAAA IPv6."""
+"""The query types that accept both address families. Otherwise, A accepts only IPv4 and AAAA only IPv6."""
 
 TYPE_BY_SIZE = {4: A, 16: AAAA}
 
 NAME_SERVERS_MAX = 3
 CHASED_WITHOUT_EDNS_MAX = 5
 OUT_OF_SERVICE = ("critical", "maintenance")
-"""A leader of Consul stores the second one for an imported instance."""
+"""The check statuses that exclude an instance. A Consul leader stores "maintenance" for imported instances."""
 ADDRESS_CACHE_MAX = 4096
 ALIAS_KEY = "alias"
 
@@ -55,7 +55,7 @@ _SRV = Struct("!3H")
 _SOA = Struct("!5I")
 
 Chased = Mapping[str, Sequence[Record]]
-"""Host name with a final dot -> the records that it leads to."""
+"""A mapping from a host name with a trailing dot to the records it resolves to."""
 
 
 # --- addresses ------------------------------------------------------------------------------------------------------
@@ -63,7 +63,7 @@ Chased = Mapping[str, Sequence[Record]]
 
 @functools.lru_cache(maxsize=ADDRESS_CACHE_MAX)
 def packed_address(address: str) -> bytes | None:
-    """Octets of a numeric address, IPv4-mapped ones as IPv4; None for a host name."""
+    """Return a numeric address as bytes (IPv4-mapped addresses as IPv4), or None for a host name."""
     if _IPV4.fullmatch(address):
         return bytes(map(int, address.split(".")))
     try:
@@ -79,7 +79,7 @@ def packed_address(address: str) -> bytes | None:
 
 
 def address_records(owner: str, packed: bytes, type_: int, ttl: int) -> list[Record]:
-    """The address as A or AAAA record, if the type asked for takes it."""
+    """Return the address as an A or AAAA record, if the query type accepts it."""
     own = TYPE_BY_SIZE[len(packed)]
     return [Record(owner, own, ttl, (packed,))] if type_ == own or type_ in ADDRESS_TYPES else []
 
@@ -92,7 +92,7 @@ def _is_wan(datacenter: str, config: DNSConfig) -> bool:
 
 
 def node_address(node: Node, type_: int, datacenter: str, config: DNSConfig) -> str:
-    """A node's address, translated."""
+    """Return a node's address after address translation."""
     if not node.tagged_addresses:
         return node.address
     return host_address(
@@ -101,7 +101,7 @@ def node_address(node: Node, type_: int, datacenter: str, config: DNSConfig) -> 
 
 
 def service_address(row: CheckServiceNode, type_: int, datacenter: str, config: DNSConfig) -> tuple[str, int]:
-    """An instance's own address (may be empty) and port, translated."""
+    """Return an instance's own address (possibly empty) and port after address translation."""
     service = row.service
     assert service is not None, "rows of Health.ServiceNodes have a service"
     tagged = service.tagged_addresses
@@ -113,7 +113,7 @@ def service_address(row: CheckServiceNode, type_: int, datacenter: str, config: 
 
 @functools.lru_cache(maxsize=ADDRESS_CACHE_MAX)
 def is_name(name: str) -> bool:
-    """Whether a record can hold it."""
+    """Return True if the name can be encoded in a DNS record."""
     try:
         pack(Message(0, 0, (name, A, 1)), compress=False)
     except CannotPack:
@@ -122,7 +122,7 @@ def is_name(name: str) -> bool:
 
 
 def fqdn(host: str) -> str:
-    """With its final dot."""
+    """Return the host name with a trailing dot."""
     return host if host.endswith(".") else f"{host}."
 
 
@@ -130,14 +130,14 @@ def fqdn(host: str) -> str:
 
 
 class AnswerRecords(MutableRecord):
-    """Records of an answer."""
+    """The answer and additional sections of a reply."""
 
     answers: list[Record]
     additional: list[Record]
 
 
 def node_host(node: Node, type_: int, datacenter: str, config: DNSConfig) -> str | None:
-    """The host name to chase when a node's address is one."""
+    """Return the host name to resolve, or None if the node's address is numeric."""
     address = node_address(node, type_, datacenter, config)
     return fqdn(address) if packed_address(address) is None else None
 
@@ -145,7 +145,7 @@ def node_host(node: Node, type_: int, datacenter: str, config: DNSConfig) -> str
 def node_records(
     node: Node, owner: str, type_: int, datacenter: str, config: DNSConfig, chased: Chased
 ) -> list[Record]:
-    """Address records of a node, or the CNAME and where it leads."""
+    """Return a node's address records, or a CNAME followed by the records it resolves to."""
     address = node_address(node, type_, datacenter, config)
     packed = packed_address(address)
     if packed is not None:
@@ -155,7 +155,7 @@ def node_records(
 
 
 def meta_records(node: Node, owner: str, ttl: int) -> list[Record]:
-    """The node's metadata as TXT records, without the pairs that are too long for one."""
+    """Return the node's metadata as TXT records, omitting pairs that are too long for a record."""
     records = []
     for key, value in (node.meta or {}).items():
         with suppress(CannotPack):
@@ -164,7 +164,7 @@ def meta_records(node: Node, owner: str, ttl: int) -> list[Record]:
 
 
 def meta_text(key: str, value: str) -> str:
-    """A pair of node metadata in the form of RFC 1464; keys beginning with `rfc1035-` give the bare value."""
+    """Format a node metadata pair as in RFC 1464. For keys that start with `rfc1035-`, return only the value."""
     if key.lower().startswith("rfc1035-"):
         return value
     core = key.replace("`", "``").replace("=", "`=")
@@ -177,7 +177,7 @@ def meta_text(key: str, value: str) -> str:
 def node_answer(
     node: Node, owner: str, type_: int, datacenter: str, config: DNSConfig, chased: Chased
 ) -> AnswerRecords:
-    """The answer to a question for a node, of one of NODE_TYPES."""
+    """Build the records for a node query whose type is in NODE_TYPES."""
     addresses = node_records(node, owner, type_, datacenter, config, chased) if type_ != TXT else []
     if type_ in (ANY, TXT):
         return AnswerRecords([*addresses, *meta_records(node, owner, config.node_ttl_s)], [])
@@ -190,7 +190,7 @@ def node_answer(
 
 
 def healthy(rows: Iterable[CheckServiceNode], *, only_passing: bool) -> list[CheckServiceNode]:
-    """Instances without a critical check, or with passing ones only."""
+    """Return the instances with no critical check or, with `only_passing`, those whose checks all pass."""
     kept: list[CheckServiceNode] = []
     for row in rows:
         for check in row.checks or ():
@@ -202,7 +202,7 @@ def healthy(rows: Iterable[CheckServiceNode], *, only_passing: bool) -> list[Che
 
 
 def at_port(rows: Iterable[CheckServiceNode], name: str) -> list[CheckServiceNode]:
-    """The instances that have a port of this lower-case name, with that as their port at every address."""
+    """Return the instances that have a port with this lowercase name, using that port for all their addresses."""
     found = []
     for row in rows:
         service = row.service
@@ -214,7 +214,7 @@ def at_port(rows: Iterable[CheckServiceNode], name: str) -> list[CheckServiceNod
 
 
 def service_ttl(service: str, config: DNSConfig) -> int:
-    """Time to live of a service's records, seconds: of the exact name, else of the longest pattern `prefix*`."""
+    """Return a service's TTL in seconds, from its exact name or else the longest matching `prefix*` pattern."""
     ttls = config.service_ttl_s
     if service in ttls:
         return ttls[service]
@@ -223,7 +223,7 @@ def service_ttl(service: str, config: DNSConfig) -> int:
 
 
 def weight(row: CheckServiceNode) -> int:
-    """The weight of an instance by the state of its checks, cut to 16 bits."""
+    """Return an instance's weight for the status of its checks, truncated to 16 bits."""
     service = row.service
     assert service is not None, "rows of Health.ServiceNodes have a service"
     state = _aggregate([check for check in row.checks or () if check.service_name in ("", service.service)])
@@ -236,7 +236,7 @@ def weight(row: CheckServiceNode) -> int:
 
 
 def _aggregate(checks: Sequence[HealthCheck]) -> str:
-    """The worst state of the checks; maintenance counts as critical, a state of no standard name as ""."""
+    """Return the worst status of the checks. Maintenance counts as critical, and a nonstandard status as ""."""
     worst = "passing"
     for check in checks:
         if check.check_id == "_node_maintenance" or check.check_id.startswith("_service_maintenance:"):
@@ -249,7 +249,7 @@ def _aggregate(checks: Sequence[HealthCheck]) -> str:
 
 
 class RecordContext(MutableRecord):
-    """What every instance's records depend on. `name` is the question's, with its letter case."""
+    """The inputs shared by the records of all instances. `name` is the queried name in its original letter case."""
 
     name: str
     type: int
@@ -258,13 +258,14 @@ class RecordContext(MutableRecord):
     has_edns: bool
     config: DNSConfig
     is_ranked: bool = False
-    """The order of the nodes matters, so each has an SRV priority of its own."""
+    """True if the order of the nodes matters, in which case each gets its own SRV priority."""
 
 
 class _Place(MutableRecord):
-    """Where an instance is: octets of an address with the name for it in SRV answers, or a host name.
+    """An instance's location: a packed address with its SRV target name, or a host name.
 
-    The name is empty for a host that DNS cannot name. compat: in Consul that silences its whole service.
+    The name is empty if the host is not a valid DNS name. compat: in Consul, such a host breaks replies for its whole
+    service.
     """
 
     target: str
@@ -294,19 +295,19 @@ def _node_name(node: Node, asked: RecordContext) -> str:
 
 
 def hosts(rows: Iterable[CheckServiceNode], asked: RecordContext) -> list[str]:
-    """Host names that must be chased before the records of these instances can be built, each once; see `_Place`."""
+    """Return the distinct host names to resolve before these instances' records can be built. See `_Place`."""
     places = (_place(row, asked) for row in rows)
     return list(dict.fromkeys(place.target for place in places if place.packed is None))
 
 
 def _beyond(host: str, asked: RecordContext, chased: Chased) -> list[Record]:
-    """What a host name leads to, as it is given with a service. Each record keeps its own time to live."""
+    """Return the records a host name resolves to, for a service reply. Each record keeps its own TTL."""
     found = [record for record in chased.get(host, ()) if record.type in (CNAME, A, AAAA)]
     return found if asked.has_edns else found[:CHASED_WITHOUT_EDNS_MAX]
 
 
 def answer_key(row: CheckServiceNode, asked: RecordContext) -> object:
-    """Equal for instances that give the same answer; None for one that gives none, ALIAS_KEY for a CNAME."""
+    """Return a key shared by instances that yield the same answer: None for no answer, or ALIAS_KEY for a CNAME."""
     if asked.type == SRV:
         return row.node and row.node.node, service_address(row, SRV, asked.datacenter, asked.config)
     place = _place(row, asked)
@@ -318,9 +319,9 @@ def answer_key(row: CheckServiceNode, asked: RecordContext) -> object:
 def service_answer(
     rows: Sequence[CheckServiceNode], asked: RecordContext, chased: Chased, ranks: dict[str, int] | None = None
 ) -> AnswerRecords:
-    """The answer to a question for a service, of healthy instances in the order that they are to be given.
+    """Build the records for a service query from healthy instances, in the given order.
 
-    `ranks` has the SRV priorities of nodes in earlier parts of the same answer, and gets those of this one.
+    `ranks` holds the SRV priorities of nodes in earlier parts of the same reply, and is updated with this part's.
     """
     if asked.type == SRV:
         return _srv_answer(rows, asked, chased, {} if ranks is None else ranks)
@@ -382,7 +383,7 @@ def _srv_answer(
 
 
 def soa(zone: str, config: DNSConfig, unix_seconds: int) -> Record:
-    """The SOA record of `zone`, one of the agent's domains; its serial is the time."""
+    """Return the SOA record of `zone`, one of the agent's domains. Its serial is the current time."""
     numbers = _SOA.pack(
         unix_seconds & 0xFFFFFFFF,
         config.soa_refresh_s,
@@ -395,13 +396,13 @@ def soa(zone: str, config: DNSConfig, unix_seconds: int) -> Record:
 
 
 def name_servers(rows: Iterable[CheckServiceNode]) -> list[Node]:
-    """The servers to name, at most NAME_SERVERS_MAX of those whose names are fit for it."""
+    """Return up to NAME_SERVERS_MAX servers whose node names are valid in DNS."""
     nodes = [row.node for row in rows if row.node is not None and not _UNFIT_FOR_DNS.search(row.node.node)]
     return nodes[:NAME_SERVERS_MAX]
 
 
 def name_server_records(nodes: Sequence[Node], zone: str, config: DNSConfig, chased: Chased) -> AnswerRecords:
-    """The NS records of `zone` and their glue."""
+    """Return the NS records of `zone` and their glue."""
     built = AnswerRecords([], [])
     for node in nodes:
         name = f"{node.node}.node.{config.datacenter}.{config.domain}".lower()
@@ -411,19 +412,19 @@ def name_server_records(nodes: Sequence[Node], zone: str, config: DNSConfig, cha
 
 
 def pointer(owner: str, name: str, kind: str, datacenter: str, config: DNSConfig) -> Record | None:
-    """The PTR record of a reverse name; None if DNS cannot hold `name`."""
+    """Return the PTR record for a reverse name, or None if `name` cannot be encoded in DNS."""
     target = f"{name}.{kind}.{datacenter}.{config.domain}"
     return Record(owner, PTR, config.node_ttl_s, (target,)) if is_name(target) else None
 
 
 def same_address(text: str, address: str) -> bool:
-    """Whether a catalog's address is this one."""
+    """Return True if both strings denote the same numeric address."""
     packed = packed_address(text)
     return packed is not None and packed == packed_address(address)
 
 
 def whole_seconds(text: str) -> int | None:
-    """A TTL as a duration ("1m30s", "0s") in whole seconds, cut; None for text that is none."""
+    """Parse a TTL such as "1m30s" or "0s" into whole seconds, rounding down. Return None if invalid or negative."""
     try:
         ttl = parse_duration(text)
     except ValueError:

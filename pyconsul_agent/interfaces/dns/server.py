@@ -38,10 +38,10 @@ from pyconsul_agent.telemetry.net_meters import DNSMeter
 from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, parse_query, parse_usual_query
 
 QUERIES_MAX = 2048
-"""Queries in work at once; further ones get SERVFAIL at once."""
+"""The maximum number of concurrent queries. Further queries get SERVFAIL immediately."""
 
 QUERY_DEADLINE_S = 30.0
-"""Longer than two look-ups that wait for a leader, and than a few recursors that do not answer."""
+"""The deadline for a query. It outlasts two lookups that wait for a leader, or a few unresponsive recursors."""
 
 TCP_FIRST_S = 2.0
 TCP_IDLE_S = 8.0
@@ -53,7 +53,7 @@ TCP_BUFFER_BYTES = 64 * 1024 + 2
 
 
 Replied = Callable[[bytes | None], None]
-"""Is told the reply, or that there is none."""
+"""A callback that receives the reply, or None if there is no reply."""
 
 
 class _PendingQuery:
@@ -66,16 +66,17 @@ class _PendingQuery:
         self.is_late = False
 
     def late(self) -> None:
-        """Its time is over."""
+        """Cancel the query because its deadline has passed."""
         self.is_late = True
         if self.job is not None:
             self.job.cancel()
 
 
 class DNSServer:
-    """Answers on any number of addresses. `token_bytes` is the operating system's randomness, for recursion; `local`
-    is the catalog that stale reads are answered from without asking another process, if there is one, and `rows` reads
-    it; `cache` is used when the configuration wants it.
+    """A DNS server that listens on any number of addresses.
+
+    `token_bytes` supplies random bytes from the operating system, for recursion. `local` is the in-process catalog that
+    serves stale reads, if there is one, and `rows` reads from it. `cache` is used if the configuration enables it.
     """
 
     def __init__(
@@ -119,7 +120,7 @@ class DNSServer:
 
     @property
     def addresses(self) -> list[Address]:
-        """Where it listens."""
+        """Return the addresses that the server listens on."""
         return [socket.local for socket in self._sockets]
 
     def failing_recursors(self) -> dict[str, str]:
@@ -127,7 +128,7 @@ class DNSServer:
         return self._recursor.failing()
 
     def reload(self, config: DNSConfig) -> None:
-        """Use another configuration from the next query on."""
+        """Apply a new configuration, starting with the next query."""
         self._config = self._lookups.config = self._recursor.config = config
         if self._prepared is not None:
             self._prepared.use(config)
@@ -135,7 +136,7 @@ class DNSServer:
             self._plain.use(config)
 
     async def start(self, addresses: list[tuple[str, int]]) -> None:
-        """Listen on UDP and TCP. Raises NetError when an address cannot be had; `stop` undoes what was done."""
+        """Listen on UDP and TCP. Raises NetError if an address cannot be bound; `stop` cleans up a partial start."""
         for host, port in addresses:
             listener = await serve_streams(self._net, self._connection, host, port, limit=TCP_BUFFER_BYTES)
             self._listeners.append(listener)
@@ -146,7 +147,7 @@ class DNSServer:
         self._sockets.append(await self._net.questions(quick, self._datagram, host, port))
 
     async def stop(self) -> None:
-        """Stop listening; queries in work are dropped and connections closed. Idempotent."""
+        """Stop listening, drop the queries in progress and close all connections. Idempotent."""
         for listener in self._listeners:
             await listener.close()
         self._listeners.clear()
@@ -161,7 +162,7 @@ class DNSServer:
     # --- UDP ------------------------------------------------------------------------------------------------------
 
     def _datagram(self, data: bytes, from_: Address, send: Send) -> None:
-        """One datagram; never waits."""
+        """Handle one datagram without blocking."""
         plain = self._plain if self._has_room else None
         if plain is not None and plain.take_unparsed(data, from_, send):
             return
@@ -174,14 +175,14 @@ class DNSServer:
         return len(self._in_work) + (0 if self._plain is None else self._plain.in_work) < QUERIES_MAX
 
     def _again(self, data: bytes, from_: Address, send: Send) -> None:
-        """A datagram that was forwarded in vain."""
+        """Answer a datagram on the general path after the fast path forwarded it without success."""
         if self._sockets:
             self._answer(parse_query(data), data, from_, partial(_unless_none, send), tcp=False)
 
     # --- TCP ------------------------------------------------------------------------------------------------------
 
     async def _connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """A client's connection, from its first query to its end."""
+        """Serve a client's TCP connection until it closes."""
         task = asyncio.current_task()
         assert task is not None
         peer = peer_of(writer)
@@ -203,7 +204,7 @@ class DNSServer:
             writer.close()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
-        """Raises OSError, EOFError or TimeoutError when the connection is over."""
+        """Answer queries on a connection. Raises OSError, EOFError or TimeoutError when the connection ends."""
         loop, unread, patience_s = asyncio.get_running_loop(), bytearray(), TCP_FIRST_S
         while True:  # compat: Consul closes after 128 queries, whatever waits
             async with timeout(patience_s):
@@ -239,7 +240,7 @@ class DNSServer:
     async def _in_time(
         self, work: _PendingQuery, query: Query, data: bytes, peer: Address, replied: Replied, tcp: bool
     ) -> None:
-        """Give the reply in time, else SERVFAIL."""
+        """Deliver the reply before the deadline, or SERVFAIL if the deadline passes."""
         reply = None
         instant = self._deadlines.add(work, asyncio.get_running_loop().time() + QUERY_DEADLINE_S)
         try:
@@ -252,7 +253,7 @@ class DNSServer:
         except CannotPack as error:
             self._log.warn("DNS reply cannot be packed", peer=peer[0], name=query.name, error=str(error))
             reply = failure(query)
-        except Exception as error:  # the edge of a query
+        except Exception as error:  # last-resort handler for this query
             self._log.error("DNS query failed", error=f"{type(error).__name__}: {error}")
         finally:
             del self._in_work[work]
@@ -260,7 +261,7 @@ class DNSServer:
         replied(reply)
 
     async def _reply(self, query: Query, data: bytes, peer: Address, *, tcp: bool) -> bytes | None:
-        """Raises CannotPack."""
+        """Build the reply to a query. Raises CannotPack."""
         if query.name is None:
             return refusal(query)
         plan = plans.plan(query.name.lower(), query.type, self._config)
@@ -285,7 +286,7 @@ class DNSServer:
         return reply
 
     async def _recursed(self, query: Query, data: bytes, peer: Address, *, tcp: bool) -> bytes:
-        """The recursors' reply; REFUSED for a client that may not recurse."""
+        """Return the recursors' reply, or REFUSED if the client may not use recursion."""
         if self._config.recursors and not may_recurse(peer[0], self._config):
             self._log.debug("recursion refused", peer=peer[0], name=query.name)
             return refusal(query)
@@ -293,7 +294,7 @@ class DNSServer:
 
 
 def may_recurse(host: str, config: DNSConfig) -> bool:
-    """Whether a client's questions may be passed on (`dns_allow_recursion`)."""
+    """Return True if a client's queries may be forwarded to the recursors (`dns_allow_recursion`)."""
     if config.recursion_for is None:
         return True
     address = ip_address(host.partition("%")[0])
@@ -301,7 +302,7 @@ def may_recurse(host: str, config: DNSConfig) -> bool:
 
 
 def _take_messages(unread: bytearray, most: int) -> list[bytes]:
-    """Cut whole messages off the front of a TCP stream."""
+    """Remove and return up to `most` complete messages from the start of a TCP buffer."""
     found: list[bytes] = []
     while len(found) < most and len(unread) >= (end := 2 + int.from_bytes(unread[:2], "big")):
         found.append(bytes(unread[2:end]))
@@ -315,5 +316,5 @@ def _unless_none(send: Send, reply: bytes | None) -> None:
 
 
 def _never(data: bytes) -> bytes | None:
-    """For an agent without a catalog of its own."""
+    """Report a cache miss. This replaces the reply cache on an agent without a local catalog."""
     return None

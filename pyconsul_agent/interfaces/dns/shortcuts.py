@@ -49,9 +49,9 @@ from pyconsul_agent.wire.read_shortcuts import KeptReply
 
 QUESTIONS_MAX = 1024
 REPLY_BYTES_MAX = 512 * 1024
-"""Longer ones are left to the general path, which decodes them in slices."""
+"""The largest RPC reply handled here. Larger ones go to the general path, which decodes them in slices."""
 DECODED_FACTOR = 3
-"""About how much more memory than a reply its decoded rows take."""
+"""The approximate ratio of the memory used by decoded rows to the size of the encoded reply."""
 
 Send = Callable[[bytes], None]
 CallOutcome = bytes | RPCError | None
@@ -64,7 +64,7 @@ class _NoRecursion:
 
 
 class _Question:
-    """`source` is what was made of the reply `kept`, and `reply` puts answers together of it."""
+    """A remembered question. `source` is derived from the RPC reply `kept`, and `reply` builds DNS replies from it."""
 
     __slots__ = ("body", "bytes", "is_direct", "is_plain", "kept", "method", "plan", "query", "reply", "source")
 
@@ -81,7 +81,10 @@ class _Question:
 
 
 class DNSShortcuts:
-    """`general` answers a datagram in a task; `prepared` keeps what was answered from this server's own catalog."""
+    """The fast path for UDP queries.
+
+    `general` answers a datagram in a task, and `prepared` caches replies built from this server's own catalog.
+    """
 
     def __init__(
         self,
@@ -110,7 +113,7 @@ class DNSShortcuts:
         self.use(config)
 
     def use(self, config: DNSConfig) -> None:
-        """Answer by another configuration."""
+        """Switch to a new configuration."""
         self._config = self._lookups.config = config
         self._direct = DirectAnswers(config, self._clock, self._draw)
         self._addresses = NodeAddresses(config)
@@ -119,7 +122,10 @@ class DNSShortcuts:
         self._forget()
 
     def take_unparsed(self, data: bytes, from_: Address, send: Send) -> bool:
-        """Forward a question that came before or is for a node's address, if it is one."""
+        """Forward a repeated query or a query for a node's address without parsing it.
+
+        Return True if it was forwarded.
+        """
         question = self._questions.get(data[2:])
         if question is None:
             return self._forward_address(data, from_, send)
@@ -129,7 +135,7 @@ class DNSShortcuts:
         return True
 
     def take(self, query: Query, data: bytes, from_: Address, send: Send) -> bool:
-        """Answer or forward a question; False if it is no plain read."""
+        """Answer or forward a query. Return False if it is not a plain read."""
         config, began = self._config, self._clock.monotonic()
         if query.name is None or config.use_cache or len(data) > QUESTION_BYTES_MAX or data[2:] in self._questions:
             return False
@@ -154,7 +160,7 @@ class DNSShortcuts:
     # --- the address of a node, asked for the first time ----------------------------------------------------------
 
     def own_address(self, data: bytes) -> bytes | None:
-        """The reply from this server's catalog, if it is one that `prepared` may keep."""
+        """Return the reply from this server's catalog, provided that `prepared` may cache it."""
         asked, rows, prepared = self._addresses.question(data), self._rows, self._prepared
         if asked is None or rows is None or prepared is None:
             return None
@@ -168,7 +174,7 @@ class DNSShortcuts:
         return data[:2] + body
 
     def _forward_address(self, data: bytes, from_: Address, send: Send) -> bool:
-        """Nothing but its bytes is kept of the question, until it comes again."""
+        """Forward a query for a node's address, remembering only its bytes until it is repeated."""
         if self._node_options is None or (key := data[2:]) in self._asked_once:
             return False
         asked = self._addresses.question(data)
@@ -201,7 +207,7 @@ class DNSShortcuts:
     # --- at this agent --------------------------------------------------------------------------------------------
 
     def _answer_here(self, query: Query, plan: plans.Plan) -> Answer | None:
-        """Raises NotPlain and CannotPack."""
+        """Answer a query from this agent's own data if possible. Raises NotPlain or CannotPack."""
         config, direct, rows = self._config, self._direct, self._rows
         if not isinstance(plan, Lookup):
             return direct.negative(query, NXDOMAIN) if isinstance(plan, plans.Absent) else None
@@ -226,11 +232,14 @@ class DNSShortcuts:
     # --- by the handlers of the general path ----------------------------------------------------------------------
 
     def _read(self, query: Query, plan: Lookup) -> PlainRead[Outcome]:
-        """Raises NotPlain."""
+        """Return the read that the general path would make for this query. Raises NotPlain."""
         return PlainRead(partial(self._lookups.answer, query, plan, ""), self._reads.datacenter)
 
     def _by_handler(self, query: Query, read: PlainRead[Outcome], reply: Any) -> Answer | None:
-        """None for a reply that is too old. Raises NotPlain and CannotPack."""
+        """Build the answer with the general path's handler, or return None if `reply` is too old.
+
+        Raises NotPlain or CannotPack.
+        """
         if getattr(reply, "last_contact", 0) > duration(self._config.max_stale_s):
             return None
         outcome = read.result(reply)
@@ -240,7 +249,7 @@ class DNSShortcuts:
     # --- forwarded ------------------------------------------------------------------------------------------------
 
     def _remembered(self, data: bytes, query: Query, plan: Lookup) -> _Question:
-        """A new question with its call. Raises NotPlain."""
+        """Create and remember a question together with its RPC call. Raises NotPlain."""
         question = _Question(query, plan, self._direct.covers(plan, query.type))
         if question.is_direct and isinstance(plan, plans.NodeLookup) and self._node_options is not None:
             question.method = CATALOG_NODE_SERVICES.name
@@ -275,7 +284,7 @@ class DNSShortcuts:
         send(data[:2] + answer)
 
     def _repeated(self, question: _Question, data: bytes) -> bytes | None:
-        """The answer after its id, if the reply is the last one and fresh."""
+        """Return the DNS reply without its ID, if the RPC reply is unchanged and fresh."""
         if question.kept is None or question.source is None:
             return None
         last_contact = question.kept.last_contact_of(data)
@@ -290,7 +299,9 @@ class DNSShortcuts:
             return None
 
     def _resolve(self, question: _Question, outcome: bytes | RPCError) -> bytes | None:
-        """The answer after its id; None if it takes further look-ups, or the general path has a failure to report."""
+        """Return the DNS reply without its ID, or None if more lookups are needed or the general path must report an
+        error.
+        """
         question.source = question.reply = None
         if isinstance(outcome, bytes) and len(outcome) > REPLY_BYTES_MAX:
             question.is_plain = False
@@ -310,7 +321,10 @@ class DNSShortcuts:
         return packed[2:]
 
     def _directly(self, question: _Question, data: bytes) -> Answer | None:
-        """None for a reply that is unusual or not fresh. Raises CannotPack."""
+        """Build the answer directly from an RPC reply, or return None if that is unusual or stale.
+
+        Raises CannotPack.
+        """
         if isinstance(question.plan, plans.NodeLookup):
             found = decode_node_reply(data)
             if found is None or found[1] > self._fresh_max:

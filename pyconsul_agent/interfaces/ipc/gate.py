@@ -13,7 +13,7 @@ from pyconsul_agent.errors import PermissionDenied
 
 
 class Peer(NamedTuple):
-    """Who sends a command to the agent of `node`."""
+    """The client that sends a command to the agent on `node`."""
 
     secret: str
     rights: Authorizer
@@ -24,19 +24,19 @@ class Peer(NamedTuple):
 
 
 class CommandGate:
-    """Judges by the token in a request's header, else by the agent's default token."""
+    """Authorizes commands with the token in the request header, or else with the agent's default token."""
 
     def __init__(
         self, tokens: TokenResolver, own: OwnTokens, refused: Callable[[str, str], None], *, node: str
     ) -> None:
-        """`refused` hears of refusals: the command, and the accessor of the token."""
+        """Set up the gate. `refused` is called with the command and the token's accessor ID for each denied request."""
         self._tokens = tokens
         self._own = own
         self._refused = refused
         self._node = node
 
     async def admit(self, command: str, access: Access, secret: str) -> Peer:
-        """Raises PermissionDenied, TokenNotFound or RPCError."""
+        """Authorize a command and return its sender. Raises PermissionDenied, TokenNotFound or RPCError."""
         secret = secret or self._own.default
         who = await self._tokens.resolve(secret)
         peer = Peer(secret, who.authorizer, self._node)
@@ -46,5 +46,5 @@ class CommandGate:
         return peer
 
     async def while_admitted(self, peer: Peer, access: Access, wait: Awaitable[object]) -> None:
-        """Wait on behalf of a peer that was admitted. Raises RightEnded when it would be no more."""
+        """Wait on behalf of an authorized peer. Raises RightEnded if the peer loses its permission."""
         await self._tokens.while_holds(peer.secret, lambda who: is_allowed(access, who.authorizer, peer), wait)

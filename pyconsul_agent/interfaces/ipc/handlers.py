@@ -30,7 +30,7 @@ from pyconsul_agent.wire.ipc import (
 )
 
 LEVELS = ("TRACE", "DEBUG", "INFO", "WARN", "ERR")
-"""Names of levels as a monitor of this protocol may ask for them."""
+"""The log levels that a `monitor` request may specify."""
 
 NO_KEYRING = "No keyring to modify (encryption not enabled)"
 EMPTY_KEYRING = "Keyring is empty (encryption not enabled)"
@@ -47,17 +47,17 @@ class LogMonitor(Protocol):
     def dropped(self) -> int: ...
 
     def take(self) -> list[str]:
-        """Every waiting line, oldest first."""
+        """Remove and return all queued lines, oldest first."""
 
 
 class OpenMonitor(Protocol):
-    """Subscribes: the backlog, then lines from `level` on. `wake` is called for each."""
+    """A callable that subscribes to the log: the backlog, then lines at `level` or above. It calls `wake` for each."""
 
     def __call__(self, level: str, wake: Callable[[], None]) -> LogMonitor: ...
 
 
 class IPCActions(Record):
-    """What the agent can be asked to do. `reload` only starts it."""
+    """The agent operations that commands can invoke. `reload` starts a reload without waiting for it."""
 
     leave: Callable[[], Awaitable[None]]
     reload: Callable[[], None]
@@ -67,14 +67,14 @@ class IPCActions(Record):
 
 
 class Answer(Record):
-    """An error text, empty for success, and a body for the commands that have one."""
+    """A command's response: an error message (empty on success), and a body if the command has one."""
 
     body: object | None = None
     error: str = ""
 
 
 class Command(Record):
-    """`form` is the request's body; `empty` the body that goes with an error."""
+    """A command's definition. `form` is the type of the request body, and `empty` is the body sent with an error."""
 
     run: Callable[[Any, Peer], Awaitable[Answer]]
     access: Access
@@ -83,7 +83,7 @@ class Command(Record):
 
 
 class Handlers:
-    """The commands that concern the agent, by name in `table`."""
+    """The handlers of the agent-level commands, which `table` lists by name."""
 
     def __init__(self, delegate: Delegate, actions: IPCActions, *, datacenter: str) -> None:
         self._delegate = delegate
@@ -158,7 +158,7 @@ class Handlers:
         return keyring_answer(reply.responses or ())
 
     def _without_encryption(self, name: str, key: str) -> KeyringAnswer:
-        """What every node of an unencrypted pool answers, without asking: pools are encrypted as a whole."""
+        """Build the responses of an unencrypted pool without querying its nodes, since encryption is pool-wide."""
         text = EMPTY_KEYRING if name == LIST_KEYS else NO_KEYRING
         problem = None if name == LIST_KEYS else base64_problem(key)
         responses = []
@@ -187,7 +187,7 @@ def _members(members: Sequence[Member], peer: Peer) -> Members:
 
 
 def keyring_answer(responses: Sequence[KeyringResponse]) -> KeyringAnswer:
-    """The answers of pools as rows; no rows of a kind is nil."""
+    """Convert the pools' responses to rows. An empty list of rows is encoded as nil."""
     info, keys, messages = [], [], []
     for each in responses:
         pool = "WAN" if each.wan else "LAN"

@@ -50,15 +50,15 @@ CONNECTIONS_MAX = 320
 MONITORS_MAX = 16
 HANDSHAKE_TIMEOUT_S = 10.0
 MESSAGE_TIMEOUT_S = 30.0
-"""From the first byte of a message to its last, and from a header to its body."""
+"""The time allowed from a message's first byte to its last, and from a header to its body."""
 WRITE_TIMEOUT_S = 30.0
 CLOSE_TIMEOUT_S = 1.0
 STALL_REPORT_S = 10.0
-"""How often a monitor that does not read is looked at for lines that it has lost."""
+"""The interval at which a stalled monitor is checked for dropped lines."""
 READ_BYTES = 64 * 1024
 UNIX = "unix://"
 UNIX_MODE = 0o600
-"""Without ACLs nobody is asked for credentials, so the socket is its owner's alone."""
+"""The Unix socket's file mode. Without ACLs no credentials are required, so only the owner may connect."""
 
 HANDSHAKE_REQUIRED = "Handshake required"
 UNSUPPORTED_COMMAND = "Unsupported command"
@@ -66,7 +66,7 @@ TOO_MANY_MONITORS = "Too many monitors"
 
 
 class IPCServer:
-    """Listens on any number of addresses. `gate` None: ACLs are off."""
+    """The legacy RPC server, which listens on any number of addresses. `gate` is None if ACLs are disabled."""
 
     def __init__(
         self,
@@ -87,7 +87,10 @@ class IPCServer:
         self._stopping = False
 
     async def start(self, addresses: Sequence[tuple[str, int]]) -> None:
-        """Listen on TCP, or for a host `unix:///path` on that socket. Raises NetError when one cannot be had."""
+        """Listen on TCP, or on a Unix socket for a `unix:///path` host.
+
+        Raises NetError if an address cannot be bound.
+        """
         for host, port in addresses:
             if host.startswith(UNIX):
                 listener = await self._net.listen_unix(self._unix_connection, host.removeprefix(UNIX), mode=UNIX_MODE)
@@ -96,7 +99,7 @@ class IPCServer:
             self._listeners.append(listener)
 
     async def stop(self) -> None:
-        """Stop listening and end every connection. Idempotent."""
+        """Stop listening and close all connections. Idempotent."""
         self._stopping = True
         for listener in self._listeners:
             await listener.close()
@@ -108,12 +111,12 @@ class IPCServer:
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
-        """Where it listens."""
+        """Return the addresses that the server listens on."""
         return [listener.local for listener in self._listeners]
 
     @property
     def connections(self) -> int:
-        """How many clients are connected."""
+        """Return the number of connected clients."""
         return len(self._connections)
 
     def _connection(self) -> asyncio.BaseProtocol:
@@ -127,7 +130,7 @@ class IPCServer:
         await self._serve(reader, writer, f"{host}:{port}")
 
     async def _serve_unix(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Clients of a unix socket have no address; the file's mode says who may be one."""
+        """Serve a Unix socket client. It has no address; the socket's file mode controls who may connect."""
         await self._serve(reader, writer, "@")
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, name: str) -> None:
@@ -144,7 +147,8 @@ class IPCServer:
         try:
             await session.run()
         except asyncio.CancelledError:
-            if not self._stopping:  # ours is a normal end; asyncio of 3.11 stumbles over cancelled handlers
+            # cancellation by `stop` is normal, and asyncio in Python 3.11 mishandles cancelled handlers
+            if not self._stopping:
                 raise
         except (OSError, NetError, TimeoutError) as error:
             self._log.debug("Connection lost", from_=session.peer, error=str(error) or type(error).__name__)
@@ -158,7 +162,7 @@ class IPCServer:
 
 
 async def _close(writer: asyncio.StreamWriter) -> None:
-    """Close after what was written has gone; a peer that does not take it is cut off."""
+    """Flush and close the connection, or abort it if the peer does not read the remaining data in time."""
     writer.close()
     try:
         async with timeout(CLOSE_TIMEOUT_S):
@@ -168,7 +172,7 @@ async def _close(writer: asyncio.StreamWriter) -> None:
 
 
 class Shared(MutableRecord):
-    """What all connections have in common; `monitors` counts their streams."""
+    """The state shared by all connections. `monitors` counts their active log streams."""
 
     handlers: Handlers
     actions: IPCActions
@@ -178,18 +182,18 @@ class Shared(MutableRecord):
 
 
 class _Stream(MutableRecord):
-    """A monitor that runs."""
+    """An active log stream, started by `monitor`."""
 
     seq: int
     monitor: LogMonitor
 
 
 class _Ended(Exception):
-    """The conversation is over."""
+    """Raised to end the session."""
 
 
 class Session:
-    """One connection."""
+    """The protocol state of one client connection."""
 
     def __init__(self, shared: Shared, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str) -> None:
         self.peer = peer
@@ -204,7 +208,10 @@ class Session:
         self._tasks = TaskOwner(shared.log)
 
     async def run(self) -> None:
-        """Serve until the client goes away or breaks the rules. Raises OSError and TimeoutError of the connection."""
+        """Serve until the client disconnects or violates the protocol.
+
+        Raises the connection's OSError or TimeoutError.
+        """
         try:
             async with timeout(HANDSHAKE_TIMEOUT_S) as limit:
                 while not self._handshake_done:
@@ -252,7 +259,7 @@ class Session:
             await self._refuse(UNSUPPORTED_COMMAND, f"command '{name}' not recognized")
             return
         body = None if command.form is None else decode_body(command.form, await self._body())
-        # After the answer to `leave` the process ends at once: nothing may come between the two.
+        # The process exits right after the response to `leave`, so nothing may come between the two.
         try:
             answer = await command.run(body, await self._admit(command.access))
         except ConsulError as error:
@@ -261,7 +268,7 @@ class Session:
         await self._answer(answer)
 
     async def _admit(self, access: Access) -> Peer:
-        """Who has sent the present request. Raises RPCError for who may not."""
+        """Authorize the current request and return its sender. Raises RPCError if it is denied."""
         gate, header = self._shared.gate, self._header
         return Peer(header.token, MANAGE) if gate is None else await gate.admit(header.command, access, header.token)
 
@@ -299,9 +306,9 @@ class Session:
         self._tasks.start(self._pump(self._header.seq, monitor, wake, peer), "monitor")
 
     async def _pump(self, seq: int, monitor: LogMonitor, wake: asyncio.Event, peer: Peer) -> None:
-        """Write the log's lines as fast as the client takes them, and log how many it loses.
+        """Write log lines as fast as the client reads them, and log how many are dropped.
 
-        That warning is a line too, which this client may lose in turn: hence once for many lines, not for each.
+        That warning is itself a log line that this client may lose, so it is logged once per batch, not once per line.
         """
         header, gate = encode(ResponseHeader(seq=seq)), self._shared.gate
         reported = 0
@@ -352,7 +359,7 @@ class Session:
     # --- bytes ------------------------------------------------------------------------------------------------
 
     async def _value(self) -> object:
-        """The next object. Only its first byte may take any time."""
+        """Read the next object. The wait for its first byte has no timeout, but the rest does."""
         if (value := self._messages.next_value()) is not None:
             return value[0]
         if not len(self._messages):
@@ -360,7 +367,7 @@ class Session:
         return await self._body()
 
     async def _body(self) -> object:
-        """The next object, which is due."""
+        """Read the next object, which must arrive within MESSAGE_TIMEOUT_S."""
         async with timeout(MESSAGE_TIMEOUT_S):
             while (value := self._messages.next_value()) is None:
                 await self._read()
@@ -379,7 +386,7 @@ class Session:
             await self._writer.drain()
 
     async def _refuse(self, error: str, reason: str) -> None:
-        """Answer with a header alone and end the conversation."""
+        """Send a response that has only a header, and end the session."""
         await self._answer(Answer(error=error))
         self._shared.log.error("Failed to evaluate request", error=reason, from_=self.peer)
         raise _Ended
