@@ -12,11 +12,11 @@ from collections.abc import Mapping
 VARIABLE = "PYCONSUL_ADDRESS_FILE"
 BYTES_MAX = 4096
 NO_HTTP = "none"
-"""What stands in the file of an agent without an HTTP API."""
+"""The content of the file when the agent has no HTTP API."""
 
 
 def write(environ: Mapping[str, str], url: str) -> None:
-    """Tell the URL, in place of that of an earlier agent. Raises OSError."""
+    """Write the URL to the address file, replacing that of an earlier agent. Raises OSError."""
     path = environ.get(VARIABLE)
     if not path:
         return
@@ -27,7 +27,7 @@ def write(environ: Mapping[str, str], url: str) -> None:
 
 
 def read(environ: Mapping[str, str]) -> str:
-    """The URL, `NO_HTTP`, or "" when no agent has told."""
+    """Return the URL, `NO_HTTP`, or "" if no agent has written the file."""
     try:
         with open(environ.get(VARIABLE) or "/dev/null", encoding="utf-8", errors="replace") as file:
             return file.read(BYTES_MAX).strip()
@@ -36,6 +36,6 @@ def read(environ: Mapping[str, str]) -> str:
 
 
 def url(environ: Mapping[str, str]) -> str:
-    """What `read` gives if it is a URL, else ""."""
+    """Return the URL in the address file, or "" if there is none."""
     told = read(environ)
     return "" if told == NO_HTTP else told

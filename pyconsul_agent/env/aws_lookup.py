@@ -22,7 +22,7 @@ from botocore.config import Config
 from botocore.utils import IMDSRegionProvider
 
 ATTEMPTS = 5
-"""Of each request. botocore's standard mode backs off with jitter after throttling and transient errors."""
+"""Attempts per request. botocore's standard mode backs off with jitter after throttling and transient errors."""
 CONNECT_S, READ_S = 5.0, 20.0
 INSTANCES_PER_PAGE = 1000
 TASKS_PER_CALL = 100
@@ -35,9 +35,9 @@ Settings = Mapping[str, str]
 
 
 def session_as_in_go() -> Any:
-    """A session that reads the environment as Go's SDK does.
+    """Return a session that reads the environment like Go's SDK.
 
-    There an empty variable is not set, the keys have second names, and the authorities are those of the system.
+    Empty variables count as unset, the keys have alternative names, and the system's CAs are trusted.
     """
     for name in [name for name, value in os.environ.items() if name.startswith("AWS_") and not value]:
         del os.environ[name]
@@ -51,7 +51,7 @@ def session_as_in_go() -> Any:
 
 
 def region_of(session: Any) -> str:
-    """That of this ECS task or this instance, as in Consul; elsewhere that of the environment or the profile."""
+    """Return the region of this ECS task or instance, like Consul, or else that of the environment or profile."""
     if task_metadata := os.environ.get("ECS_CONTAINER_METADATA_URI_V4"):
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with direct.open(f"{task_metadata}/task", timeout=CONNECT_S) as answer:
@@ -65,7 +65,7 @@ def region_of(session: Any) -> str:
 
 
 def instances(client: Any, settings: Settings) -> Iterator[str]:
-    """The addresses of the running instances with the tag."""
+    """Yield the addresses of the running instances that have the tag."""
     filters = [
         {"Name": f"tag:{settings['tag_key']}", "Values": [settings.get("tag_value", "")]},
         {"Name": "instance-state-name", "Values": ["running"]},
@@ -82,7 +82,7 @@ def instances(client: Any, settings: Settings) -> Iterator[str]:
 
 
 def tasks(client: Any, settings: Settings) -> Iterator[str]:
-    """The private addresses of the running tasks with the tag."""
+    """Yield the private addresses of the running tasks that have the tag."""
     named, family = settings.get("ecs_cluster"), settings.get("ecs_family")
     tag = {"key": settings["tag_key"], "value": settings.get("tag_value", "")}
     for cluster in [named] if named else _listed(client, "list_clusters", "clusterArns"):
@@ -101,7 +101,7 @@ def _listed(client: Any, operation: str, field: str, **arguments: str) -> list[s
 
 
 def addresses(settings: Settings) -> list[str]:
-    """What the settings find. Without keys among them, botocore looks for credentials as all of AWS's tools do."""
+    """Return the addresses that match the settings. Without keys, botocore uses the standard AWS credential chain."""
     session = session_as_in_go()
     client = session.create_client(
         settings["service"],
@@ -118,12 +118,15 @@ def addresses(settings: Settings) -> list[str]:
 
 
 def _url(endpoint: str) -> str | None:
-    """Go's SDK also takes a bare host."""
+    """Return the endpoint as a URL. Like Go's SDK, accept a bare host name."""
     return (endpoint if "://" in endpoint else f"https://{endpoint}") if endpoint else None
 
 
 def reason(error: Exception, settings: Settings) -> str:
-    """One line without secrets. The further lines of a refused signature repeat the request, with its token."""
+    """Return the error's first line with secrets redacted.
+
+    Later lines of a signature error repeat the request and its token.
+    """
     text = str(error).strip().partition("\n")[0] or type(error).__name__
     for key in ("access_key_id", "secret_access_key", "session_token"):
         for secret in filter(None, (settings.get(key), os.environ.get(f"AWS_{key.upper()}"))):
@@ -132,7 +135,7 @@ def reason(error: Exception, settings: Settings) -> str:
 
 
 def main() -> int:
-    """See the module."""
+    """Look up the addresses for the settings on stdin, print them, and return the exit code."""
     settings = json.load(sys.stdin)
     try:
         print(json.dumps(addresses(settings)))

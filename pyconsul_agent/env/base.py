@@ -35,19 +35,20 @@ class Clock(Protocol):
     """Reads clocks; never waits."""
 
     def monotonic(self) -> float:
-        """Seconds, never backwards; the base of `loop.time()`."""
+        """Return monotonic seconds, on the same time base as `loop.time()`."""
 
     def lag(self, due: float) -> float:
-        """How late this process is for what was due at `due` (monotonic s), 0.0 when it is not.
+        """Return how many seconds this process is behind the monotonic deadline `due`, or 0.0 if it is on time.
 
-        Asked before a peer is judged: a loop that stood still has not read what came meanwhile.
+        Check this before treating a peer as unresponsive: a stalled loop has not yet read what arrived during the
+        stall.
         """
 
     def boottime(self) -> float:
-        """Seconds, never backwards, counting the time that the machine was suspended. For leases and TTLs."""
+        """Return monotonic seconds, including time that the machine was suspended. Used for leases and TTLs."""
 
     def wall_ns(self) -> int:
-        """Nanoseconds since 1970 UTC. For display and certificates only; may jump."""
+        """Return nanoseconds since 1970 UTC. The value may jump, so use it only for display and certificates."""
 
 
 class Datagrams(Protocol):
@@ -57,7 +58,7 @@ class Datagrams(Protocol):
     def local(self) -> Address: ...
 
     def send(self, data: bytes, to: Address) -> None:
-        """Send or drop; never waits, never raises for the network's sake."""
+        """Send the datagram or drop it. Never blocks and never raises network errors."""
 
     def close(self) -> None: ...
 
@@ -69,7 +70,7 @@ class Listener(Protocol):
     def local(self) -> Address: ...
 
     async def close(self) -> None:
-        """Stop accepting. Accepted connections live on."""
+        """Stop accepting connections. Connections that were already accepted stay open."""
 
 
 class Net(Protocol):
@@ -78,7 +79,7 @@ class Net(Protocol):
     async def listen(
         self, factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, *, tls: ssl.SSLContext | None = None
     ) -> Listener:
-        """Accept TCP connections. Raises NetError when the port cannot be had."""
+        """Accept TCP connections. Raises NetError if the port cannot be bound."""
 
     async def connect(
         self,
@@ -101,16 +102,16 @@ class Net(Protocol):
         *,
         connected: tuple[Address, Callable[[NetError], None]] | None = None,
     ) -> Datagrams:
-        """Bind UDP; `receive(data, from_)` is called from a drain loop. Raises NetError when the port cannot be had.
+        """Bind a UDP socket and call `receive(data, from_)` from a drain loop. Raises NetError if binding fails.
 
-        `connected=(peer, failed)` hears that peer only, and calls `failed` when the peer's host says that nobody
-        listens there.
+        With `connected=(peer, failed)`, receive only from that peer, and call `failed` when its host reports that the
+        port is closed.
         """
 
     async def group(self, receive: Callable[[bytes, Address], None], group: Address, host: str) -> Datagrams:
-        """Hear what is sent to a multicast group on the network that `host`, our own address, is in.
+        """Join a multicast group on the network of the local address `host`.
 
-        Others on this machine may hear it too. Raises NetError.
+        Other processes on this machine may receive the same datagrams. Raises NetError.
         """
 
     async def questions(
@@ -120,10 +121,11 @@ class Net(Protocol):
         host: str,
         port: int,
     ) -> Datagrams:
-        """Bind UDP for a server that answers. Raises NetError when the port cannot be had.
+        """Bind a UDP socket for a request-response server. Raises NetError if the port cannot be bound.
 
-        Each datagram goes to `quick`, and what that returns is sent back at once; None leaves the datagram to
-        `receive(data, from_, reply)`. Either way the answer leaves from the address that the datagram came to.
+        Each datagram is passed to `quick`, whose result is sent back immediately. If it returns None, the datagram is
+        passed to `receive(data, from_, reply)`. Either way, the response is sent from the address that received the
+        request.
         """
 
     async def listen_unix(
@@ -147,29 +149,29 @@ class Files(Protocol):
     def exists(self, path: str) -> bool: ...
     def is_dir(self, path: str) -> bool: ...
     def is_file(self, path: str) -> bool:
-        """Whether `path` is, or leads to, a regular file: no folder, pipe, socket or device."""
+        """Return whether `path` is, or links to, a regular file (not a directory, pipe, socket or device)."""
 
     def list_dir(self, path: str) -> list[str]: ...
     def make_dirs(self, path: str, *, mode: int = 0o700) -> None: ...
     def read(self, path: str, *, bytes_max: int = -1) -> bytes:
-        """The whole file, or its first `bytes_max` bytes."""
+        """Return the whole file, or its first `bytes_max` bytes."""
 
     def read_parts(self, path: str, parts: Sequence[tuple[int, int]]) -> list[bytes]:
-        """For each start and end the bytes between them, as far as the file has them."""
+        """Return the bytes of each (start, end) range, truncated at the end of the file."""
 
     def write_atomic(
         self, path: str, data: bytes, *, mode: int = 0o600, sync: bool = True, sync_folder: bool = True
     ) -> None:
-        """Replace `path` by `data`: temporary file, fsync, rename, fsync of the directory.
+        """Atomically replace `path` with `data`: write a temporary file, fsync, rename, and fsync the directory.
 
-        Without `sync` nobody sees half of it either, but a power failure may take it away. Without `sync_folder` it may
-        until the folder is synced: once is enough for many files.
+        Without `sync`, readers still never see a partial file, but a power failure may lose it. Without `sync_folder`,
+        it may be lost until the directory is synced; one such sync covers many files.
         """
 
     def lock(self, path: str) -> Callable[[], None]:
-        """Lock the file `path` (made when missing) for this process until the returned function is called.
+        """Lock the file `path`, creating it if needed, and return a function that releases the lock.
 
-        The lock ends with the process, however that ends. Raises BlockingIOError while somebody else holds it.
+        The lock is also released when the process exits for any reason. Raises BlockingIOError if it is already held.
         """
 
     def append(self, path: str, data: bytes, *, sync: bool = False) -> None: ...
@@ -179,13 +181,14 @@ class Files(Protocol):
     def sync_dir(self, path: str) -> None: ...
     def size(self, path: str) -> int: ...
     def space(self, path: str) -> tuple[int, int]:
-        """Bytes that can still be written to the file system of `path`, and its size."""
+        """Return the available and total bytes of the file system that contains `path`."""
 
 
 class ProcessResult(Record):
-    """How a child ended. `output` is stdout and stderr merged, cut to the limit given (its end is kept).
+    """The result of a child process.
 
-    `output_total` is how many bytes it wrote.
+    `output` is stdout and stderr merged, truncated to the given limit (the end is kept). `output_total` is the number
+    of bytes that the child wrote.
     """
 
     exit_code: int
@@ -211,15 +214,15 @@ class Process(Protocol):
         on_output: Callable[[bytes], None] | None = None,
         separate_errors: bool = False,
     ) -> ProcessResult:
-        """Run a program to its end. `on_output` is told everything it writes, as it comes."""
+        """Run a program to completion, passing its output to `on_output` as it arrives."""
         ...
 
 
 class Resolver(Protocol):
-    """Names to addresses. A look-up may take half a minute: who waits for one sets a time-out."""
+    """Resolves host names. A lookup can take half a minute, so callers must set a timeout."""
 
     async def resolve(self, host: str) -> list[str]:
-        """Numeric addresses of `host`, IPv4 first; a numeric one is its own, at once. Raises NetError."""
+        """Return the IP addresses of `host`, IPv4 first. An IP address is returned immediately. Raises NetError."""
 
 
 class InterfaceAddress(Record):
@@ -230,7 +233,7 @@ class InterfaceAddress(Record):
     is_loopback: bool
     is_default_route: bool = False
     prefix_length: int = 0
-    """Of its network; 0 when that is not known."""
+    """The prefix length of the address's network, or 0 if unknown."""
 
 
 class Interfaces(Protocol):
@@ -240,34 +243,35 @@ class Interfaces(Protocol):
 
 
 class Worker(Protocol):
-    """One thread that runs jobs in the order in which they were handed over."""
+    """A single thread that runs jobs in submission order."""
 
     def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Run `work` on the thread (simulation: after a drawn delay, on the loop); its exceptions come back.
+        """Run `work` on the thread and propagate its exceptions. The simulator runs it on the loop after a random
+        delay.
 
-        Waits for a place when the bounded queue is full. A caller that is cancelled stops waiting, but work that has
-        begun runs to its end.
+        Waits if the bounded queue is full. A cancelled caller stops waiting, but work that has started runs to
+        completion.
         """
 
     async def close(self) -> None:
-        """Finish what was handed over, then end the thread. Safe to call twice."""
+        """Finish the submitted jobs, then stop the thread. Safe to call twice."""
 
 
 class Blocking(Protocol):
-    """Work that would stop the loop: fsync, SQLite, look-ups. Calling it uses one shared thread."""
+    """Runs work that would block the loop (fsync, SQLite, lookups). Direct calls share one thread."""
 
     def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
-        """As `Worker.__call__`, on the shared thread. Not for work that can take seconds."""
+        """Run `work` on the shared thread, like `Worker.__call__`. Not for work that can take seconds."""
 
     def worker(self, name: str, *, queue_max: int = 64) -> Worker:
-        """A thread of its own, for a component whose work must keep its order and not wait for others."""
+        """Return a dedicated thread for a component whose work must run in order without waiting for others."""
 
     async def close(self) -> None:
         """Close the shared thread and every worker."""
 
 
 class ProcessFacts(Record):
-    """This process. `heap_objects` are blocks of the allocator; `tasks` are asyncio's."""
+    """Statistics of this process. `heap_objects` counts allocator blocks; `tasks` counts asyncio tasks."""
 
     resident_bytes: int = 0
     virtual_bytes: int = 0
@@ -276,25 +280,25 @@ class ProcessFacts(Record):
     gc_runs: int = 0
     gc_pause_ns: int = 0
     gc_pauses_ns: tuple[int, ...] = ()
-    """The latest ones since the question before."""
+    """The most recent garbage collection pauses since the previous query."""
     tasks: int = 0
 
 
 class Host(Protocol):
-    """What this program knows of its own process."""
+    """Information about the current process."""
 
     def process(self) -> ProcessFacts:
-        """This process now. Quick."""
+        """Return the current statistics of this process. This call is cheap."""
 
     def takes_clients(self) -> bool:
-        """Whether there are descriptors for further ones."""
+        """Return whether enough file descriptors are free to accept more clients."""
 
     def close(self) -> None:
         """Stop observing the process."""
 
 
 class NoHost:
-    """Nothing is known of the process: it is a simulated one."""
+    """The `Host` of a simulated process, which has no statistics."""
 
     def process(self) -> ProcessFacts:
         return ProcessFacts()
@@ -303,25 +307,25 @@ class NoHost:
         return True
 
     def close(self) -> None:
-        """Nothing was begun."""
+        """Do nothing: there is nothing to stop."""
 
 
 class Env(Record):
-    """Everything through which an agent touches the world. Handed to `app`, which hands on only the parts needed."""
+    """All of an agent's access to the outside world. `app` receives it and passes on only the parts needed."""
 
     clock: Clock
     random: random.Random
     token_bytes: Callable[[int], bytes]
     net: Net
-    """For the cluster's own connections."""
+    """The network for cluster-internal connections."""
     user_net: Net
-    """For those of clients and of definitions (checks, watches, metrics): they leave descriptors for the others."""
+    """The network for clients and user definitions (checks, watches, metrics). Leaves descriptors free for `net`."""
     files: Files
     process: Process
     resolver: Resolver
-    """For the cluster's own names."""
+    """The resolver for cluster-internal names."""
     user_resolver: Resolver
-    """For names in definitions: however many get no answer, the cluster's do."""
+    """The resolver for names in user definitions. It is separate so that stalled lookups cannot block `resolver`."""
     interfaces: Interfaces
     blocking: Blocking
     environ: dict[str, str]
@@ -329,12 +333,12 @@ class Env(Record):
     host: Host = field(default_factory=NoHost)
 
     def uuid(self) -> str:
-        """A random UUID, lower case, of the operating system's randomness."""
+        """Return a random lowercase UUID from the operating system's random source."""
         return uuid_of(self.token_bytes(16))
 
 
 def uuid_of(data: bytes) -> str:
-    """16 bytes as a UUID of version 4, lower case."""
+    """Format 16 bytes as a lowercase version 4 UUID."""
     raw = bytearray(data)
     raw[6] = raw[6] & 0x0F | 0x40
     raw[8] = raw[8] & 0x3F | 0x80
@@ -351,10 +355,10 @@ StreamHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable
 
 
 class Writer(asyncio.StreamWriter):
-    """A writer whose `write` never raises because the connection has ended: on every loop, `drain` is what tells.
+    """A writer whose `write` never raises on a closed connection. On every event loop, `drain` reports the error.
 
-    uvloop raises RuntimeError where asyncio stays silent, from the moment on at which the peer's reset was read. The
-    reader's task need not have run since, so no caller can know it before.
+    Unlike asyncio, uvloop raises RuntimeError as soon as it has read the peer's reset. The reader's task may not have
+    run yet, so callers cannot check for this beforehand.
     """
 
     def __init__(
@@ -366,12 +370,12 @@ class Writer(asyncio.StreamWriter):
         *,
         stands_for: asyncio.StreamWriter | None = None,
     ) -> None:
-        """`stands_for` is kept: from Python 3.12 on a writer that nobody holds closes its connection."""
+        """Keep a reference to `stands_for`: since Python 3.12, an unreferenced writer closes its connection."""
         super().__init__(transport, protocol, reader, loop)
         self._stands_for = stands_for
 
     def __del__(self) -> None:
-        """Nothing: who got the writer closes it, and a transport that nobody closed warns by itself."""
+        """Do nothing. The owner closes the writer, and an unclosed transport emits its own warning."""
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """See asyncio."""
@@ -387,15 +391,15 @@ class Writer(asyncio.StreamWriter):
 
 
 def as_ipv4(host: str) -> str:
-    """The address of an IPv4 peer as an IPv6 socket tells it, as IPv4; any other as it is. Go shows it so.
+    """Convert an IPv4-mapped IPv6 address to IPv4, as Go does. Return other addresses unchanged.
 
-    How Python shows and judges such an address (`::ffff:127.0.0.1`) changed in 3.13.
+    Python 3.13 changed how such addresses (`::ffff:127.0.0.1`) are formatted and classified.
     """
     return host.removeprefix(V4_IN_V6) if "." in host else host
 
 
 def peer_of(connection: asyncio.BaseTransport | asyncio.StreamWriter) -> Address:
-    """Who is at the other end, ("", 0) if it has no address or has gone."""
+    """Return the peer's address, or ("", 0) if it has none or has disconnected."""
     name = connection.get_extra_info("peername")
     if not isinstance(name, tuple):
         return "", 0
@@ -403,9 +407,9 @@ def peer_of(connection: asyncio.BaseTransport | asyncio.StreamWriter) -> Address
 
 
 class StreamProtocol(asyncio.StreamReaderProtocol):
-    """asyncio's, but a reset connection is never logged as an exception that nobody retrieved.
+    """A stream protocol that never logs a connection reset as an unretrieved exception.
 
-    The base class retrieves it in its finalizer, which comes too late when the collector finalizes the future first.
+    The base class retrieves it in its finalizer, which is too late if the collector finalizes the future first.
     """
 
     _closed: asyncio.Future[None]
@@ -428,7 +432,7 @@ async def open_stream(
     tls: ssl.SSLContext | None = None,
     server_name: str | None = None,
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Dial and wrap in asyncio streams, the reader being of a `kind`. Raises as `Net.connect`."""
+    """Connect and return asyncio streams, with a reader of type `kind`. Raises the errors of `Net.connect`."""
     loop = asyncio.get_running_loop()
     reader = kind(limit=limit, loop=loop)
     transport, protocol = await net.connect(
@@ -448,7 +452,7 @@ def stream_protocol(
     reader: asyncio.StreamReader,
     kind: type[asyncio.StreamReaderProtocol] = StreamProtocol,
 ) -> asyncio.BaseProtocol:
-    """For `Net.listen`: calls `connected` with `reader` and a `Writer`, in a task if it is a coroutine."""
+    """Return a protocol for `Net.listen` that calls `connected(reader, writer)`, in a task if it is a coroutine."""
     loop = asyncio.get_running_loop()
 
     def with_writer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Awaitable[None] | None:

@@ -9,5 +9,5 @@ _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC) if hasattr(time, 
 
 
 def now() -> float:
-    """Seconds since an arbitrary moment."""
+    """Return the seconds since an arbitrary reference point."""
     return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)

@@ -17,11 +17,11 @@ HOST = patterns.pattern(r"(\*\.)?[A-Za-z0-9_.:-]+")
 
 
 class Certificate(Record):
-    """Times are seconds since 1970."""
+    """The fields of an X.509 certificate. Times are seconds since 1970."""
 
     subject: str
     names: tuple[str, ...]
-    """For which hosts it stands."""
+    """The DNS names for which the certificate is valid."""
     begins: float
     ends: float
     for_servers: bool
@@ -30,7 +30,7 @@ class Certificate(Record):
 
 
 def request_certificate(uri: str, names: Sequence[str], addresses: Sequence[str]) -> tuple[str, str]:
-    """(a signing request for a new P-256 key, the key), as PEM. Raises ValueError for what is no address."""
+    """Generate a P-256 key and return (signing request, key) as PEM. Raises ValueError for an invalid address."""
     from cryptography import x509
 
     from pyconsul_agent.env import issuing
@@ -41,7 +41,7 @@ def request_certificate(uri: str, names: Sequence[str], addresses: Sequence[str]
 
 
 def read_certificate(der: bytes) -> Certificate:
-    """Raises ValueError for what is no certificate."""
+    """Parse a DER certificate. Raises ValueError if it is invalid."""
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
@@ -69,9 +69,9 @@ def read_certificate(der: bytes) -> Certificate:
 
 
 def forbidden_names(der: bytes, authorities: Sequence[bytes]) -> list[str]:
-    """The DNS names and addresses of a certificate that the name constraints of its signers do not allow.
+    """Return the certificate's DNS names and addresses that violate the name constraints of its signers.
 
-    Its signers are looked for among `authorities`, by name. Raises ValueError for what is no certificate.
+    Signers are looked up by name in `authorities`. Raises ValueError for an invalid certificate.
     """
     from cryptography import x509
 
@@ -96,7 +96,10 @@ def forbidden_names(der: bytes, authorities: Sequence[bytes]) -> list[str]:
 
 
 def _within(name: Any, tree: Any) -> bool:
-    """RFC 5280, 4.2.1.10. A domain with a leading dot stands for the names below it only."""
+    """Return whether `name` is within the name constraint `tree` (RFC 5280, 4.2.1.10).
+
+    A domain with a leading dot matches only its subdomains.
+    """
     if not isinstance(name, str):
         return name in tree
     host, domain = name.lower(), tree.lower()

@@ -15,11 +15,11 @@ from typing import Protocol
 GRAIN_S = 1 / 32
 FAR_S = 32.0
 FAR_GRAINS = 32
-"""So that there are at most some thousand instants: an empty one is kept until it has come."""
+"""Grains between distant instants. This keeps instants in the thousands, since an empty one is kept until it is due."""
 
 
 def outside_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
-    """The clock of the programs that call an agent. It is the loop's, unless a test can turn that forward."""
+    """Return the clock of the agent's callers. This is the loop's clock, unless a test can fast-forward the loop."""
     return getattr(loop, "outside_time", loop.time)
 
 
@@ -27,11 +27,11 @@ class Waits(Protocol):
     """Something with a deadline."""
 
     def late(self) -> None:
-        """The time is over."""
+        """Handle the expiry of the deadline."""
 
 
 class Deadlines:
-    """The deadlines of one event loop; used within it. While nothing waits there is no timer."""
+    """The deadlines of one event loop, for use on that loop only. No timer is set while there are no deadlines."""
 
     def __init__(self) -> None:
         self._instants: dict[int, dict[Waits, None]] = {}
@@ -40,14 +40,17 @@ class Deadlines:
         self._timer: asyncio.TimerHandle | None = None
         self._armed = 0
         self._told = 0
-        """The latest instant that came. Nothing is entered there again: who is told and waits on would be told at once,
-        and on a loop whose clock stands still meanwhile without end."""
+        """The latest instant that fired.
+
+        Nothing is added to it again: an item that re-registers from its callback would fire immediately, and would do
+        so forever on a loop whose clock does not advance during callbacks.
+        """
 
     def __len__(self) -> int:
         return self._count
 
     def add(self, item: Waits, when_s: float) -> int:
-        """Tell `item` when the loop's clock has reached `when_s`; what `remove` wants to know."""
+        """Call `item.late()` when the loop's clock reaches `when_s`. Return the instant to pass to `remove`."""
         instant = int(when_s / GRAIN_S) + 1
         if when_s - asyncio.get_running_loop().time() > FAR_S:
             instant += -instant % FAR_GRAINS
@@ -63,7 +66,7 @@ class Deadlines:
         return instant
 
     def remove(self, item: Waits, instant: int) -> None:
-        """Forget it; one that was told already is ignored."""
+        """Cancel the item's deadline. Do nothing if it has already fired."""
         waiting = self._instants.get(instant)
         if waiting is not None and item in waiting:
             del waiting[item]
@@ -82,7 +85,7 @@ class Deadlines:
             self._timer = asyncio.get_running_loop().call_at(self._armed * GRAIN_S, self._ring)
 
     def _ring(self) -> None:
-        """Tell those of the first instant and of later ones that have come. Who is told may add and remove."""
+        """Fire the first instant and any later ones that are due. Callbacks may add and remove deadlines."""
         self._timer = None
         now = max(asyncio.get_running_loop().time(), self._armed * GRAIN_S)  # loops round, some downwards
         try:

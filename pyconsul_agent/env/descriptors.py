@@ -11,21 +11,23 @@ import os
 import resource
 
 WANTED = 65_536
-"""More than all our limits on connections together. Not all that is allowed: children inherit it, and some of them
-close every descriptor up to the limit when they begin."""
+"""The target descriptor limit, which exceeds all connection limits combined.
+
+It is not the maximum allowed, because children inherit it and some close every descriptor up to the limit at startup.
+"""
 
 OPEN_MAX = 10_240
 """macOS may call its hard limit infinite and still refuse more than this."""
 
 TO_ACCEPT = 0.25
-"""The part of the limit that must be free for one more client."""
+"""The fraction of the limit that must be free to accept another client."""
 
 TO_BEGIN = 0.125
-"""The same for one more connection or child of our own."""
+"""The fraction of the limit that must be free to open another connection or start a child process."""
 
 
 def raise_limit() -> None:
-    """Use what the system allows; many systems begin with 1024."""
+    """Raise the soft descriptor limit to `WANTED`, as far as the system allows. Many systems default to 1024."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = WANTED if hard == resource.RLIM_INFINITY else min(WANTED, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -36,13 +38,13 @@ def raise_limit() -> None:
 
 
 def has_plenty() -> bool:
-    """Whether descriptors may be spent on speed alone."""
+    """Return whether there are enough descriptors to spend some on optimizations."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return (soft == resource.RLIM_INFINITY or soft >= OPEN_MAX) and has_room(0.5)
 
 
 def has_room(part: float) -> bool:
-    """Whether this part of all descriptors is free. The system always gives the lowest free number."""
+    """Return whether this fraction of descriptors is free. Relies on the system allocating the lowest free number."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         lowest = _open_lowest()
@@ -69,6 +71,6 @@ def _open_lowest() -> int:
 
 
 def check_room() -> None:
-    """Before something of our own begins that can wait. Raises OSError as the system does when nothing is left."""
+    """Raise OSError (EMFILE) if descriptors are scarce. Call this before starting work that can be postponed."""
     if not has_room(TO_BEGIN):
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))

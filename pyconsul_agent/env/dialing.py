@@ -11,7 +11,7 @@ from pyconsul_agent.errors import DialError, NetError, NetTimeout
 from pyconsul_agent.hostport import endpoint
 
 SHARE_S_MIN = 2.0
-"""An address may take so long, even if that leaves less to the others."""
+"""The minimum time for each address, even if that leaves less for the others."""
 
 
 async def open_by_name(
@@ -24,9 +24,9 @@ async def open_by_name(
     tls: ssl.SSLContext | None = None,
     server_name: str = "",
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Dial the addresses of `host` one after another, each with its share of the time, until one answers.
+    """Try each address of `host` in turn, with a share of the timeout, until one connects.
 
-    Raises NetError: that of the first address, as Go does. `server_name` is `host` unless given.
+    Raises the NetError of the first address, as Go does. `server_name` defaults to `host`.
     """
     loop = asyncio.get_running_loop()
     end = loop.time() + timeout_s

@@ -1,4 +1,4 @@
-"""`fsync` for files and folders."""
+"""`fsync` for files and directories."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ UNSUPPORTED = {errno.ENOTSUP, errno.EINVAL, errno.ENOTTY}
 
 
 def fsync(descriptor: int) -> None:
-    """Return when a file or folder would survive a power cut. Raises OSError.
+    """Flush a file or directory so that it survives a power failure. Raises OSError.
 
     On macOS `os.fsync` stops at the drive's cache. `F_FULLFSYNC` does not, but network file systems refuse it.
     """

@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 def waited_for(env: Env, loop: TurnableLoop) -> Env:
-    """`env` on a loop whose clock can be turned."""
+    """Return a copy of `env` whose external work makes the loop's fast-forwarded clock wait."""
     return replace(
         env,
         blocking=_Blocking(env.blocking, loop),
@@ -76,7 +76,7 @@ class _Resolver:
 
 
 class _Net:
-    """Connections to others are waited for until they end. Whoever connects to us keeps the agent's time."""
+    """Makes the clock wait until outgoing connections close. Incoming connections follow the agent's time."""
 
     def __init__(self, net: Net, loop: TurnableLoop) -> None:
         self._net = net

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 CHILD_S = 5.0
-"""So long a fork waits in the parent until the child has let go."""
+"""How long the parent waits after a fork for the child to release the sockets."""
 EVERY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
 
 _selectors: set[selectors.BaseSelector] = set()
@@ -24,12 +24,12 @@ _forking = threading.local()
 
 
 def keep_from_children(selector: selectors.BaseSelector) -> None:
-    """No forked child keeps what this selector watches, until `forget`."""
+    """Make forked children release the descriptors that this selector watches, until `forget` is called."""
     _selectors.add(selector)
 
 
 def forget(selector: selectors.BaseSelector) -> None:
-    """Before it is closed."""
+    """Unregister a selector. Call this before closing it."""
     _selectors.discard(selector)
 
 
@@ -60,7 +60,10 @@ def _in_child() -> None:
 
 
 def _let_go() -> None:
-    """The descriptors are replaced, not closed: their objects live on, and would close a number that is reused."""
+    """Redirect inherited sockets to /dev/null.
+
+    Closing them is unsafe: their objects would later close a reused number.
+    """
     watched = {key.fd for selector in _selectors for key in selector.get_map().values()}
     ports = {port for descriptor in watched if (port := _port(descriptor, is_connected=False))}
     # A connection that has just been accepted, or is not being read, is in no selector.
@@ -84,7 +87,7 @@ def _open() -> list[int]:
 
 
 def _port(descriptor: int, *, is_connected: bool) -> tuple[str, int] | None:
-    """The local address of a TCP socket that is connected, or that listens."""
+    """Return the local address of a TCP socket whose connection state matches `is_connected`, or else None."""
     with suppress(OSError), _borrowed(descriptor) as sock:
         if sock.family in (socket.AF_INET, socket.AF_INET6) and sock.type == socket.SOCK_STREAM:
             host, port = sock.getsockname()[:2]
@@ -106,7 +109,7 @@ def _is_among(port: tuple[str, int] | None, ports: set[tuple[str, int]]) -> bool
 
 @contextmanager
 def _borrowed(descriptor: int) -> Iterator[_socket.socket]:
-    """Raises OSError for what is no socket."""
+    """Wrap a descriptor in a socket object without taking ownership. Raises OSError if it is not a socket."""
     if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
         raise OSError("no socket")
     default_s = socket.getdefaulttimeout()

@@ -1,4 +1,4 @@
-"""Pauses the garbage collector. Apart from `heap`, since commands and clients import no asyncio."""
+"""Pauses the garbage collector. Separate from `heap` because commands and clients do not import asyncio."""
 
 import gc
 from collections.abc import Iterator
@@ -7,7 +7,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def without_collections() -> Iterator[None]:
-    """For imports and other work that makes many objects that stay: collections meanwhile add a sixth to its time."""
+    """Pause garbage collection during imports and other work that creates many long-lived objects.
+
+    Collections would make such work a sixth slower.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:

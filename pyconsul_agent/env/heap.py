@@ -15,22 +15,22 @@ from collections.abc import Awaitable, Callable, Mapping
 from pyconsul_agent.env.timeouts import sleep
 
 THRESHOLDS = (10_000, 4, 2)
-"""A request makes some hundred objects and no cycle: to look at them after every few requests is waste."""
+"""Collector thresholds. A request creates a few hundred objects and no cycles, so frequent collections are wasted."""
 SLOW_S = 0.015
 UPKEEP_S = 10.0
 THAW_EVERY = 360
-"""Rounds of upkeep: an hour."""
+"""The number of upkeep rounds between checks for a thaw (one hour)."""
 
 
 class Heap:
-    """`keep` runs for as long as the agent does."""
+    """Manages the heap. `keep` runs for the lifetime of the agent."""
 
     def __init__(self) -> None:
         self._began_s = 0.0
         self._has_frozen = False
 
     async def keep(self, restored: Callable[[], Awaitable[object]]) -> None:
-        """Freeze what the start and the first restore make, then give free memory back to the system now and then."""
+        """Freeze the objects from startup and the first restore, then periodically return free memory to the system."""
         gc.freeze()
         gc.set_threshold(*THRESHOLDS)
         gc.enable()
@@ -63,7 +63,9 @@ class Heap:
 
 
 def _trim() -> None:
-    """The C library of GNU keeps freed memory below the top of its heap until it is asked; others lack the function."""
+    """Release freed memory with `malloc_trim`. glibc otherwise keeps it below the top of the heap; other C libraries
+    lack the function.
+    """
     import ctypes
 
     if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:

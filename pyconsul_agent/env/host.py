@@ -14,7 +14,7 @@ from pyconsul_agent.env.base import ProcessFacts
 from pyconsul_agent.env.descriptors import would_accept_client
 
 PAUSES_MAX = 256
-"""Of the garbage collector, kept until somebody asks."""
+"""The maximum number of garbage collection pauses kept between queries."""
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
@@ -28,7 +28,7 @@ class RealHost:
         self._pauses: deque[int] = deque(maxlen=PAUSES_MAX)
 
     def process(self) -> ProcessFacts:
-        """This process now; the garbage collector's times count from the first call on."""
+        """Return the current process statistics. Garbage collection is timed from the first call."""
         if not self._counting:
             self._counting = True
             gc.callbacks.append(self._collected)
@@ -59,7 +59,7 @@ class RealHost:
             self._pauses.append(pause)
 
     def close(self) -> None:
-        """Count no more."""
+        """Stop timing garbage collections."""
         if self._counting:
             gc.callbacks.remove(self._collected)
             self._counting = False

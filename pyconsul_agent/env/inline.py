@@ -18,7 +18,7 @@ Work = Coroutine[Any, Any, None]
 
 
 class Pending(Generic[T]):
-    """A result that a callback gives to one waiter, a job or a task. A second waiter gets RuntimeError."""
+    """A result that a callback delivers to a single waiting job or task. A second waiter gets RuntimeError."""
 
     __slots__ = ("_is_set", "_loop", "_result", "_waiter")
 
@@ -28,7 +28,10 @@ class Pending(Generic[T]):
         self._waiter: asyncio.Future[None] | None = None
 
     def set(self, result: T) -> None:
-        """Only the first result counts. A waiting job runs before this returns, unless an asyncio task is running."""
+        """Set the result, unless it is already set.
+
+        A waiting job runs before this returns, unless an asyncio task is running.
+        """
         if self._is_set:
             return
         self._is_set, self._result = True, result
@@ -67,10 +70,10 @@ class Job(asyncio.Future[None]):
     _must_cancel: bool
     """Whether its next step raises CancelledError, since there was no future to cancel."""
     awaited: Pending[Any] | asyncio.Future[Any] | None
-    """None while it runs, or its next step is scheduled."""
+    """What the job is waiting for. None while it is running or its next step is scheduled."""
 
     def resume(self) -> None:
-        """Run it until it waits again: now, or in the next turn if an asyncio task is running."""
+        """Run the job until it next waits: immediately, or in the next loop iteration if an asyncio task is running."""
         self.awaited, loop = None, self._loop
         running: Any = current_task(loop)
         if running is None:
@@ -122,7 +125,7 @@ class Job(asyncio.Future[None]):
     # --- as `asyncio.Task` ----------------------------------------------------------------------------------------
 
     def cancel(self, msg: Any = None) -> bool:
-        """Raise CancelledError in it, in a later callback. False if it has ended."""
+        """Raise CancelledError in the job in a later callback. Return False if it has already finished."""
         if self.done():
             return False
         self._cancellations += 1
@@ -136,29 +139,29 @@ class Job(asyncio.Future[None]):
         return True
 
     def cancelling(self) -> int:
-        """The calls of `cancel`, less those of `uncancel`."""
+        """Return the number of `cancel` calls minus the number of `uncancel` calls."""
         return self._cancellations
 
     def uncancel(self) -> int:
-        """Take one call of `cancel` off the count."""
+        """Decrement the cancellation count and return it."""
         self._cancellations = max(0, self._cancellations - 1)
         return self._cancellations
 
     def get_coro(self) -> Work:
-        """Its coroutine."""
+        """Return the job's coroutine."""
         return self._work
 
     def get_context(self) -> Context:
-        """Its context variables."""
+        """Return the context in which the job runs."""
         return self._context
 
     def get_name(self) -> str:
-        """For lists of tasks."""
+        """Return the name shown in task listings."""
         return "request"
 
 
 def start(loop: asyncio.AbstractEventLoop, work: Work) -> Job | None:
-    """Run `work` as `Job.resume` does; None if it has ended by then."""
+    """Start `work` as a job (see `Job.resume`). Return None if it finishes immediately."""
     job = Job(loop=loop)  # Future's own constructor: one in Python would cost a call for each request
     job._work, job._context, job._cancellations, job._must_cancel = work, copy_context(), 0, False
     job.resume()

@@ -14,7 +14,7 @@ IFF_LOOPBACK = 0x8
 ROUTES = "/proc/net/route"
 ENTRIES_MAX = 10_000
 FIELDS: dict[int, tuple[int, int]] = {socket.AF_INET: (4, 8), socket.AF_INET6: (8, 24)}
-"""Where the address is in the `struct sockaddr` of a family."""
+"""The start and end offsets of the address in each family's `struct sockaddr`."""
 
 
 class _IfAddrs(ctypes.Structure):
@@ -36,7 +36,7 @@ class RealInterfaces:
     """`Interfaces` of the operating system."""
 
     def addresses(self) -> list[InterfaceAddress]:
-        """IPv4 and IPv6 addresses of interfaces that are up, in the kernel's order. Raises OSError."""
+        """Return the IPv4 and IPv6 addresses of interfaces that are up, in kernel order. Raises OSError."""
         default = default_route_interface()
         return [
             InterfaceAddress(name, ip, bool(flags & IFF_LOOPBACK), name == default, length)
@@ -46,7 +46,7 @@ class RealInterfaces:
 
 
 def entries() -> Iterator[tuple[str, int, str, int]]:
-    """(interface, flags, address, length of the network's prefix)."""
+    """Yield (interface, flags, address, prefix length) for each IP address."""
     libc = ctypes.CDLL(None, use_errno=True)
     first = ctypes.POINTER(_IfAddrs)()
     if libc.getifaddrs(ctypes.byref(first)):
@@ -65,10 +65,10 @@ def entries() -> Iterator[tuple[str, int, str, int]]:
 
 
 def network_of(address: int | None, netmask: int | None) -> tuple[str, int] | None:
-    """Text and prefix length from two pointers to `struct sockaddr`; None unless the first is of IPv4 or IPv6.
+    """Return (address, prefix length) from two `struct sockaddr` pointers, or None unless the first is IPv4 or IPv6.
 
-    Linux begins it with a family of two bytes. macOS and the BSDs begin with a length and a family of one byte each,
-    and cut a netmask off after its last byte that is not zero.
+    On Linux the struct starts with a two-byte family. On macOS and the BSDs it starts with a one-byte length and a
+    one-byte family, and netmasks are truncated after their last nonzero byte.
     """
     if not address:
         return None
@@ -85,7 +85,7 @@ def network_of(address: int | None, netmask: int | None) -> tuple[str, int] | No
 
 
 def default_route_interface(path: str = ROUTES) -> str | None:
-    """The interface of the IPv4 default route with the lowest metric; None without one (or without Linux)."""
+    """Return the interface of the IPv4 default route with the lowest metric. None if there is none, or not on Linux."""
     best: tuple[int, str] | None = None
     with contextlib.suppress(OSError), open(path, encoding="ascii") as routes:
         for line in list(routes)[1:]:

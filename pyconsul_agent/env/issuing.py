@@ -37,7 +37,7 @@ MALFORMED = (
 
 
 class Template(Record, kw_only=True):
-    """What a certificate shall say."""
+    """The contents of a certificate to be issued."""
 
     serial: int
     subject: x509.Name
@@ -48,13 +48,13 @@ class Template(Record, kw_only=True):
     names: Sequence[x509.GeneralName] = ()
     purposes: Sequence[x509.ObjectIdentifier] = ()
     permitted: Sequence[str] = ()
-    """The domains that a CA may sign for; without any, all."""
+    """The domains that a CA may sign for. Empty means all domains."""
     key_agreement: bool = False
     """Adds key agreement and data encipherment to the key usage."""
 
 
 def issue(template: Template, signer: Key, parent: x509.Certificate | None = None) -> str:
-    """A certificate that does not outlive `parent`; self-signed without one."""
+    """Issue a certificate that expires no later than `parent`. Without a parent, it is self-signed."""
     ca, (begin, end) = template.ca, template.validity
     own_id = _digest(template.public_key)
     usage = x509.KeyUsage(
@@ -94,7 +94,7 @@ def issue(template: Template, signer: Key, parent: x509.Certificate | None = Non
 def cross_sign(
     root: x509.Certificate, serial: int, validity: tuple[datetime, datetime], signer: Key, parent: x509.Certificate
 ) -> str:
-    """A root as an intermediate of another, with all its names, usages and constraints."""
+    """Reissue `root` as an intermediate of `parent`, keeping all its names, usages and constraints."""
     builder = x509.CertificateBuilder(parent.subject, root.subject, root.public_key(), serial)
     builder = builder.not_valid_before(validity[0]).not_valid_after(validity[1])
     for each in root.extensions:
@@ -105,7 +105,7 @@ def cross_sign(
 
 
 def signing_request(key: Key, uri: str, further: Sequence[x509.GeneralName] = (), name: str = "") -> str:
-    """A CSR for an identity; `name` is the common name."""
+    """Return a CSR for the identity `uri`, with `name` as the common name."""
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri), *further])
     subject = common_name(name) if name else x509.Name([])
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject).add_extension(names, critical=False)
@@ -113,34 +113,34 @@ def signing_request(key: Key, uri: str, further: Sequence[x509.GeneralName] = ()
 
 
 def host_names(hosts: Sequence[str]) -> list[x509.GeneralName]:
-    """DNS names for a CSR. Raises ValueError."""
+    """Convert host names to DNS names for a CSR. Raises ValueError."""
     return [x509.DNSName(host) for host in hosts]
 
 
 def make_key(kind: str = "ec", bits: int = 256) -> Key:
-    """A new `ec` or `rsa` key. The latter can take seconds."""
+    """Generate an `ec` or `rsa` key. RSA keys can take seconds."""
     return rsa.generate_private_key(65537, bits) if kind == "rsa" else ec.generate_private_key(CURVES[bits])
 
 
 def key_pem(key: Key) -> str:
-    """In the form that Consul writes."""
+    """Return the key in the PEM format that Consul writes."""
     return key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()).decode()
 
 
 def certificate_pem(certificate: x509.Certificate) -> str:
-    """With a line end."""
+    """Return the certificate as PEM, with a trailing newline."""
     return certificate.public_bytes(Encoding.PEM).decode()
 
 
 def pem_bytes(text: str) -> bytes:
-    """A text that must hold PEM."""
+    """Encode PEM text as bytes. Raises ValueError if it contains no PEM block."""
     if "-----BEGIN " not in text:
         raise ValueError("no PEM-encoded data found")
     return text.encode("utf-8", "replace")
 
 
 def load_key(text: str) -> Key:
-    """An error never quotes the text."""
+    """Parse a PEM private key. Error messages never quote the input."""
     data = pem_bytes(text)
     try:
         key = serialization.load_pem_private_key(data, None)
@@ -152,7 +152,7 @@ def load_key(text: str) -> Key:
 
 
 def load_certificate(text: str) -> x509.Certificate:
-    """The first certificate of a text."""
+    """Parse the first certificate in PEM text."""
     data = pem_bytes(text)
     try:
         found = x509.load_pem_x509_certificate(data)
@@ -163,23 +163,23 @@ def load_certificate(text: str) -> x509.Certificate:
 
 
 def common_name(text: str) -> x509.Name:
-    """A subject of nothing else."""
+    """Return a subject that contains only a common name."""
     return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, text)])
 
 
 def extension(of: x509.Certificate | x509.CertificateSigningRequest, kind: type[ExtensionT]) -> ExtensionT | None:
-    """The extension of this kind, if there is one."""
+    """Return the extension of this type, or None."""
     return next((each.value for each in of.extensions if type(each.value) is kind), None)
 
 
 def key_id(certificate: x509.Certificate) -> bytes:
-    """How the certificates that a CA signs refer to its key."""
+    """Return the ID by which certificates signed by this CA refer to its key."""
     stated = extension(certificate, x509.SubjectKeyIdentifier)
     return stated.digest if stated else _digest(certificate.public_key())
 
 
 def authority_key_id(text: str) -> bytes:
-    """Which key signed a certificate; empty if it does not say."""
+    """Return the ID of the key that signed a certificate, or empty bytes if it is not stated."""
     data = pem_bytes(text)
     try:
         stated = extension(x509.load_pem_x509_certificate(data), x509.AuthorityKeyIdentifier)

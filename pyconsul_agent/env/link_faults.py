@@ -25,7 +25,10 @@ Factory = Callable[[], asyncio.BaseProtocol]
 
 
 class Link:
-    """The way between two parties. `delay_s` is for each direction; `loss` is the share of datagrams that vanish."""
+    """The link between two parties.
+
+    `delay_s` applies to each direction; `loss` is the fraction of datagrams dropped.
+    """
 
     def __init__(self) -> None:
         self.is_cut = False
@@ -35,32 +38,32 @@ class Link:
         self._restored = asyncio.Event()
 
     def cut(self) -> None:
-        """Let nothing through."""
+        """Block all traffic."""
         if not self.is_cut:
             self.is_cut, self._restored = True, asyncio.Event()
 
     def heal(self) -> None:
-        """End every fault, and deliver what was held up."""
+        """Clear all faults and deliver the buffered data."""
         self.is_cut, self.delay_s, self.loss = False, 0.0, 0.0
         self._restored.set()
         for connection in list(self.connections):
             connection.deliver()
 
     async def handshake(self) -> None:
-        """Take as long as a dial does."""
+        """Wait as long as connecting over this link would take."""
         while self.is_cut:
             await self._restored.wait()
         if self.delay_s:
             await sleep(2 * self.delay_s)
 
     def reset(self) -> None:
-        """End its connections, with what is in flight."""
+        """Abort the link's connections and discard the data in flight."""
         for connection in list(self.connections):
             connection.abort()
 
 
 class _Direction:
-    """What is in flight one way, in order."""
+    """The ordered queue of data in flight in one direction."""
 
     def __init__(self, link: Link) -> None:
         self._link = link
@@ -100,7 +103,7 @@ class _Direction:
 
 
 class _Connection(asyncio.Protocol):
-    """Between a socket's transport and its protocol: to each it is the other."""
+    """A proxy between a socket's transport and its protocol, acting as the counterpart of each."""
 
     def __init__(self, link: Link, above: asyncio.BaseProtocol) -> None:
         self._link = link
@@ -164,7 +167,7 @@ class _Connection(asyncio.Protocol):
     # --- as the transport of the protocol --------------------------------------------------------------------------
 
     def __getattr__(self, name: str) -> Any:
-        """Flow control and addresses are the socket's."""
+        """Delegate flow control and address queries to the socket's transport."""
         return getattr(self._below, name)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
@@ -219,7 +222,7 @@ class Network:
         self.links: dict[frozenset[str], Link] = {}
 
     def link(self, one: str, other: str) -> Link:
-        """The same in either order."""
+        """Return the link between two parties, in either order, creating it if needed."""
         pair = frozenset((one, other))
         if pair not in self.links:
             self.links[pair] = Link()
@@ -227,7 +230,7 @@ class Network:
 
 
 class PartyNet:
-    """`Net` of one party of a Network. Addresses of no other party are reached as ever."""
+    """The `Net` of one party in a Network. Traffic to addresses that belong to no other party is unaffected."""
 
     def __init__(self, net: Net, network: Network, name: str, chance: random.Random) -> None:
         self._net, self._network, self._name, self._chance = net, network, name, chance

@@ -26,29 +26,29 @@ from pyconsul_agent.errors import ConsulError
 T = TypeVar("T")
 
 STEP_S_MAX = 1.0
-"""Largest jump: who looks at the clock now and then sees it move."""
+"""The largest clock jump, so that code that polls the clock sees it advance."""
 
 
 WAIT_S_MAX = 5.0
-"""So long, in real time, the turned clock waits for one thing outside: some connections never end."""
+"""The maximum real time that fast-forwarding waits for one external operation. Some connections never close."""
 LOOK_S = 0.05
 OUTSIDE_KEPT = 64
-"""From so many on, those that are over are forgotten also while no time is turned."""
+"""The number of tracked external operations at which finished ones are pruned, even when not fast-forwarding."""
 
 
 def _monotonic() -> float:
-    """Real seconds, also while freezegun or a mock has replaced `time.monotonic`."""
+    """Return real monotonic seconds, even if freezegun or a mock has replaced `time.monotonic`."""
     return time.clock_gettime(time.CLOCK_MONOTONIC) if hasattr(time, "clock_gettime") else time.monotonic()
 
 
 class _Selector(selectors.DefaultSelector):
-    """Waits as others do, or, while there is time to jump over, not at all."""
+    """A selector that skips idle time instead of waiting while the clock is being fast-forwarded."""
 
     def __init__(self) -> None:
         super().__init__()
         self.ahead_s = 0.0
         self.targets: list[float] = []
-        """Up to when each of those who turn the clock wants it turned."""
+        """The target time of each caller that is fast-forwarding the clock."""
         self.outside: list[tuple[Callable[[], bool], float]] = []
         forks.keep_from_children(self)
 
@@ -85,26 +85,26 @@ class TurnableLoop(asyncio.SelectorEventLoop):
         super().__init__(self._turnable)
 
     def time(self) -> float:
-        """Monotonic seconds, with what was turned."""
+        """Return monotonic seconds, including skipped time."""
         return self._turnable.now()
 
     def outside_time(self) -> float:
-        """Monotonic seconds, without what was turned. See `env.deadlines.outside_clock`."""
+        """Return monotonic seconds, excluding skipped time. See `env.deadlines.outside_clock`."""
         return _monotonic()
 
     @property
     def ahead_s(self) -> float:
-        """How far the clock has been turned in all."""
+        """The total number of seconds skipped."""
         return self._turnable.ahead_s
 
     def wait_for(self, is_over: Callable[[], bool]) -> None:
-        """Let no time be jumped over before this is true: something outside keeps real time."""
+        """Suspend fast-forwarding until `is_over()` is true, because an external operation runs in real time."""
         if len(self._turnable.outside) >= OUTSIDE_KEPT:
             self._turnable.forget()
         self._turnable.outside.append((is_over, _monotonic() + WAIT_S_MAX))
 
     async def turn(self, seconds: float) -> None:
-        """Let so much time pass at once. Returns when all that was due has run."""
+        """Fast-forward the clock by `seconds`, and return when everything that became due has run."""
         until = self.time() + seconds
         self._turnable.targets.append(until)
         try:
@@ -114,7 +114,7 @@ class TurnableLoop(asyncio.SelectorEventLoop):
             self._turnable.targets.remove(until)
 
     async def hasten(self, work: Coroutine[Any, Any, T], seconds_max: float) -> T:
-        """Turn the clock for as long as `work` takes, so that it waits for no timer. Raises TimeoutError."""
+        """Fast-forward the clock while `work` runs, so that it never waits for a timer. Raises TimeoutError."""
         until = self.time() + seconds_max
         self._turnable.targets.append(until)
         try:
@@ -153,7 +153,7 @@ _AT_ONCE = ContextVar("_AT_ONCE", default=False)
 
 
 def at_once(work: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that waits for nothing but `LoopThread.call`. Blocks, and needs no event loop."""
+    """Run a coroutine that awaits only `LoopThread.call` and return its result. Blocks; needs no event loop."""
     before = _AT_ONCE.set(True)
     try:
         work.send(None)
@@ -193,7 +193,7 @@ class LoopThread:
             asyncio.set_event_loop(None)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run it there and wait for its end, blocking this thread."""
+        """Run `work` on the loop's thread and block until it finishes."""
         outcome = self._begun(work)
         try:
             return outcome.result()
@@ -201,9 +201,9 @@ class LoopThread:
             outcome.cancel()  # after Ctrl-C it must not go on
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run it there and wait for its end, without blocking this loop, which is of asyncio or of trio.
+        """Run `work` on the loop's thread and await it without blocking the caller's asyncio or trio loop.
 
-        A cancelled caller cancels it, and waits until it has cleaned up. Below `at_once` it blocks the caller.
+        Cancelling the caller cancels the work and waits for its cleanup. Inside `at_once`, this call blocks.
         """
         if _AT_ONCE.get():
             return self.run(work)
@@ -246,7 +246,7 @@ class LoopThread:
             raise RuntimeError(f"{self._thread.name} has been stopped")
 
     def close(self) -> None:
-        """Cancel what still runs, end the thread. Idempotent. In a forked child it does nothing."""
+        """Cancel the remaining tasks and stop the thread. Idempotent. Does nothing in a forked child."""
         if self.loop.is_closed() or self.is_inherited:
             return
         self.run(self._cancel_all())
@@ -264,7 +264,7 @@ class LoopThread:
 
 
 def _is_in_trio() -> bool:
-    """Whether the caller is a task of trio, which is never imported here."""
+    """Return whether the caller is a trio task, without importing trio."""
     try:
         return bool(sys.modules["trio"].lowlevel.current_task())
     except (KeyError, AttributeError, RuntimeError):  # not imported, being imported, or not running
@@ -286,7 +286,7 @@ async def _awaited_in_trio(outcome: concurrent.futures.Future[T], cancel: Callab
 
 
 def _tell(task: asyncio.Task[T], outcome: concurrent.futures.Future[T]) -> None:
-    """Pass on how a task ended."""
+    """Copy a finished task's outcome to a future."""
     if task.cancelled():
         outcome.cancel()
     elif (error := task.exception()) is not None:

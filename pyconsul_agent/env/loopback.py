@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pyconsul_agent.errors import ConfigError
 
 NETWORK = "127.64.0.0/10"
-"""Addresses are drawn from here: nobody has them by default."""
+"""The network from which addresses are picked at random. It is unused by default."""
 VARIABLE = "PYCONSUL_LOOPBACK"
 """Environment variable that names another network, or SHARED."""
 SHARED = "127.0.0.1"
@@ -23,7 +23,7 @@ SHARED_PORTS = range(10_000, 32_768)
 TRIES = 16
 
 _given: deque[int] = deque(maxlen=2000)
-"""The last ports drawn in this process: their agents may not listen yet."""
+"""The ports most recently picked in this process. Their agents may not be listening yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,11 +35,11 @@ class Place:
 
 
 def free_place(ports: Mapping[str, int], environ: Mapping[str, str]) -> Place:
-    """Where an agent can listen, on `ports` if they are free. Raises ConfigError or OSError.
+    """Pick an address and ports for an agent, preferring `ports` if they are free. Raises ConfigError or OSError.
 
-    Linux has all of 127.0.0.0/8, so each agent gets an address of its own, and the ports differ from the wanted ones
-    only where another program listens on every address. Elsewhere all share one address and draw their ports: two
-    processes that start at once would both find the wanted ones free.
+    Linux can bind all of 127.0.0.0/8, so each agent gets its own address, and a port changes only if another program
+    listens on it on all addresses. On other systems, agents share one address and use random ports, because two
+    processes starting together would both find the preferred ports free.
     """
     address = text = environ.get(VARIABLE) or NETWORK
     if text != SHARED:
@@ -51,7 +51,7 @@ def free_place(ports: Mapping[str, int], environ: Mapping[str, str]) -> Place:
 
 
 def has_address(address: str) -> bool:
-    """Whether this machine can listen there. Raises OSError."""
+    """Return whether this machine can listen on the address. Raises OSError."""
     with socket.socket() as probe:
         try:
             probe.bind((address, 0))
@@ -70,7 +70,7 @@ def _drawn_port() -> int:
 
 
 def _free_port(opened: contextlib.ExitStack, address: str, wanted: int) -> int:
-    """A port that is free for TCP and UDP. The sockets stay open, so that it is not found twice."""
+    """Return a port that is free for TCP and UDP. The sockets stay open so that it is not picked twice."""
     for tries_left in reversed(range(TRIES)):
         if address == SHARED:
             wanted = _drawn_port()

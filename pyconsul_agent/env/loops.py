@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """For `asyncio.Runner`: uvloop's where it is installed."""
+    """Return uvloop's loop factory for `asyncio.Runner`, or None if uvloop is not installed."""
     try:
         import uvloop
     except ImportError:

@@ -15,20 +15,20 @@ from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
 
 
 def reason(error: OSError) -> str:
-    """The error's text without number and path, beginning in lower case: `address already in use`."""
+    """Return the error text without errno or path, starting in lowercase: `address already in use`."""
     text = os.strerror(error.errno) if error.errno else str(error) or type(error).__name__
     return text[:1].lower() + text[1:]
 
 
 def listen_failure(network: str, where: str, error: OSError, *, step: str = "bind") -> NetError:
-    """`listen tcp 127.0.0.1:8500: bind: address already in use`."""
+    """Return a NetError such as `listen tcp 127.0.0.1:8500: bind: address already in use`."""
     return NetError(f"listen {network} {where}: {step}: {reason(error)}")
 
 
 def dial_failure(network: str, where: str, error: OSError, *, step: str = "connect") -> NetError:
-    """`dial tcp 127.0.0.1:8500: connect: connection refused`: DialRefused, NetTimeout or DialError.
+    """Return DialRefused, NetTimeout or DialError, such as `dial tcp 127.0.0.1:8500: connect: connection refused`.
 
-    A bare TimeoutError is our own deadline: `dial tcp 10.0.0.1:8500: i/o timeout`.
+    A TimeoutError without errno comes from our own deadline: `dial tcp 10.0.0.1:8500: i/o timeout`.
     """
     if isinstance(error, TimeoutError) and not error.errno:
         return NetTimeout(f"dial {network} {where}: i/o timeout")
@@ -58,7 +58,7 @@ TLS_REASONS = {
 
 
 def tls_reason(error: Exception) -> str:
-    """Why a handshake failed, in the words of Go's `crypto/tls`, which people search for."""
+    """Describe a handshake failure in the wording of Go's `crypto/tls`, which is what people search for."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in UNTRUSTED:
             return "x509: certificate signed by unknown authority"

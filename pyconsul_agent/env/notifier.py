@@ -22,7 +22,7 @@ class Notifier:
         self._waiters: dict[asyncio.Future[None], None] = {}
 
     def notify(self) -> None:
-        """The state has changed. Waiters run in a later callback."""
+        """Record a state change. Waiters run in a later callback."""
         self.version += 1
         if self._waiters:
             waiters, self._waiters = self._waiters, {}
@@ -31,7 +31,7 @@ class Notifier:
                     waiter.set_result(None)
 
     async def after(self, seen: int) -> None:
-        """Wait until `version` is no longer `seen`, which was read before the look at the state."""
+        """Wait until `version` differs from `seen`. Read `seen` before checking the state."""
         if self.version == seen:
             waiter = asyncio.get_running_loop().create_future()
             self._waiters[waiter] = None
@@ -41,7 +41,7 @@ class Notifier:
                 self._waiters.pop(waiter, None)
 
     async def until(self, holds: Callable[[], object], deadline: float | None = None) -> bool:
-        """Wait until `holds()`, at most until a time of the loop's clock; whether it holds at the return."""
+        """Wait until `holds()` is true or the loop's clock reaches `deadline`. Return whether it is true."""
         try:
             async with timeout_at(deadline) as limit:
                 while not holds():

@@ -14,23 +14,23 @@ T = TypeVar("T")
 PER_ITERATION = 4
 WAKES_PER_ITERATION = 64
 ROWS_PER_WAKE = 32
-"""A sleeper that will read more rows counts as one more for each so many."""
+"""A woken sleeper counts as one extra wake-up for every this many rows that it will read."""
 
 
 class Pacer:
-    """Shared by the tasks of one kind of work."""
+    """A limit on work per loop iteration, shared by tasks that do the same kind of work."""
 
     def __init__(self) -> None:
         self._places = asyncio.Semaphore(PER_ITERATION)
 
     async def turn(self) -> None:
-        """Returns to at most `PER_ITERATION` callers in an iteration, in the order of the calls."""
+        """Wait for a turn. At most `PER_ITERATION` callers proceed per loop iteration, in call order."""
         async with self._places:
             await sleep(0)
 
 
 async def paced(steps: Generator[None, None, T]) -> T:
-    """The result of work in slices (`structs.slices`), with an iteration of the loop between two of them."""
+    """Run sliced work (`structs.slices`), yielding to the loop between slices, and return its result."""
     try:
         while True:
             next(steps)

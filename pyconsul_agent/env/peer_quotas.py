@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 RESERVED_PART = 8
-"""The last eighth of the places is kept for addresses that hold few."""
+"""The last eighth of the slots is reserved for addresses that hold only a few."""
 FEW = 4
 
 
 class PeerQuotas:
-    """Counts places by address. Whatever `each_max` says (0 is no limit), no address can take all."""
+    """Counts slots per address. No address can take all slots, regardless of `each_max` (0 means no limit)."""
 
     __slots__ = ("_held", "each_max", "total", "total_max")
 
@@ -24,7 +24,7 @@ class PeerQuotas:
         return free <= 0 or 0 < self.each_max <= held or (held >= FEW and free <= self.total_max // RESERVED_PART)
 
     def take(self, address: str) -> bool:
-        """Count one more place of `address`; False if it may not have one."""
+        """Take a slot for `address`. Return False if its quota does not allow one."""
         if self.is_full(address):
             return False
         self._held[address] = self._held.get(address, 0) + 1
@@ -32,7 +32,7 @@ class PeerQuotas:
         return True
 
     def release(self, address: str) -> None:
-        """Give back a place that `take` has given."""
+        """Release a slot acquired with `take`."""
         self.total -= 1
         if held := self._held.pop(address) - 1:
             self._held[address] = held

@@ -28,13 +28,13 @@ LINE_CHARS = 64
 
 
 def read_file(path: str) -> bytes:
-    """The `Read` of programs other than the agent."""
+    """Return a file's content. This is the `Read` for programs other than the agent."""
     with open(path, "rb") as file:
         return file.read()
 
 
 def plain_text(data: bytes) -> str:
-    """Without a byte order mark, and with plain line ends."""
+    """Decode text, removing any byte order mark and normalizing line endings."""
     encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     if 0 in data[:2] and any(data[:2]):  # UTF-16 without a mark
         encoding = "utf-16-le" if data[0] else "utf-16-be"
@@ -42,7 +42,7 @@ def plain_text(data: bytes) -> str:
 
 
 def read_pem(path: str, read: Read) -> str:
-    """The text of a file, with plain line ends. Raises ValueError with the path and Go's reason."""
+    """Return a file's text with normalized line endings. Raises ValueError with the path and Go's error text."""
     try:
         data = read(path)
     except OSError as error:
@@ -54,7 +54,7 @@ def read_pem(path: str, read: Read) -> str:
 
 
 def certificates(text: str) -> list[bytes]:
-    """The certificates of a text, in DER form. Raises ValueError for one that was damaged."""
+    """Return the certificates in PEM text as DER. Raises ValueError if one is damaged."""
     found = [body for kind, body in BLOCK.findall(text) if kind in CERTIFICATE]
     try:
         return [_decoded(body) for body in found]
@@ -63,7 +63,7 @@ def certificates(text: str) -> list[bytes]:
 
 
 def _base64(body: str) -> str:
-    """A block's body without line ends, also those that are written out as in JSON."""
+    """Return a block's body without line breaks, including JSON-escaped ones."""
     return "".join(body.replace("\\r", "").replace("\\n", "").split())
 
 
@@ -72,7 +72,7 @@ def _decoded(body: str) -> bytes:
 
 
 def private_keys(text: str) -> list[str]:
-    """The private keys of a text, as PEM in the lines that OpenSSL wants."""
+    """Return the private keys in the text as PEM, rewrapped as OpenSSL requires."""
     keys = []
     for match in BLOCK.finditer(text):
         kind, body = match[1], _base64(match[2])
@@ -84,7 +84,7 @@ def private_keys(text: str) -> list[str]:
 
 
 def _is_whole(der: bytes) -> bool:
-    """Whether it is one DER sequence of the length that it announces, which a lost line changes."""
+    """Return whether `der` is a single DER sequence of its declared length. This detects missing lines."""
     if len(der) < 2 or der[0] != 0x30:
         return False
     count = der[1] - 0x80 if der[1] > 0x80 else 0
@@ -92,12 +92,12 @@ def _is_whole(der: bytes) -> bool:
 
 
 def is_encrypted(key: str) -> bool:
-    """Whether a passphrase is needed for a private key."""
+    """Return whether a private key needs a passphrase."""
     return "BEGIN ENCRYPTED" in key or "Proc-Type: 4,ENCRYPTED" in key
 
 
 def _lacking(path: str, what: str, text: str) -> ValueError:
-    """The error for a file without such a block, with the form that it has instead."""
+    """Return the error for a file that lacks the expected block, naming its actual format if recognized."""
     form = ""
     if text.startswith("0\ufffd"):  # a sequence with a long length
         form = " in PEM form: it is binary, as DER and PKCS #12 are"
@@ -107,7 +107,7 @@ def _lacking(path: str, what: str, text: str) -> ValueError:
 
 
 def authorities(path: str, read: Read) -> list[bytes]:
-    """The certificates of a file that must hold nothing secret. Raises ValueError with the reason."""
+    """Return the certificates in a CA file, which must not contain a private key. Raises ValueError."""
     text = read_pem(path, read)
     if private_keys(text):
         raise ValueError(f"{path} holds a private key; a CA file holds certificates only")
@@ -123,7 +123,10 @@ def authorities(path: str, read: Read) -> list[bytes]:
 
 
 def client_authorities(file: str, folder: str) -> list[bytes]:
-    """The certificates of a file, else of all files below a folder; none for the system's. Raises ValueError."""
+    """Return the certificates in `file`, or else in all files under `folder`.
+
+    An empty list means the system's CAs. Raises ValueError.
+    """
     if file or not folder:
         return authorities(file, read_file) if file else []
     paths = [path for path in sorted(_files_below(folder)) if os.access(path, os.R_OK)]
@@ -147,7 +150,7 @@ def _files_below(folder: str) -> Iterator[str]:
 
 
 def pair(certificate_path: str, key_path: str, read: Read) -> tuple[list[bytes], str]:
-    """The certificates of one file and the private key of the other. Raises ValueError with the reason."""
+    """Read a certificate chain and a private key from their files. Raises ValueError with the reason."""
     text = read_pem(certificate_path, read)
     try:
         chain = certificates(text)
@@ -170,9 +173,9 @@ def pair(certificate_path: str, key_path: str, read: Read) -> tuple[list[bytes],
 
 
 def load_pair(context: ssl.SSLContext, chain: list[bytes], key: str) -> None:
-    """Make `context` show a certificate, with those that lead from it to its authority, and its key.
+    """Load a certificate, its intermediates and its key into `context`.
 
-    Raises ValueError with the reason, in Go's words where it has some.
+    Raises ValueError with the reason, in Go's wording where Go has an equivalent error.
     """
     try:
         _load(context, chain, key)
@@ -197,7 +200,7 @@ def _load(context: ssl.SSLContext, chain: list[bytes], key: str) -> None:
 
 @contextlib.contextmanager
 def _as_file(text: str) -> Iterator[str]:
-    """A path under which OpenSSL can read `text`, which nobody else sees."""
+    """Yield a private temporary path from which OpenSSL can read `text`."""
     if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
         descriptor = os.memfd_create("pem", os.MFD_CLOEXEC)
         try:

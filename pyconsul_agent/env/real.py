@@ -165,7 +165,7 @@ class RealBlocking:
 
 
 def real_env() -> Env:
-    """This machine. Threads start when first used; end them by `await env.blocking.close()`."""
+    """Return this machine's `Env`. Threads start on first use; stop them with `await env.blocking.close()`."""
     blocking = RealBlocking()
     return Env(
         clock=RealClock(),
@@ -186,5 +186,5 @@ def real_env() -> Env:
 
 
 def new_seed() -> int:
-    """For a run that is to be repeatable; short enough to be typed."""
+    """Return a random seed for a reproducible run, short enough to type."""
     return secrets.randbelow(1_000_000)

@@ -39,12 +39,12 @@ UDP_BUFFER_BYTES = 2 * 1024 * 1024
 
 
 def family_of(host: str) -> socket.AddressFamily:
-    """By the look of a numeric address."""
+    """Return the address family of a numeric address, based on its syntax."""
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
 def set_stream_options(sock: socket.socket) -> None:
-    """No-delay and keep-alive; connections accepted from a listening socket inherit both."""
+    """Enable no-delay and keep-alive. Connections accepted from a listening socket inherit both."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
@@ -149,7 +149,7 @@ class RealDatagrams:
 
 
 class Refusal(asyncio.Protocol):
-    """For a connection that there is no room for."""
+    """A protocol that aborts a connection for which there are not enough descriptors."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """See asyncio."""
@@ -157,7 +157,7 @@ class Refusal(asyncio.Protocol):
 
 
 async def _serving(creating: Coroutine[Any, Any, asyncio.Server]) -> asyncio.Server:
-    """A server that was made not to listen yet, listening. Who is cancelled here leaves no socket open."""
+    """Await the creation of a server, then start serving. Cancellation leaves no socket open."""
     server = await creating
     try:
         await server.start_serving()
@@ -325,9 +325,9 @@ class RealNet:
 
 
 def numeric_address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
-    """Family and socket address, with the zone of a link-local one. Raises gaierror for a name, which is not looked up.
+    """Return the family and socket address, including the zone of a link-local address.
 
-    Raises OverflowError for a port out of range.
+    Raises gaierror for a host name (it is not resolved), and OverflowError for a port out of range.
     """
     if not 0 <= port <= 65535:
         raise OverflowError
@@ -337,7 +337,9 @@ def numeric_address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
 
 
 async def connect_socket(sock: socket.socket, to: Any) -> None:
-    """As `loop.sock_connect`, which in uvloop waits for one of four resolver threads even with a numeric address."""
+    """Connect like `loop.sock_connect`, whose uvloop version waits for one of four resolver threads even for a numeric
+    address.
+    """
     try:
         sock.connect(to)
         return
@@ -354,12 +356,12 @@ async def connect_socket(sock: socket.socket, to: Any) -> None:
 
 
 def _ipv4(host: str) -> bytes:
-    """Raises OSError for any other address."""
+    """Return a packed IPv4 address. Raises OSError for any other address."""
     return socket.inet_aton(host)
 
 
 def bind_socket(kind: socket.SocketKind, network: str, host: str, port: int) -> socket.socket:
-    """A bound, non-blocking socket; the empty host is every IPv4 address. Raises NetError."""
+    """Return a bound, non-blocking socket. An empty host means all IPv4 addresses. Raises NetError."""
     sock: socket.socket | None = None
     try:
         sock = socket.socket(family_of(host), kind)

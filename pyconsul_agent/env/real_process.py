@@ -24,7 +24,7 @@ BURST_PAUSE_S = 0.05
 """A child that writes without end is read at 20 MiB/s at most, so that reading it does not fill this process's time."""
 ERRORS_BYTES_MAX = 1024
 POLL_S = 0.02
-"""How often a child is looked at where there is no pidfd."""
+"""The interval at which a child is polled when pidfd is unavailable."""
 
 
 class _Child:
@@ -138,7 +138,7 @@ class _Child:
             self._pidfd = -1
 
     def close(self) -> None:
-        """Nothing is watched afterwards; for a child that has exited."""
+        """Stop watching a child that has exited, and close its pipes."""
         for timer in (self._timer, self._poll):
             if timer is not None:
                 timer.cancel()
@@ -251,6 +251,6 @@ class RealProcess:
 
 
 def kill_group(pid: int) -> None:
-    """SIGKILL to the group that `pid` leads; it may be gone."""
+    """Send SIGKILL to the process group that `pid` leads, if it still exists."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)

@@ -20,10 +20,10 @@ DRAIN_MAX = 64
 """Datagrams read in one wake-up, so that the rest of the process has its turn."""
 
 BATCH_MAX = 16
-"""Datagrams that are read, then answered, then sent: that costs less processor time than one after the other."""
+"""The number of datagrams read, processed and sent as a batch, which uses less CPU than handling them singly."""
 
 HANDED_OVER = 4
-"""One that is not answered on the spot counts for so many: the work of answering it follows."""
+"""The weight toward `DRAIN_MAX` of a datagram that is not answered immediately, since it causes more work later."""
 
 DATAGRAM_BYTES_MAX = 65536
 WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104
@@ -95,7 +95,7 @@ class RealUDPServer:
                 self._send(answer, to, ancillary)
 
     def _read(self) -> list[tuple[bytes, Any, Any]]:
-        """Datagrams that wait, each with its sender and the ancillary data for its answer."""
+        """Read a batch of pending datagrams, each with its sender and the ancillary data for the response."""
         batch: list[tuple[bytes, Any, Any]] = []
         for _ in range(BATCH_MAX):
             try:
@@ -122,7 +122,7 @@ class RealUDPServer:
 
 
 def ask_for_local_address(sock: socket.socket) -> None:
-    """Have the kernel tell with each datagram which address it came to. Where it cannot, the route decides."""
+    """Ask the kernel to report each datagram's destination address. If it cannot, routing picks the reply's source."""
     is_ipv6 = sock.family == socket.AF_INET6
     level, option = (socket.IPPROTO_IPV6, IPV6_RECVPKTINFO) if is_ipv6 else (socket.IPPROTO_IP, IP_PKTINFO)
     if option is not None:
@@ -131,7 +131,7 @@ def ask_for_local_address(sock: socket.socket) -> None:
 
 
 def answer_from(ancillary: list[tuple[int, int, bytes]]) -> list[tuple[int, int, bytes]]:
-    """What to send with the answer so that it leaves from the address that the question came to.
+    """Return the ancillary data that makes a response originate from the request's destination address.
 
     Linux's `in_pktinfo` is (interface, address to send from, address in the header), `in6_pktinfo` is (address,
     interface). Only link-local addresses need the interface back; for others the route decides.

@@ -15,11 +15,11 @@ import threading
 from pyconsul_agent.errors import NetError
 
 LOOKUPS_MAX = 128
-"""Names looked up at the same time by one resolver."""
+"""The maximum number of concurrent lookups per resolver."""
 
 
 class RealResolver:
-    """`Resolver` by getaddrinfo. Whoever asks for a name that is being looked up gets the same answer."""
+    """A `Resolver` that uses getaddrinfo. Concurrent lookups of the same name share one result."""
 
     def __init__(self, *, lookups_max: int = LOOKUPS_MAX) -> None:
         self._max = lookups_max
@@ -35,7 +35,7 @@ class RealResolver:
         return list(addresses)
 
     def _begin(self, host: str) -> asyncio.Future[tuple[list[str], str]]:
-        """Raises NetError when no further look-up can begin."""
+        """Start a lookup in a new thread. Raises NetError if no more lookups can be started."""
         if len(self._running) >= self._max:
             raise NetError(f"lookup {host}: {self._max} other names are still waiting to be resolved")
         loop = asyncio.get_running_loop()
@@ -60,7 +60,7 @@ class RealResolver:
 
 
 def look_up(host: str) -> tuple[list[str], str]:
-    """Numeric addresses, IPv4 first, or why there are none. Waits."""
+    """Resolve `host` and return (addresses with IPv4 first, error text). This call blocks."""
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:

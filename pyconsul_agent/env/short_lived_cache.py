@@ -22,10 +22,10 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
     def __init__(self, size_max: int) -> None:
         self._size_max = size_max
         self._entries: OrderedDict[KeyT, tuple[ValueT, int, float]] = OrderedDict()
-        """Value, size and end of each, the oldest first."""
+        """The value, size and expiry time of each entry, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
         self._in_work: dict[KeyT, asyncio.Event] = {}
-        """At most one for each caller of `once`."""
+        """The keys whose values are being computed, at most one per caller of `once`."""
         self._pacer = Pacer()
         self.size = 0
 
@@ -33,7 +33,7 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         return key in self._entries or key in self._in_work
 
     def get(self, key: KeyT) -> ValueT | None:
-        """The value, if it is still kept."""
+        """Return the cached value, or None."""
         entry = self._entries.get(key)
         return None if entry is None else entry[0]
 
@@ -50,7 +50,10 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         return value
 
     async def once(self, key: KeyT, make: Callable[[], Awaitable[ValueT]], size: Callable[[ValueT], int]) -> ValueT:
-        """The value, made by the first who asks. If that one fails or is cancelled, the next one makes it."""
+        """Return the value, which the first caller computes.
+
+        If that caller fails or is cancelled, the next takes over.
+        """
         while (value := self.get(key)) is None and (done := self._in_work.get(key)) is not None:
             await done.wait()
             await self._pacer.turn()  # hundreds may have waited, and each has work to do with the value
@@ -65,7 +68,7 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         return self.put(key, made, size(made))
 
     def clear(self) -> None:
-        """Keep nothing, and no timer."""
+        """Remove all entries and cancel the timer."""
         self._entries.clear()
         self.size = 0
         if self._timer is not None:

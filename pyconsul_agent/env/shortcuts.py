@@ -8,5 +8,5 @@ VARIABLE = "PYCONSUL_SHORTCUTS"
 
 
 def has_shortcuts(environ: Mapping[str, str]) -> bool:
-    """False when every request is to take the general path."""
+    """Return whether the fast paths are enabled. If not, every request takes the general path."""
     return environ.get(VARIABLE, "").lower() not in ("0", "false", "no", "off")

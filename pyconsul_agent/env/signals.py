@@ -12,13 +12,13 @@ WORDS = {
     signal.SIGHUP: "hangup",
     signal.SIGUSR2: "user defined signal 2",
 }
-"""As Go prints them. SIGUSR2 stops an agent without a leave, for a restart."""
+"""Signal names as Go prints them. SIGUSR2 stops an agent for a restart without leaving the cluster."""
 
 
 def on_signals(caught: Callable[[str], None]) -> Callable[[], None]:
-    """Call `caught(word)` for each signal of `WORDS` from now on; returns what undoes it.
+    """Call `caught(word)` for each signal in `WORDS`. Return a function that restores the previous handlers.
 
-    SIGPIPE is ignored: a peer that closes is an error of its connection, not of the process.
+    SIGPIPE is ignored, so that a peer closing its connection does not terminate the process.
     """
     loop = asyncio.get_running_loop()
     before = {number: signal.getsignal(number) for number in WORDS}

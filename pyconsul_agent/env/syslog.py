@@ -87,7 +87,7 @@ class SyslogSink:
         return made
 
     def _send(self, data: bytes) -> None:
-        """Send; a syslog that was started anew is connected to again, once per line."""
+        """Send a record, reconnecting at most once in case syslog has restarted."""
         if self._socket is None:
             self._connect()
         assert self._socket is not None
@@ -101,7 +101,10 @@ class SyslogSink:
             self._put(self._socket, data)
 
     def _put(self, to: socket.socket, data: bytes) -> None:
-        """Raises OSError. What is left of a record that a stream took in part would begin the next one."""
+        """Write one record, or raise OSError.
+
+        Close a stream after a partial write, which would corrupt the next record.
+        """
         if to.type == socket.SOCK_DGRAM:
             to.send(data)
         elif to.send(data + b"\0") <= len(data):

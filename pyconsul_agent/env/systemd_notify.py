@@ -14,22 +14,22 @@ VARIABLE = "NOTIFY_SOCKET"
 
 
 class SystemdNotifier:
-    """Never fails and never waits: a manager that does not listen must not stop an agent."""
+    """Notifies systemd without raising or blocking, so that an unresponsive manager cannot stop the agent."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         path = environ.get(VARIABLE, "")
         self._path = f"\0{path[1:]}" if path.startswith("@") else path if path.startswith("/") else ""
 
     def ready(self) -> None:
-        """The agent serves, after its start or after a reload."""
+        """Report that the agent is serving, after startup or a reload."""
         self._send("READY=1")
 
     def reloading(self) -> None:
-        """`ready` follows, also when the new configuration was refused."""
+        """Report that a reload has started. `ready` follows even if the new configuration is rejected."""
         self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def stopping(self) -> None:
-        """The agent leaves, or just ends."""
+        """Report that the agent is shutting down, with or without leaving the cluster."""
         self._send("STOPPING=1")
 
     def _send(self, text: str) -> None:

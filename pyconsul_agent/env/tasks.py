@@ -24,7 +24,7 @@ class TaskOwner:
         self.start_task(work, name).set_name(name)
 
     def start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """As `start`, for callers that cancel it or ask to be told of its end."""
+        """Like `start`, but return the task so that the caller can cancel it or observe its completion."""
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
@@ -36,7 +36,7 @@ class TaskOwner:
             self._log.error("task failed", task=task.get_name(), error=f"{type(error).__name__}: {error}")
 
     async def ended(self) -> None:
-        """Wait for tasks that were cancelled one by one. To cancel them again would cut their cleaning up short."""
+        """Wait for tasks that were cancelled individually. Cancelling them again would interrupt their cleanup."""
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def close(self) -> None:
@@ -48,9 +48,9 @@ class TaskOwner:
 
 
 async def together(*works: Coroutine[Any, Any, object]) -> None:
-    """Run until the first of them ends; the others are cancelled, and its error, if any, is raised when all have ended.
+    """Run the coroutines until one finishes, then cancel the others, wait for them, and raise its error, if any.
 
-    In place of a TaskGroup where the caller goes on afterwards: see `env.timeouts`.
+    Use this instead of a TaskGroup if the caller continues afterwards. See `env.timeouts`.
     """
     tasks = [asyncio.get_running_loop().create_task(work) for work in works]
     try:
@@ -65,7 +65,7 @@ async def together(*works: Coroutine[Any, Any, object]) -> None:
 
 
 async def all_of(works: Sequence[Coroutine[Any, Any, object]]) -> None:
-    """Run them at the same time, each to its end; then the error of the first that failed is raised."""
+    """Run the coroutines concurrently to completion, then raise the error of the first that failed, in list order."""
     if len(works) == 1:
         await works[0]
         return

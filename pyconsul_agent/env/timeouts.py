@@ -17,7 +17,7 @@ sleep = asyncio.tasks.sleep
 
 
 class Timeout(asyncio.Timeout):  # type: ignore[misc]  # final by its marking only
-    """Counts the cancellations that came after it was entered, not those of before. Entering gives up no turn."""
+    """A timeout that counts only cancellations after it was entered. Entering it does not yield to the loop."""
 
     _before = 0
 
@@ -40,10 +40,10 @@ def _cancellations() -> int:
 
 
 def timeout(delay_s: float | None) -> Timeout:
-    """As `asyncio.timeout`: the block ends with TimeoutError after so many seconds, None for never."""
+    """Like `asyncio.timeout`: raise TimeoutError if the block exceeds `delay_s` seconds. None means no limit."""
     return Timeout(None if delay_s is None else asyncio.get_running_loop().time() + delay_s)
 
 
 def timeout_at(when: float | None) -> Timeout:
-    """As `asyncio.timeout_at`: the same at a time of the loop's clock."""
+    """Like `asyncio.timeout_at`: raise TimeoutError if the block is still running at loop time `when`."""
     return Timeout(when)

@@ -44,12 +44,12 @@ SUITES = {
     "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384": "ECDHE-RSA-AES256-GCM-SHA384",
     "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256": "ECDHE-RSA-CHACHA20-POLY1305",
 }
-"""Consul's names of the suites of TLS 1.2, and OpenSSL's."""
+"""Maps Consul's names for TLS 1.2 cipher suites to OpenSSL's."""
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
 OLD_VERSIONS = ("tls10", "tls11")
 RPC_PROTOCOLS = {"consul/rpc-single": 0, "consul/raft": 1, "consul/rpc-multi": 4, "consul/rpc-snapshot": 5}
-"""What a connection speaks that begins with TLS and no byte in clear: by ALPN's name the first byte of others."""
+"""Maps the ALPN name of a native TLS connection to the protocol byte that other connections send first."""
 
 
 class TLSSettings(Record, kw_only=True):
@@ -68,7 +68,7 @@ class TLSSettings(Record, kw_only=True):
 
 
 class TLSMaterial(Record):
-    """The content of the files, and how it is to be used."""
+    """The contents of the TLS files and the settings for using them."""
 
     settings: TLSSettings
     authorities: list[bytes] = field(default_factory=list)
@@ -76,7 +76,10 @@ class TLSMaterial(Record):
     key: str = field(default="", repr=False)
 
     def server(self, *, verify: bool, alpn: tuple[str, ...] = ()) -> ssl.SSLContext | None:
-        """For a listener; None without a certificate. With `verify` clients must show one of these authorities."""
+        """Return a server context, or None without a certificate.
+
+        With `verify`, clients need a certificate from these CAs.
+        """
         if not self.chain:
             return None
         context = self._set_up(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
@@ -88,7 +91,7 @@ class TLSMaterial(Record):
         return context
 
     def client(self, *, check_hostname: bool, any_curve: bool = False) -> ssl.SSLContext:
-        """For calls to those whom these authorities have signed; without any, the system's."""
+        """Return a client context that trusts these CAs, or the system's CAs if there are none."""
         context = self._set_up(ClientContext(), any_curve=any_curve)
         context.check_hostname = check_hostname
         self._trust(context)
@@ -122,34 +125,34 @@ class TLSMaterial(Record):
 
 
 class IssuedCertificate(Record):
-    """A certificate that servers have handed out to this agent, and whom they tell it to trust (`auto_encrypt`)."""
+    """A certificate that the servers issued to this agent, and the CAs they told it to trust (`auto_encrypt`)."""
 
     chain: list[bytes]
     key: str = field(repr=False)
     authorities: list[bytes]
-    """Those of the servers' own files."""
+    """The CAs from the servers' own CA files."""
     verify_server_hostname: bool
     mesh_authorities: list[bytes] = field(default_factory=list)
-    """Connect's. They sign any name for whoever has a service, so they vouch neither for servers nor for callers."""
+    """Connect's CAs. They sign any name for any service owner, so they are not trusted for servers or callers."""
     lifetime_s: float = 0.0
-    """Of a certificate of enrollment, whose dates do not tell it."""
+    """The lifetime of an enrollment certificate, which cannot be derived from its dates."""
 
     def shown_by(self, material: TLSMaterial) -> TLSMaterial:
-        """`material` with this certificate."""
+        """Return a copy of `material` that presents this certificate."""
         return TLSMaterial(material.settings, material.authorities or self.authorities, self.chain, self.key)
 
 
 class CheckTLS:
-    """How checks call those whom they check: as anybody does, or as this agent (`enable_agent_tls_for_checks`)."""
+    """TLS for health checks: as an ordinary client, or with this agent's identity (`enable_agent_tls_for_checks`)."""
 
     def __init__(self, material: TLSMaterial | None = None, name: str = "") -> None:
-        """With `material` that agent's authorities and certificate; `name` is expected instead of the host called."""
+        """Use the CAs and certificate of `material`, if given. `name` is verified instead of the target host."""
         self._material = material
         self._name = name
         self._made: dict[tuple[str, bool], ssl.SSLContext] = {}
 
     def context(self, protocol: str, *, verify: bool) -> ssl.SSLContext:
-        """For a check that speaks `protocol` by ALPN's name; empty for none."""
+        """Return the context for a check. `protocol` is the ALPN name, or empty for none."""
         if self._material is None:
             return outside_context(protocol, verify=verify)
         if (made := self._made.get((protocol, verify))) is None:
@@ -158,48 +161,48 @@ class CheckTLS:
         return made
 
     def name(self, given: str, host: str) -> str:
-        """What the certificate has to be for: what the check says, else the agent's settings, else the host."""
+        """Return the name to verify: the check's own, or else the agent's setting, or else the host."""
         return given or self._name or host
 
 
 class Contexts(Record):
-    """What is in use at one time. A listener without a context has no certificate."""
+    """The TLS contexts in use at one time. A listener's context is None if it has no certificate."""
 
     rpc_settings: TLSSettings = TLSSettings()
     rpc_material: TLSMaterial = field(default_factory=lambda: TLSMaterial(TLSSettings()))
     https_material: TLSMaterial = field(default_factory=lambda: TLSMaterial(TLSSettings()))
     rpc: ssl.SSLContext | None = None
-    """Behind byte 3 of the server port."""
+    """The context for server port connections that start with byte 3."""
     rpc_anonymous: ssl.SSLContext | None = None
-    """Behind byte 7: for agents that have no certificate yet."""
+    """The context for connections that start with byte 7, from agents that have no certificate yet."""
     rpc_native: ssl.SSLContext | None = None
     """For connections that begin with TLS itself."""
     rpc_calls: ssl.SSLContext | None = None
-    """For calls to servers; None: in clear."""
+    """The context for calls to servers. None means that they are unencrypted."""
     https: ssl.SSLContext | None = None
     grpc: ssl.SSLContext | None = None
     checks: CheckTLS = field(default_factory=CheckTLS)
     rpc_certificate: bytes = b""
     https_certificate: bytes = b""
     issued_certificate: bytes = b""
-    """That of `auto_encrypt`, which the agent renews itself."""
+    """The `auto_encrypt` certificate, which the agent renews automatically."""
     issued_lifetime_s: float = 0.0
 
     @property
     def certificates(self) -> tuple[bytes, ...]:
-        """What this agent shows others, in DER form, each once."""
+        """The distinct certificates that this agent presents, in DER form."""
         return tuple(dict.fromkeys(der for der in (self.rpc_certificate, self.https_certificate) if der))
 
 
 class AgentTLS:
-    """The contexts in use, for whoever dials or listens: look at `now` for each connection."""
+    """The current TLS contexts for dialers and listeners. Read `now` for each new connection."""
 
     def __init__(self, contexts: Contexts | None = None, *, domain: str = "consul") -> None:
         self.now = contexts or Contexts()
         self.accepts: Callable[[StreamWriter], bool] = lambda writer: True
-        """Judges the peer of each connection to or from a server port, after the handshake."""
+        """Authorizes the peer of each connection to or from a server port, after the handshake."""
         self.accepts_user: Callable[[WriteTransport], bool] = lambda transport: True
-        """The same for HTTPS."""
+        """Authorizes the peer of each HTTPS connection, after the handshake."""
         self._domain = domain.strip(".")
         self._roots: Callable[[], list[str]] = list
         self._admitting: tuple[TLSMaterial, ssl.SSLContext | None] | None = None
@@ -212,7 +215,7 @@ class AgentTLS:
         self._roots = roots
 
     def rpc_listener(self) -> ssl.SSLContext | None:
-        """`now.rpc`, with the authorities of `admit`."""
+        """Return `now.rpc`, extended with the CAs from `admit`."""
         own, roots = self.now.rpc_material, self._roots()
         if not roots or not own.settings.verify_incoming:
             return self.now.rpc
@@ -224,7 +227,7 @@ class AgentTLS:
         return self._admitting[1]
 
     def server_name(self, datacenter: str) -> str:
-        """The name that certificates of a datacenter's servers have."""
+        """Return the name in the certificates of a datacenter's servers."""
         return f"server.{datacenter}.{self._domain}"
 
 
@@ -238,10 +241,10 @@ def load_contexts(
     is_issued: bool = False,
     grpc: TLSSettings | None = None,
 ) -> Contexts:
-    """Read the files and make what is needed of them. Raises ConfigError, in Consul's words where it has some.
+    """Read the TLS files and build the contexts. Raises ConfigError, in Consul's wording where it has an equivalent.
 
-    With `check_name` checks trust and show what calls to servers do, and expect this name. With `is_issued` a
-    certificate comes from the servers: `issued`, once it is there.
+    With `check_name`, checks use the same CAs and certificate as calls to servers, and verify this name. With
+    `is_issued`, the servers provide the certificate, which is passed as `issued` once it has arrived.
     """
     for_rpc, for_https = _material(files, rpc), _material(files, https)
     if issued is not None:
@@ -283,7 +286,7 @@ def _grpc_context(material: TLSMaterial, issued: IssuedCertificate | None) -> ss
 
 
 def contents(files: Files, *settings: TLSSettings) -> list[tuple[str, bytes]]:
-    """What is in the files now: it tells whether `load_contexts` would make other contexts."""
+    """Return the current contents of the files, to detect whether `load_contexts` would build different contexts."""
     found = []
     for path in sorted({path for each in settings for path in _paths(files, each)}):
         try:
