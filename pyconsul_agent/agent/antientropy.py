@@ -1,10 +1,10 @@
 """Anti-entropy: schedules and runs the syncs of the agent's local services and checks to the catalog.
 
-A full sync compares everything and then writes the differences; a partial one writes what is known to differ.
-Full: at start, every minute (stretched with the size of the cluster), soon after a server appears, and some 15 s after
-a failure of either. Partial: at once after a change, whatever else is due.
+A full sync compares everything and then writes the differences. It runs at startup, every minute (less often in a large
+cluster), soon after a server appears, and about 15 s after any sync fails. A partial sync writes only the known
+differences. It runs immediately after a change, regardless of what else is scheduled.
 
-Whoever made a change may wait for the sync that carries it (`synced`), so that their next read of the catalog shows it.
+A caller can wait for the sync that includes its change (`synced`), so that its next catalog read shows the change.
 """
 
 from __future__ import annotations
@@ -51,28 +51,34 @@ INTERVAL_S = 60.0
 SERVER_UP_STAGGER_S = 3.0
 RETRY_S = 15.0
 RETRY_MIN_S = 2.0
-"""After the first failure, doubled with each: an agent that replaces another waits for its name, for seconds only."""
+"""The delay after the first failure; it doubles with each further one.
+
+It is short because an agent that replaces another has to wait only seconds for its name.
+"""
 SYNC_WAIT_MAX_S = 1.0
-"""compat: Consul holds each change for as long as its call to a server takes, 7 s without a leader."""
+"""The longest wait in `synced`.
+
+compat: Consul blocks each change for as long as its call to a server takes, which is 7 s without a leader.
+"""
 STALE_S = 2.0
 SCALE_FROM = 128
 WRITES_AT_ONCE = 64
-"""They reach the leader together, and so share a write to its disk."""
+"""The number of concurrent writes. They reach the leader together, so they share one disk write."""
 
 Entry = tuple[str, str]
-"""`service` or `check`, and its ID."""
+"""A kind (`service` or `check`) and an ID."""
 NODE: Entry = ("the node", "")
 
 
 def scale(members: int) -> int:
-    """How much slower a cluster of `members` syncs: 1 up to 128, then one more at each doubling."""
+    """Return the slowdown factor for a cluster's size: 1 up to 128 members, plus one for each doubling."""
     if members <= SCALE_FROM:
         return 1
     return math.ceil(math.log2(members) - math.log2(SCALE_FROM)) + 1
 
 
 class AntiEntropy:
-    """One task that keeps the catalog in line. `pause` and `resume` bracket changes that belong together."""
+    """The task that keeps the catalog in sync. Wrap changes that belong together in `pause` and `resume`."""
 
     def __init__(
         self,
@@ -85,7 +91,10 @@ class AntiEntropy:
         agent_token: Callable[[], str] = lambda: "",
         owns_node: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`owns_node` returns when this agent may write its node's rows: a copy of another agent never may."""
+        """Set up the task.
+
+        `owns_node` blocks until this agent may write its node's rows, which a clone of another agent never may.
+        """
         self._owns_node = owns_node
         self._state = state
         self._caller = caller
@@ -102,26 +111,30 @@ class AntiEntropy:
         """Set at the end of the sync that carries the latest change."""
         self._is_stalled = self._is_leaving = False
         self.has_compared = False
-        """The first comparison asks the leader: a server that started with us may not have applied its log yet."""
+        """Whether a comparison has succeeded.
+
+        The first one reads from the leader, because a server that started together with this agent may not have applied
+        its log yet.
+        """
         self._refusals: dict[Entry, str] = {}
         self.is_node_denied = False
         """Whether the last write of the node was refused for its token."""
 
     def refusals(self) -> dict[str, str]:
-        """What the servers refused when it was last written (`service "web"`, `its node`), and their answer."""
+        """Return the servers' error for each item (`service "web"`, `its node`) whose last write was refused."""
         self._keep_refusals(lambda entry: True)
         found = sorted(self._refusals.items(), reverse=True)
         return {f'{kind} "{name}"' if name else OWN_NODE: error for (kind, name), error in found}
 
     def _keep_refusals(self, stays: Callable[[ServiceEntry | CheckEntry], bool]) -> None:
-        """Forget those of what is no longer there, or does not stay."""
+        """Drop the refusals of entries that no longer exist or for which `stays` returns False."""
         for kind, name in list(self._refusals):
             entry = self._state.services.get(name) if kind == "service" else self._state.checks.get(name)
             if name and (entry is None or not stays(entry)):
                 del self._refusals[kind, name]
 
     def _note(self, write: Write, error: RPCError | None) -> None:
-        """What became of a write. Checks that go with their service are not named again."""
+        """Record the outcome of a write. The checks of a refused service are not listed separately."""
         services, checks = [("service", id_) for id_ in write.services], [("check", id_) for id_ in write.checks]
         if error is None:
             for entry in (*services, *checks):
@@ -142,12 +155,15 @@ class AntiEntropy:
         self.is_node_denied = False
 
     def changed(self) -> None:
-        """Something local has changed."""
+        """Schedule a partial sync after a local change."""
         self._latest_ended = self._next_ended
         self._ask_for_partial()
 
     async def synced(self) -> None:
-        """Wait until the changes so far are written or have failed. After a timeout, none waits until a sync passes."""
+        """Wait until all changes so far are written or have failed.
+
+        After a timeout, no caller waits until a sync has succeeded.
+        """
         ended = self._latest_ended
         if ended is None or ended.is_set() or self._is_stalled:
             return
@@ -158,11 +174,11 @@ class AntiEntropy:
             self._is_stalled = not ended.is_set()
 
     def server_appeared(self) -> None:
-        """A server joined: it may know nothing of us."""
+        """Schedule a full sync, because a server that has just joined may not know this node."""
         self._ask_for_full()
 
     def tokens_changed(self) -> None:
-        """What was refused may be allowed now."""
+        """Schedule a full sync, because the new tokens may allow writes that were refused."""
         self._ask_for_full()
 
     def note_leaving(self) -> None:
@@ -170,11 +186,11 @@ class AntiEntropy:
         self._is_leaving = True
 
     def pause(self) -> None:
-        """Hold back writes; counted."""
+        """Suspend writes until `resume` is called. Calls can be nested."""
         self._paused += 1
 
     def resume(self) -> None:
-        """End one `pause`; the last one starts a partial sync."""
+        """Undo one `pause`. Undoing the last one starts a partial sync."""
         assert self._paused > 0
         self._paused -= 1
         if not self._paused:
@@ -210,7 +226,7 @@ class AntiEntropy:
 
     @contextmanager
     def _syncing(self) -> Iterator[None]:
-        """Bracket one sync; its end releases those who wait for changes that were made before it began."""
+        """Wrap one sync. On exit, wake the callers that wait for changes made before it began."""
         ended, self._next_ended = self._next_ended, asyncio.Event()
         try:
             yield
@@ -222,7 +238,7 @@ class AntiEntropy:
         return self._random.uniform(0, seconds * scale(self._cluster_size()))
 
     async def _partial_until(self, delay: float) -> None:
-        """Do partial syncs as they are asked for, until `delay` is over or a full one is due."""
+        """Run partial syncs on demand until `delay` has elapsed or a full sync is due."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + delay
         while loop.time() < deadline:
@@ -241,7 +257,7 @@ class AntiEntropy:
                     deadline = min(deadline, loop.time() + self._stagger(RETRY_S))
 
     async def _sync_changes(self) -> bool:
-        """Write what is known to differ; whether all of it is there now."""
+        """Write the known differences, and return whether the sync succeeded."""
         try:
             with self._syncing():
                 await (self._sync_full() if self._state.must_compare else self._write())
@@ -254,7 +270,7 @@ class AntiEntropy:
         return True
 
     def _is_joining(self, error: ConsulError) -> bool:
-        """Every client starts without servers; a join that fails has its own line."""
+        """Return whether the error only means that the client has not joined yet. A failed join is logged elsewhere."""
         return isinstance(error, NoServers) and not self.has_compared
 
     async def _sync_full(self) -> None:
@@ -285,9 +301,10 @@ class AntiEntropy:
         return listed.node, list(listed.services or ())
 
     async def _write(self, *, is_full: bool = False) -> None:
-        """The node, then services, then checks, since each needs those before it; writes of a kind go together.
+        """Write the node, then services, then checks, because each depends on the ones before.
 
-        A service that the servers refuse does not hold back the others and their checks: its error is raised last.
+        Writes of the same kind are sent concurrently. A refused service does not block the other services and their
+        checks: its error is raised at the end.
         """
         failed: list[tuple[Write, RPCError]] = []
 
@@ -325,7 +342,7 @@ class AntiEntropy:
             if not is_full and self._may_lack_node(write, error):
                 self._ask_for_full()
             self._note(write, error)
-            # A scheduler logs a token out just before it removes the service. One that stays is met by a full sync.
+            # A scheduler logs a token out just before it removes the service. If the service stays, a full sync warns.
             say = self._log.info if isinstance(error, UnknownToken) and not is_full else self._log.warn
             say("Registration blocked by ACLs", write=_name(write), error=str(error))
             return
@@ -357,7 +374,10 @@ class AntiEntropy:
             await self._caller.call(CATALOG_REGISTER, write.request)
 
     async def _deregister(self, request: DeregisterRequest) -> None:
-        """With the token of the registration, and then with the agent's: the first often ends with its service."""
+        """Deregister with the registration's token, and if that is refused, with the agent's.
+
+        The registration's token is often deleted together with its service.
+        """
         try:
             await self._caller.call(CATALOG_DEREGISTER, request)
         except Refused:

@@ -50,6 +50,9 @@ def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> A
 
 
 def _fits(route: Route, gateway: APIGatewayConfigEntry, listener: APIGatewayListener) -> bool:
-    """The binding follows a change of a route or listener with a delay, so it is checked again here."""
+    """Return whether the route matches the listener.
+
+    This is rechecked here because the binding lags behind changes to routes and listeners.
+    """
     is_named = any(names_listener(parent, gateway.name, listener) for parent in route.parents or ())
     return is_named and listener.protocol == route.PROTOCOL

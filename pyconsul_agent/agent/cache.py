@@ -1,9 +1,9 @@
 """The agent's cache of server replies, for `?cached` over HTTP and `dns_config.use_cache`.
 
-`get` answers from what is there, or fetches and keeps it. Kinds that support blocking queries are kept up to date: a
-task per entry repeats a blocking query as long as the entry stays; the health of a service is followed by a
-subscription instead where servers offer them (`health_view`). What is fresh, what stays and how much of it is
-decided in `cache_table`; here are the calls and the waiting.
+`get` returns a cached reply, or fetches and stores one. Kinds that support blocking queries are kept up to date by one
+task per entry, which repeats a blocking query until the entry is evicted. Service health uses a subscription instead if
+the servers offer them (`health_view`). `cache_table` decides freshness, expiry and size; this module makes the calls
+and does the waiting.
 """
 
 from __future__ import annotations
@@ -55,20 +55,23 @@ from pyconsul_agent.wire.subscribe import EVENT
 REFRESH_WAIT_S = 600.0
 """How long each blocking query of a refresh may take."""
 CONNECTED_S = 31.0
-"""A refresh that has been under way so long is blocking at a server that is there."""
+"""How long a refresh must run without an error before the server is considered reachable."""
 REFRESH_PAUSE_S = 1.0
-"""Before a refresh asks again that was answered without having waited and without news."""
+"""The pause before the next refresh if the last one returned immediately and without a change."""
 PREFETCH_RETRY_S = (0.1, 60.0)
 """The first and the longest pause between attempts."""
 WAIT_DEFAULT_S = 300.0
 SNAPSHOT_TIMEOUT_S = 10.0
-"""How long a subscription may take to tell what there is; a call is tried then."""
+"""How long a subscription may take to deliver its snapshot before the cache falls back to an RPC."""
 STREAM_IDLE_S = 1200.0
-"""An entry that is followed by a subscription goes when nobody has asked for it so long."""
+"""How long an entry that is backed by a subscription may go unused before it is evicted."""
 STREAM_RETRY_S = 120.0
-"""How long calls are used after all servers have refused subscriptions, and how long one may block when they failed."""
+"""How long RPCs are used after all servers have refused subscriptions.
+
+It also limits how long an RPC blocks after subscriptions have failed.
+"""
 STREAM_CALL_S = 1.0
-"""The least that such a call blocks."""
+"""The minimum blocking time of an RPC that stands in for a subscription."""
 STREAM_FAILURES_MAX = 3
 STREAM_PAUSE_S = 0.2
 
@@ -77,13 +80,13 @@ ReplyT = TypeVar("ReplyT")
 
 
 class Kind(Record, Generic[RequestT, ReplyT]):
-    """What may be cached: its name in Consul, the RPC that fetches it, and whether it is refreshed by blocking."""
+    """A cacheable request type: its name in Consul, its RPC, and whether blocking queries keep it up to date."""
 
     name: str
     method: Method[RequestT, ReplyT]
     refreshed: bool = True
     public: bool = False
-    """Whether the answer is the same for every token."""
+    """Whether the reply is the same for every token."""
 
 
 DATACENTERS = Kind("catalog-datacenters", CATALOG_LIST_DATACENTERS, refreshed=False)
@@ -96,7 +99,7 @@ QUERY_EXECUTE = Kind("prepared-query", PREPARED_QUERY_EXECUTE, refreshed=False)
 
 
 class Cached(Record, Generic[ReplyT]):
-    """An answer: whether it was there already, and if so how old it is."""
+    """A reply, whether it was a cache hit, and if so its age."""
 
     value: ReplyT
     hit: bool
@@ -107,7 +110,7 @@ class Cached(Record, Generic[ReplyT]):
 
     @property
     def headers(self) -> dict[str, str]:
-        """What HTTP tells of it."""
+        """Return the HTTP headers that report the cache status."""
         return {"X-Cache": "HIT", "Age": f"{self.age_s:.0f}"} if self.hit else {"X-Cache": "MISS"}
 
 
@@ -116,19 +119,19 @@ def _of_entry(entry: Entry, *, hit: bool, age_s: float = 0.0) -> Cached[Any]:
 
 
 class _Slot:
-    """An entry and who works on it: `fetches` is notified each time that a fetch has ended, and when it goes."""
+    """An entry and its fetch task. `fetches` is notified after each fetch, and when the entry is evicted."""
 
     def __init__(self, entry: Entry, rights: Authorizer | None) -> None:
         self.entry = entry
         self.rights = rights
-        """Of its token when the entry was made; None while ACLs are off."""
+        """The rights that the token had when the entry was created. None if ACLs are disabled."""
         self.task: asyncio.Task[None] | None = None
         self.fetches = Notifier()
         self.hurry = asyncio.Event()
 
 
 class Cache:
-    """Answers from memory where it may. `close` ends the refreshing."""
+    """Serves replies from memory where the request allows it. `close` stops all refreshes."""
 
     def __init__(
         self,
@@ -141,7 +144,7 @@ class Cache:
         subscriber: Subscriber | None = None,
         tokens: TokenResolver | None = None,
     ) -> None:
-        """`tokens` None: ACLs are off."""
+        """Create an empty cache. `tokens` is None if ACLs are disabled."""
         self._tokens = tokens
         self._caller = caller
         self._subscriber = subscriber
@@ -158,7 +161,7 @@ class Cache:
 
     @property
     def streams(self) -> bool:
-        """Whether the health of services is followed by subscriptions (if a server offers them)."""
+        """Whether service health is tracked by subscriptions, provided that a server offers them."""
         return self._subscriber is not None
 
     @property
@@ -167,11 +170,11 @@ class Cache:
         return self._table.bytes_kept
 
     def limit(self, rate: float, burst: int) -> None:
-        """Other `entry_fetch_rate` and `entry_fetch_max_burst` from now on (reload)."""
+        """Apply new values of `entry_fetch_rate` and `entry_fetch_max_burst` after a reload."""
         self._table.limit(rate, burst)
 
     async def prefetch(self, kind: Kind[RequestT, ReplyT], request: RequestT) -> None:
-        """Have an entry before anybody asks; waits until a server answers."""
+        """Fill an entry before it is first requested, retrying until a server responds."""
         for failures in itertools.count():
             try:
                 await self.get(kind, request)
@@ -182,7 +185,7 @@ class Cache:
                 return
 
     def server_appeared(self) -> None:
-        """Refreshes that have been failing try again now, and back off anew."""
+        """Retry failing refreshes immediately, and reset their backoff."""
         for slot in self._slots.values():
             if slot.entry.error is not None:
                 slot.entry.failures = 0
@@ -199,9 +202,9 @@ class Cache:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def get(self, kind: Kind[RequestT, ReplyT], request: RequestT) -> Cached[ReplyT]:
-        """The answer to `request`, whose options say how fresh it must be and whether to wait for a newer one.
+        """Return the reply to `request`, whose options set the required freshness and whether to block for a change.
 
-        Raises what the call raises, if that is an error and there is nothing that may stand in for it.
+        Raises the RPC's error if the fetch fails and no cached value may be used instead.
         """
         key = key_of(kind, request)
         tokens = None if kind.public else self._tokens
@@ -234,14 +237,17 @@ class Cache:
     async def _next(
         self, slot: _Slot, seen: int, index: int, kind: Kind[RequestT, ReplyT], request: RequestT
     ) -> Cached[ReplyT]:
-        """Wait for the fetch that answers `request`. None up to version `seen` has, when the entry had `index`."""
+        """Wait for a fetch that satisfies `request`.
+
+        No fetch up to version `seen` did, and the entry's index was `index` at that point.
+        """
         wait_s = seconds(request.max_query_time) or WAIT_DEFAULT_S
         deadline = asyncio.get_running_loop().time() + wait_s
         while True:
             if slot.entry.valid and slot.entry.index < request.min_query_index <= slot.entry.highest_index:
                 deadline = min(deadline, asyncio.get_running_loop().time() + LOST_INDEX_WAIT_S)
             try:
-                # Only what is there may be given when the time is over; the first fetch has the call's own time-out.
+                # A timeout needs a cached value to return. The first fetch relies on the RPC's own timeout.
                 async with timeout_at(deadline if slot.entry.valid else None):
                     await slot.fetches.after(seen)
             except TimeoutError:
@@ -259,9 +265,10 @@ class Cache:
                 return Cached(await self._caller.call(kind.method, request), hit=False)
 
     async def _rights(self, tokens: TokenResolver, key: bytes, secret: str) -> Authorizer | None:
-        """What a secret allows now; an entry that was made under other rights goes.
+        """Return the secret's current rights, and evict an entry that was created under different ones.
 
-        None for a secret that is unknown here: the servers that are asked decide, who may be of another datacenter.
+        Returns None for a secret that is unknown here. The queried servers then decide, since they may belong to
+        another datacenter.
         """
         try:
             who = tokens.at_once(secret) or await (tokens.promptly if key in self._slots else tokens.resolve)(secret)
@@ -278,7 +285,7 @@ class Cache:
     def _fetching(
         self, kind: Kind[RequestT, ReplyT], request: RequestT, key: bytes, now: float, rights: Authorizer | None
     ) -> _Slot:
-        """The slot of `key`, with a fetch under way."""
+        """Return the slot for `key`, creating it and starting a fetch if necessary."""
         slot = self._slots.get(key)
         if slot is None:
             entry, out = self._table.add(key, now, refreshed=kind.refreshed)
@@ -298,7 +305,7 @@ class Cache:
         slot.fetches.notify()
 
     def _forget(self, entries: list[Entry]) -> None:
-        """What the table has let go needs no refreshing any more."""
+        """Remove the slots of evicted entries and stop refreshing them."""
         for entry in entries:
             slot = self._slots.get(entry.key)
             if slot is None or slot.entry is not entry:
@@ -311,7 +318,7 @@ class Cache:
     # --- fetching ---------------------------------------------------------------------------------------------
 
     async def _keep(self, slot: _Slot, kind: Kind[RequestT, ReplyT], request: RequestT) -> None:
-        """Fetch once; a kind that is refreshed again and again, until the entry has gone."""
+        """Fetch the entry once or, if its kind is refreshed, repeatedly until it is evicted."""
         entry = slot.entry
         while not entry.gone and not self._closed:
             if isinstance(request, ServiceSpecificRequest) and kind.method is HEALTH_SERVICE_NODES:
@@ -335,7 +342,7 @@ class Cache:
             await _pause(pause, slot.hurry)
 
     async def _follow(self, slot: _Slot, request: ServiceSpecificRequest) -> None:
-        """Keep an entry fresh by a subscription, until that cannot go on; then calls do it."""
+        """Keep an entry fresh through a subscription. Return when the caller must fall back to RPCs."""
         entry, failures = slot.entry, 0
         try:
             view = HealthView(request)
@@ -370,7 +377,10 @@ class Cache:
                 connected.cancel()
 
     async def _subscribed(self, subscriber: Subscriber, slot: _Slot, view: HealthView) -> bool:
-        """One subscription, to its end. Raises TimeoutError without a snapshot, or when it was quiet for long."""
+        """Consume one subscription, and return whether it updated the entry.
+
+        Raises TimeoutError if no snapshot arrives or the stream is idle for too long.
+        """
         entry, loop, news = slot.entry, asyncio.get_running_loop(), False
         async with timeout(SNAPSHOT_TIMEOUT_S) as limit, aclosing(subscriber.subscribe(view.question)) as told:
             if view.complete:
@@ -393,7 +403,10 @@ class Cache:
         return can_be_followed(request)
 
     def _call_wait_s(self, kind: Kind[RequestT, ReplyT], request: RequestT) -> float:
-        """How long a call may block: what a subscription could follow as well, until one may be tried again."""
+        """Return how long an RPC may block.
+
+        One that stands in for a subscription blocks only until subscribing may be retried.
+        """
         if self._subscriber is None or kind.method is not HEALTH_SERVICE_NODES:
             return REFRESH_WAIT_S
         if not isinstance(request, ServiceSpecificRequest) or not can_be_followed(request):
@@ -402,9 +415,9 @@ class Cache:
         return max(left, STREAM_CALL_S) if left > 0 else STREAM_RETRY_S
 
     async def _fetch(self, slot: _Slot, kind: Kind[RequestT, ReplyT], request: RequestT) -> None:
-        """One call; its result goes into the entry."""
+        """Make one RPC and store its reply or error in the entry."""
         entry, loop = slot.entry, asyncio.get_running_loop()
-        # After an error the servers may be others, with lower indexes: then see first what there is.
+        # After an error we may reach different servers with lower indexes, so read without blocking first.
         blocking = kind.refreshed and entry.valid and entry.error is None
         connected = loop.call_later(CONNECTED_S, _connected, entry) if blocking else None
         try:
@@ -423,7 +436,7 @@ class Cache:
 
 
 def _may_keep(who: ResolvedToken, rights: Authorizer | None) -> bool:
-    """Whether an entry that was made under `rights` is still for this caller."""
+    """Return whether this caller may still use an entry that was created under `rights`."""
     return who.authorizer is rights or who.down_policy == "allow"
 
 
@@ -432,7 +445,7 @@ def _connected(entry: Entry) -> None:
 
 
 async def _pause(span_s: float, hurry: asyncio.Event) -> None:
-    """Wait, but not when somebody is waiting for the result."""
+    """Sleep for `span_s`, or until `hurry` signals that a caller is waiting for the result."""
     if span_s <= 0:
         return
     try:
@@ -443,12 +456,15 @@ async def _pause(span_s: float, hurry: asyncio.Event) -> None:
 
 
 def can_be_followed(request: ServiceSpecificRequest) -> bool:
-    """Whether a subscription tells what is asked for: ours ask for no gateways, distances, config entries or peers."""
+    """Return whether a subscription can serve the request.
+
+    Subscriptions do not cover gateways, sorting by distance, config entries or peers.
+    """
     return not (request.ingress or request.source.node or request.merge_central_config or request.peer_name)
 
 
 def _question(request: RequestT, index: int, wait_s: float) -> RequestT:
-    """What is asked of a server: any may answer, as the answer will be old anyhow."""
+    """Build the request to send. It allows stale reads, because a cached reply is stale anyway."""
     return replace(
         request,
         min_query_index=index,
@@ -460,7 +476,7 @@ def _question(request: RequestT, index: int, wait_s: float) -> RequestT:
 
 
 def key_of(kind: Kind[RequestT, ReplyT], request: RequestT) -> bytes:
-    """16 bytes that stand for the question and who asks it, without how fresh the answer must be."""
+    """Return a 16-byte key for the request and its token, ignoring the freshness options."""
     plain = replace(
         request,
         min_query_index=0,
@@ -474,6 +490,6 @@ def key_of(kind: Kind[RequestT, ReplyT], request: RequestT) -> bytes:
         stale_if_error=Duration(0),
     )
     if isinstance(plain, PreparedQueryExecuteRequest):
-        # As in Consul, who asks does not count: else each client of DNS would have entries of its own.
+        # As in Consul, ignore the request's origin. Otherwise each DNS client would get its own entries.
         plain = replace(plain, source=QuerySource(node=plain.source.node), agent=QuerySource())
     return hashlib.blake2b(encode((kind.name, encode(plain))), digest_size=16).digest()

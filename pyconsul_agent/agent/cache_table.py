@@ -1,9 +1,9 @@
-"""The entries of the agent's cache, with the rules of freshness, expiry and size. Pure.
+"""The entries of the agent's cache, with the rules for freshness, expiry and size. Pure.
 
-The rules are those of Consul 1.10. Entries of kinds that are refreshed in the background are fresh while they are
-there; others as long as the caller's `max-age` says. An entry that nobody asks for goes after three days. Unlike
-Consul's, the whole is bounded, by entries and by an estimate of bytes: the entry that was asked for longest ago goes
-first, since anybody may make new ones by asking for something else.
+The rules are those of Consul 1.10. Entries that are refreshed in the background are always fresh; others are fresh for
+the caller's `max-age`. An unused entry expires after three days. Unlike in Consul, the number of entries and their
+estimated size are bounded, because any client can create entries by varying its requests. The least recently used entry
+is evicted first.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from pyconsul_agent.wire.msgpack import encode
 
 LAST_GET_TTL_S = 72 * 3600.0
 ENTRIES_MAX = 2048
-"""Each refreshed entry also is a blocking query at a server."""
+"""The maximum number of entries. Each refreshed entry also holds a blocking query open on a server."""
 BYTES_MAX = 48 * 1024 * 1024
 BYTES_PER_ENTRY = 14 * 1024
-"""What an entry costs besides its value: its key, its task, its call under way (measured)."""
+"""The measured overhead of an entry, excluding its value: its key, its task and its pending RPC."""
 BYTES_PER_ENCODED_BYTE = 4
-"""What a value (2 measured) and its JSON cost in memory, by what it costs on the wire."""
+"""The memory used by a value (measured: 2) and its JSON, per byte of its wire encoding."""
 ROWS_WEIGHED = 8
-"""Of a longer list so many rows are weighed, and the others taken to be like them."""
+"""The number of rows that are sampled to estimate the size of a longer list."""
 BACKOFF_FAILURES_MIN = 3
 BACKOFF_MAX_S = 60.0
 
 
 class CacheLimits(Record):
-    """The `cache` block: fetches per second and at once, of each entry; and the bounds of the whole."""
+    """The `cache` block: each entry's fetch rate and burst, and the size limits of the whole cache."""
 
     entry_fetch_rate: float = float("inf")
     entry_fetch_max_burst: int = 2
@@ -47,7 +47,7 @@ DEFAULT_LIMITS = CacheLimits()
 
 
 class LastRendering:
-    """The bytes that one value was last shown as, for all who ask for it in that form."""
+    """The most recent serialization of a value, shared by all requests for the same format."""
 
     __slots__ = ("_body", "_form")
 
@@ -56,14 +56,14 @@ class LastRendering:
         self._body: bytes | None = None
 
     def get(self, form: Hashable, render: Callable[[], bytes]) -> bytes:
-        """What `render` returns, which must depend on nothing but the value and `form`."""
+        """Return the memoized result of `render`, which must depend only on the value and `form`."""
         if self._body is None or form != self._form:
             self._form, self._body = form, render()
         return self._body
 
 
 class Entry(MutableRecord, eq=False):
-    """One cached answer. `value` is meaningless until `valid`; `error` is newer than the value."""
+    """One cached reply. `value` is meaningless until `valid` is set. `error`, if set, is newer than the value."""
 
     key: bytes
     refreshed: bool
@@ -75,7 +75,10 @@ class Entry(MutableRecord, eq=False):
     valid: bool = False
     index: int = 0
     highest_index: int = 0
-    """Above `index` after a restore: who waits on an index up to this one holds an answer that is no more."""
+    """The highest index seen, which exceeds `index` after a restore.
+
+    A client that blocks on an index up to this one then holds an obsolete reply.
+    """
     weight: int = BYTES_PER_ENTRY
     error: ConsulError | None = None
     fetched_at: float = 0.0
@@ -84,12 +87,12 @@ class Entry(MutableRecord, eq=False):
     gone: bool = False
 
     def age_s(self, now: float) -> float:
-        """How old the value is; one that is refreshed ages only while its refresh fails."""
+        """Return the value's age. A refreshed value ages only while its refresh is failing."""
         since = self.lost_contact_at if self.refreshed else self.fetched_at
         return 0.0 if since is None else max(0.0, now - since)
 
     def answers(self, asked: QueryOptions, now: float, *, first: bool) -> bool:
-        """Whether the value may be given to who asks so; `first` is false once they have waited for a fetch."""
+        """Return whether the value satisfies the request. `first` is False once the caller has waited for a fetch."""
         if not self.valid:
             return False
         if self.refreshed:
@@ -100,11 +103,11 @@ class Entry(MutableRecord, eq=False):
         return not 0 < asked.max_age < (now - self.fetched_at) * 1e9
 
     def allows_stale_on_error(self, asked: QueryOptions, now: float) -> bool:
-        """Whether the old value may stand in for a fetch that failed (`stale-if-error`)."""
+        """Return whether the old value may be served after a failed fetch (`stale-if-error`)."""
         return self.valid and self.age_s(now) < seconds(asked.stale_if_error)
 
     def backoff_s(self, draw: random.Random) -> float:
-        """How long a refresh waits after failures in a row."""
+        """Return how long to delay the next refresh after consecutive failures."""
         if self.failures <= BACKOFF_FAILURES_MIN:
             return 0.0
         wait = backoff_s(self.failures - BACKOFF_FAILURES_MIN, 1.0, BACKOFF_MAX_S)
@@ -112,25 +115,25 @@ class Entry(MutableRecord, eq=False):
 
 
 class Table:
-    """The entries by key, the one that was asked for longest ago first."""
+    """The cache entries by key, least recently used first."""
 
     def __init__(self, limits: CacheLimits) -> None:
         self._limits = limits
         self._entries: OrderedDict[bytes, Entry] = OrderedDict()
         self._highest_indexes = BoundedCache[bytes, int](limits.entries_max)
-        """Of entries that have gone, for their successors: a restore can also take an entry away."""
+        """The highest indexes of evicted entries, kept for their successors, since a restore can also evict one."""
         self.bytes_kept = 0
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def limit(self, rate: float, burst: int) -> None:
-        """Other limits of fetches from now on (reload)."""
+        """Apply new fetch rate limits after a reload."""
         old = self._limits
         self._limits = CacheLimits(rate, burst, old.entries_max, old.bytes_max)
 
     def find(self, key: bytes, now: float) -> Entry | None:
-        """The entry, which thereby counts as asked for."""
+        """Return the entry for `key`, if any, and mark it as recently used."""
         entry = self._entries.get(key)
         if entry is not None:
             entry.used_at = now
@@ -138,7 +141,7 @@ class Table:
         return entry
 
     def add(self, key: bytes, now: float, *, refreshed: bool) -> tuple[Entry, list[Entry]]:
-        """A new entry without a value, and those that had to go for it."""
+        """Add an entry without a value. Return it, and the entries that were evicted to make room."""
         entry = Entry(key, refreshed, float(self._limits.entry_fetch_max_burst), now, now)
         entry.highest_index = self._highest_indexes.pop(key, 0)
         self._entries[key] = entry
@@ -146,7 +149,7 @@ class Table:
         return entry, self._shrink(now)
 
     def arrived(self, entry: Entry, value: object, index: int, now: float) -> list[Entry]:
-        """A fetch gave `value`; returns what had to go, maybe the entry itself."""
+        """Store a fetched value. Return the evicted entries, which may include this one."""
         entry.value, entry.valid, entry.index = value, True, max(index, 1)
         entry.highest_index = max(entry.highest_index, entry.index)
         entry.rendering = LastRendering()
@@ -160,14 +163,14 @@ class Table:
         return self._shrink(now)
 
     def failed(self, entry: Entry, error: ConsulError, now: float) -> None:
-        """A fetch failed; the value stays and begins to age."""
+        """Record a failed fetch. The value is kept and starts to age."""
         entry.error = error
         entry.failures += 1
         if entry.lost_contact_at is None:
             entry.lost_contact_at = now
 
     def drop(self, entry: Entry) -> None:
-        """Forget an entry."""
+        """Remove an entry from the table."""
         if not entry.gone:
             entry.gone = True
             self.bytes_kept -= entry.weight
@@ -176,7 +179,7 @@ class Table:
                 self._highest_indexes.put(entry.key, entry.highest_index)
 
     def expire(self, now: float) -> list[Entry]:
-        """Forget what nobody asked for in `LAST_GET_TTL_S`."""
+        """Remove and return the entries that have not been used for `LAST_GET_TTL_S`."""
         out: list[Entry] = []
         for entry in self._entries.values():
             if now - entry.used_at < LAST_GET_TTL_S:
@@ -195,7 +198,7 @@ class Table:
         return out
 
     def pause_s(self, entry: Entry, now: float) -> float:
-        """How long a fetch must wait for `entry_fetch_rate`; 0.0: it may go, and has been counted."""
+        """Return how long `entry_fetch_rate` delays a fetch. 0.0 means that it may start and has been counted."""
         rate, burst = self._limits.entry_fetch_rate, float(self._limits.entry_fetch_max_burst)
         if rate == float("inf"):
             return 0.0
@@ -208,7 +211,7 @@ class Table:
 
 
 def encoded_bytes(value: object) -> int:
-    """About how long `value` is on the wire."""
+    """Estimate the size of `value` on the wire."""
     if is_record(value):
         return sum(encoded_bytes(getattr(value, each.name)) for each in fields(value))
     if isinstance(value, Mapping):

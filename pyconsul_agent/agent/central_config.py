@@ -1,6 +1,7 @@
 """Keeps proxy-defaults and service-defaults merged into the proxies and gateways of this agent.
 
-The local state, and so the catalog, has the result. What was registered is kept here and on disk, for the next merge.
+The merged result goes into the local state, and from there to the catalog. The original registration is kept here and
+on disk for the next merge.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ FIRST_ANSWER_WAIT_S = 2.0
 """How long a registration waits. compat: Consul refuses it when the servers do not answer."""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
 LOGOUT_FAILURES = 7
-"""So many reads with an unknown token, about 20 s of them, pass without a warning."""
+"""The number of reads (about 20 s) that may fail with an unknown token before a warning is logged."""
 
 
 class _Registration:
@@ -41,7 +42,7 @@ class _Registration:
 
 
 class CentralConfig:
-    """One blocking query for each proxy, while `run` runs."""
+    """Keeps one blocking query open for each proxy while `run` is active."""
 
     def __init__(self, state: LocalState, caller: Caller, log: Log, presented: Presented = REFERENCE) -> None:
         self._merged = partial(merged_proxy, inherit_gateway=presented.upstreams_inherit_gateway)
@@ -55,7 +56,7 @@ class CentralConfig:
         state.watch(self._service_changed)
 
     def register(self, service: NodeService) -> NodeService:
-        """Follow the defaults of a service that is being added; returns it with those known so far."""
+        """Start watching the defaults of a service that is being added, and return it with the known ones merged in."""
         before = self._forget(service.id)
         if service.kind not in GATEWAYS and not (
             service.kind == CONNECT_PROXY and (service.proxy.destination_service_id or not self._needs_id)
@@ -69,17 +70,17 @@ class CentralConfig:
         return service if defaults is None else replace(service, proxy=self._merged(service.proxy, defaults))
 
     def given(self, service: NodeService) -> NodeService:
-        """A service of the local state as it was registered, without the defaults."""
+        """Return a local service as it was registered, without the merged defaults."""
         found = self._registrations.get(service.id)
         return service if found is None else found.service
 
     def is_pending(self, identity: str) -> bool:
-        """Whether the local state may still lack the defaults of this service."""
+        """Return whether the local state may still lack this service's defaults."""
         found = self._registrations.get(identity)
         return found is not None and not found.is_current
 
     async def answered(self) -> None:
-        """Wait until the servers have been asked about every registration so far, but only once for each."""
+        """Wait for the first attempt to read the defaults of each registration. Each one is waited for only once."""
         if waiting := dict(self._unanswered):
             await asyncio.wait(waiting.values(), timeout=FIRST_ANSWER_WAIT_S)
             for identity, future in waiting.items():
@@ -87,7 +88,7 @@ class CentralConfig:
                     self._release(identity)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Start and stop the per-proxy queries until cancelled."""
         tasks = TaskOwner(self._log)
         try:
             while True:
@@ -102,7 +103,7 @@ class CentralConfig:
             await tasks.close()
 
     def _service_changed(self, identity: str) -> None:
-        # Not forgotten at once: a reload removes every service and adds it again.
+        # Do not drop it immediately: a reload removes every service and adds it again.
         if identity in self._registrations and self._state.service(identity) is None:
             self._changed.set()
 
@@ -133,7 +134,8 @@ class CentralConfig:
                     CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG, replace(asked, token=token, min_query_index=index)
                 )
             except ConsulError as error:
-                # Joining has its own lines, and a scheduler logs a token out just before it removes the service.
+                # Join failures are logged elsewhere, and a scheduler logs a token out just before it removes the
+                # service.
                 is_passing = isinstance(error, NoServers) or (
                     isinstance(error, UnknownToken) and failures < LOGOUT_FAILURES
                 )

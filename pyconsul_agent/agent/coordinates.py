@@ -1,4 +1,4 @@
-"""Sends this node's network coordinate to the servers now and then."""
+"""Periodically sends this node's network coordinate to the servers."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ PROTOCOL_MIN = 3
 
 
 def interval_s(members: int) -> float:
-    """How long between two updates, so that a whole cluster sends at most `RATE_PER_S`."""
+    """Return the update interval at which the whole cluster sends at most `RATE_PER_S` updates per second."""
     return max(INTERVAL_S_MIN, members / RATE_PER_S)
 
 
 def servers_understand(members: Sequence[Member]) -> bool:
-    """Whether every live server speaks a protocol that has coordinates."""
+    """Return whether there are live servers and all of them speak a protocol version that supports coordinates."""
     servers = [m for m in members if m.tags.get("role") == "consul" and m.status is MemberStatus.ALIVE]
     return bool(servers) and all(
         m.tags.get("vsn_max", "0").isdigit() and int(m.tags["vsn_max"]) >= PROTOCOL_MIN for m in servers
@@ -41,9 +41,9 @@ async def send_coordinates(
     token: Callable[[], str],
     judged: Callable[[str, bool], None] = lambda secret, is_allowed: None,
 ) -> None:
-    """Send until cancelled; failures are logged and made up for by the next update.
+    """Send updates until cancelled. A failed update is logged and superseded by the next one.
 
-    `judged` hears whether a token may write the node: this is the only write that an idle agent makes.
+    `judged` is called with the token and whether it may write the node, since this is an idle agent's only write.
     """
     while True:
         members = delegate.lan_members()

@@ -19,19 +19,19 @@ ReplyT = TypeVar("ReplyT")
 
 
 class Caller(Protocol):
-    """Makes RPC calls: on a server straight into its own dispatch, on a client through the router."""
+    """Makes RPC calls: directly to the local dispatcher on a server, and through the router on a client."""
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """Call `method`. Raises RPCError with the text that Consul would answer, wrapped as Consul wraps it."""
+        """Call `method`. Raises RPCError with Consul's error text, wrapped as Consul wraps it."""
 
 
 class Subscriber(Protocol):
-    """Follows what servers tell: a client agent."""
+    """Subscribes to event streams from the servers. Implemented by client agents."""
 
     def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
-        """Encoded events, for as long as a server tells them.
+        """Yield encoded events for as long as a server sends them.
 
-        Raises NotOffered when no server has subscriptions, else GRPCError with the status that ended this one.
+        Raises NotOffered if no server supports subscriptions, or GRPCError with the status that ended the stream.
         """
 
 
@@ -39,7 +39,7 @@ class Snapshotter(Protocol):
     """Saves and restores the state of the cluster."""
 
     async def snapshot(self, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
-        """`archive` is read for a restore only. Raises ConsulError with the text that Consul would answer."""
+        """Save or restore a snapshot. `archive` is read only for a restore. Raises ConsulError with Consul's text."""
 
 
 class Delegate(Caller, Snapshotter, Protocol):
@@ -50,68 +50,68 @@ class Delegate(Caller, Snapshotter, Protocol):
 
     @property
     def tokens(self) -> TokenResolver:
-        """Who a secret's owner is, for what this agent decides itself."""
+        """The resolver that maps secrets to identities, for requests that this agent authorizes itself."""
 
     def stamp(self, part: str) -> Hashable | None:
-        """A value that stays equal as long as no default read of `part` (kv, catalog, leader) could answer otherwise.
+        """Return a value that changes whenever a default read of `part` (kv, catalog, leader) could change.
 
-        None: this agent cannot promise that now; a server that does not lead, or no longer provably (promise P3), and
-        a client never can. The promise holds for the turn of the loop in which it was asked.
+        Returns None if this agent cannot guarantee that now: on a client, and on a server that cannot prove that it is
+        the leader (promise P3). The guarantee holds only for the current iteration of the event loop.
         """
 
     def lan_members(self) -> Sequence[Member]:
-        """Every member of the LAN pool that is known, self included, also left and failed ones."""
+        """Return all known members of the LAN pool, including this node and those that have left or failed."""
 
     def wan_members(self) -> Sequence[Member]:
-        """The WAN pool; empty on a client."""
+        """Return the members of the WAN pool, which is empty on a client."""
 
     def local_member(self) -> Member: ...
 
     @property
     def gossip_encrypted(self) -> bool:
-        """Whether the LAN pool has keys, be it only from its keyring file."""
+        """Whether the LAN pool has encryption keys, even if they come only from its keyring file."""
 
     @property
     def name_taken_by(self) -> str | None:
-        """`address:port` of another LAN member with our name, if the last join met one; None if not."""
+        """The `address:port` of another LAN member with this node's name, or None if the last join found none."""
 
     async def wait_for_twin(self) -> str:
-        """Return, with its name and address, when another living LAN member is proven to own our node ID."""
+        """Wait until another live LAN member is proven to own this node's ID, and return its name and address."""
 
     @property
     def looks_for_others(self) -> bool:
-        """Whether this agent met servers in an earlier life, and returns to them by itself."""
+        """Whether this agent knew servers before its restart, and rejoins them automatically."""
 
     def lan_coordinate(self) -> VivaldiCoordinate: ...
 
     async def join_lan(self, addresses: Sequence[str]) -> int:
-        """Join; returns how many addresses answered. Raises NetError when none did, with serf's text."""
+        """Join the LAN pool and return how many addresses responded. Raises NetError with serf's text if none did."""
 
     async def join_wan(self, addresses: Sequence[str]) -> int: ...
 
     async def force_leave(self, node: str, *, prune: bool = False, wan: bool = False) -> None:
-        """Turn a failed member into a left one, with `wan` only in that pool. Raises RPCError for an unknown name."""
+        """Mark a failed member as left, with `wan` only in the WAN pool. Raises RPCError for an unknown name."""
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
-        """Have the leader hand over to another server. Raises RPCError."""
+        """Ask the leader to transfer leadership to another server. Raises RPCError."""
 
     async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """As `call`, for a method of peering. Consul's servers offer those only by gRPC."""
+        """Like `call`, but for a peering method. Consul servers offer these only over gRPC."""
 
     async def leave(self) -> None:
-        """Leave in order; returns when the cluster has let go of this agent or the time for it is over."""
+        """Leave gracefully. Return when the cluster has removed this agent or the timeout has expired."""
 
     async def user_event(self, name: str, payload: bytes, *, coalesce: bool) -> None:
         """Broadcast a serf user event on the LAN pool."""
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
-        """What `consul info` prints of the cluster side: section -> key -> text."""
+        """Return the cluster statistics that `consul info` prints, as section -> key -> text."""
 
     def measures(self) -> Iterable[tuple[str, float, Mapping[str, str]]]:
-        """Gauges as (name, value, labels), read once in an interval of the metrics."""
+        """Return gauges as (name, value, labels). Called once per metrics interval."""
 
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:
-        """Why there is no leader, as far as this agent can tell; never asks anybody. `brief`: no divergence."""
+        """Explain why there is no leader, using local knowledge only. `brief` omits divergence."""
 
     async def shutdown(self) -> None:
-        """Stop without leaving."""
+        """Stop without leaving the cluster."""

@@ -22,7 +22,7 @@ _SHARED = ("id", "name", "node_filter", "service_filter", "tag_filter", "version
 
 
 class Event(Record):
-    """A user event. `ltime` is serf's clock at its delivery, 0 in the answer to whom fired it."""
+    """A user event. `ltime` is serf's clock at delivery, or 0 in the response to the client that fired it."""
 
     id: str
     name: str
@@ -34,13 +34,13 @@ class Event(Record):
     ltime: int = 0
 
     def encode(self) -> bytes:
-        """The payload of the serf event."""
+        """Encode this event as the payload of a serf event."""
         shared = {name: getattr(self, name) for name in _SHARED}
         return encode_consul_event(ConsulEvent(payload=self.payload or b"", **shared))
 
     @property
     def index(self) -> int:
-        """What a watcher of the list compares: the two halves of the id, folded."""
+        """The index that blocking queries on the event list compare: the XOR of the two halves of the ID."""
         digits = self.id.replace("-", "")
         try:
             return int(digits[:16], 16) ^ int(digits[16:32], 16)
@@ -49,7 +49,7 @@ class Event(Record):
 
 
 def decode(serf_event: UserEvent) -> Event:
-    """An event as gossip delivered it. Raises DecodeError."""
+    """Decode an event that was delivered by gossip. Raises DecodeError."""
     sent = decode_consul_event(serf_event.payload)
     shared = {name: getattr(sent, name) for name in _SHARED}
     return Event(payload=sent.payload or None, ltime=serf_event.lamport_time, **shared)
@@ -70,7 +70,7 @@ def filter_problem(event: Event) -> str | None:
 
 
 def _matches(pattern: str, text: str, budget: Budget) -> bool:
-    """Whether `text` holds a match. None does once the event's budget is used up."""
+    """Return whether `text` contains a match. Nothing matches once the event's budget is exhausted."""
     try:
         return compile_regexp(pattern).matches(text, budget)
     except BadRegexp:
@@ -78,20 +78,19 @@ def _matches(pattern: str, text: str, budget: Budget) -> bool:
 
 
 class Events:
-    """The events that this agent has taken in, oldest first."""
+    """The events that this agent has accepted, oldest first."""
 
     def __init__(self, node: str, services: Callable[[], Mapping[str, NodeService]]) -> None:
         self._node = node
         self._services = services
         self._kept: deque[Event] = deque(maxlen=EVENTS_MAX)
         self.arrivals = Notifier()
-        """Of each event that is kept."""
+        """Notified each time an event is stored."""
 
     def take(self, serf_event: UserEvent) -> Event | None:
-        """An event that is meant for this agent, kept; one whose filters cannot be used is not. Raises DecodeError.
+        """Store and return an event, or return None if its filters are invalid or exclude this agent.
 
-        Remote execution is asked for by an event, too. It is returned but never kept: whether it is done is not ours
-        to say.
+        A remote execution event is returned but never stored; the caller decides whether to run it. Raises DecodeError.
         """
         event = decode(serf_event)
         if filter_problem(event) or not self._is_meant(event):
@@ -116,5 +115,5 @@ class Events:
         return False
 
     def list(self, name: str = "") -> Sequence[Event]:
-        """Those kept, or those of a name."""
+        """Return the stored events, optionally only those with the given name."""
         return [event for event in self._kept if not name or event.name == name]

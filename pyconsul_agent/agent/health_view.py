@@ -14,14 +14,14 @@ from pyconsul_agent.structs.subscribe import (
 )
 
 STREAMING = 1
-"""`Backend` of an answer that came from a subscription."""
+"""The `Backend` value of a reply that came from a subscription."""
 INSTANCES_MAX = 100_000
 
 
 class HealthView:
-    """What a query wants of one service. The filters that servers apply to a query are applied here.
+    """The instances of one service that match a query. Applies the filters that a server would apply.
 
-    The constructor raises ValueError for what is no filter.
+    The constructor raises ValueError for an invalid filter expression.
     """
 
     def __init__(self, request: ServiceSpecificRequest) -> None:
@@ -36,12 +36,12 @@ class HealthView:
             self._filter = compile_filter(request.filter, CheckServiceNode)
         self._rows: dict[tuple[str, str], CheckServiceNode] = {}
         self.complete = False
-        """Whether a whole snapshot has come; what is told before must not be shown."""
+        """Whether a full snapshot has arrived. Until then, the view must not be served."""
         self.index = 0
 
     @property
     def question(self) -> SubscribeRequest:
-        """What to subscribe to: from the last index on if there is one."""
+        """The subscription request, which resumes from the last index if there is one."""
         asked = self._request
         topic = Topic.SERVICE_HEALTH_CONNECT if asked.connect else Topic.SERVICE_HEALTH
         return SubscribeRequest(
@@ -53,13 +53,13 @@ class HealthView:
         )
 
     def reset(self) -> None:
-        """Forget everything: the servers' state was replaced."""
+        """Clear the view, because the servers' state was replaced."""
         self._rows.clear()
         self.complete = False
         self.index = 0
 
     def apply(self, event: SubscribeEvent) -> bool:
-        """Take an event; True when there is a new answer. Raises DecodeError when it makes no sense."""
+        """Apply an event, and return whether there is a new reply. Raises DecodeError for an invalid event."""
         if event.new_snapshot_to_follow:
             self.reset()
             return False
@@ -72,12 +72,12 @@ class HealthView:
             self._update(event.service_health)
         if not self.complete:
             return False
-        # An index of 0 would make callers ask in a circle.
+        # An index of 0 would make callers poll in a busy loop.
         self.index = max(1, event.index)
         return True
 
     def reply(self) -> IndexedCheckServiceNodes:
-        """The answer, by node and service ID. A subscription knows nothing of a leader."""
+        """Build the reply, sorted by node and service ID. A subscription carries no information about the leader."""
         nodes = tuple(row for _, row in sorted(self._rows.items()))
         return IndexedCheckServiceNodes(index=self.index, nodes=nodes or None, backend=STREAMING)
 

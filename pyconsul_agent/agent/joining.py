@@ -23,22 +23,28 @@ NAME_INTERVAL_S = 1.0
 
 FIRST_PAUSE_S = 1.0
 PAUSE_GROWTH = 1.5
-"""Agents that are started together are not all there at once: the first pauses are short."""
+"""The growth factor of the retry pause.
+
+The first pauses are short because agents that are started together come up at slightly different times.
+"""
 
 EARLY_JOIN_S = 3.0
 
 STRANDED_PAUSE_S_MAX = 300.0
-"""All agents lose their servers together, and a cloud limits the requests of a whole account."""
+"""The longest pause between attempts to rejoin.
+
+All agents lose their servers at the same time, and cloud providers rate-limit a whole account.
+"""
 
 Join = Callable[[Sequence[str]], Awaitable[int]]
 
 
 class JoinFailed(ConsulError):
-    """No address answered, and there will be no further attempt."""
+    """No address responded, and there will be no further attempt."""
 
 
 class LastJoin:
-    """Remembers why the last join failed, for whoever asks why this node is alone."""
+    """Wraps a join function and remembers its last error, to explain why this node is alone."""
 
     def __init__(self, join: Join) -> None:
         self._join = join
@@ -56,14 +62,14 @@ class LastJoin:
 
 
 class RetryRules(Record):
-    """`attempts_max` 0 is for ever."""
+    """The retry policy for joins. An `attempts_max` of 0 means unlimited attempts."""
 
     interval_s: float = 30.0
     attempts_max: int = 0
 
 
 async def join_once(join: Join, addresses: Sequence[str], log: Log, *, pool: str) -> int:
-    """Join; returns how many answered. Raises JoinFailed when none did."""
+    """Try to join once, and return how many addresses responded. Raises JoinFailed if none did."""
     log.event("join_start", pool=pool, addresses=list(map(without_secrets, addresses)))
     try:
         count = await join(addresses)
@@ -75,7 +81,7 @@ async def join_once(join: Join, addresses: Sequence[str], log: Log, *, pool: str
 
 
 async def join_in_time(join: Join, addresses: Sequence[str], log: Log, *, pool: str) -> None:
-    """Join, for the first time. Raises JoinFailed when nobody took us in for `FIRST_JOIN_S`, or our ID is taken."""
+    """Perform the first join. Raises JoinFailed if it fails for `FIRST_JOIN_S` or this node's ID is taken."""
     ends = asyncio.get_running_loop().time() + FIRST_JOIN_S
     while True:
         try:
@@ -90,10 +96,11 @@ async def join_in_time(join: Join, addresses: Sequence[str], log: Log, *, pool: 
 async def join_with_own_name(
     join: Join, addresses: Sequence[str], taken_by: Callable[[], str | None], log: Log, *, name: str
 ) -> None:
-    """Join the LAN, and see that no other living node goes by our name.
+    """Join the LAN pool, and verify that no other live node has this node's name.
 
-    The other may be this node's former life (a container that was replaced), not yet known to be dead; so its name is
-    asked for again until the cluster can have found out. Raises JoinFailed when nobody answers or the name stays taken.
+    The other node may be this one's predecessor (a replaced container) that has not been declared dead yet, so the join
+    is repeated until the cluster has had time to notice. Raises JoinFailed if no address responds or the name remains
+    taken.
     """
     await join_in_time(join, addresses, log, pool="lan")
     for _ in range(NAME_ATTEMPTS):
@@ -109,7 +116,10 @@ async def join_with_own_name(
 
 
 async def join_early(join: Join, addresses: Sequence[str], log: Log) -> None:
-    """When a server has just answered: a short attempt before the API opens, so that its first request finds one."""
+    """Briefly try to join before the API opens, so that its first request finds a server.
+
+    Use this when a server has just responded.
+    """
     try:
         async with timeout(EARLY_JOIN_S):
             await join_once(join, addresses, log, pool="lan")
@@ -118,9 +128,9 @@ async def join_early(join: Join, addresses: Sequence[str], log: Log) -> None:
 
 
 async def join_until_done(join: Join, addresses: Sequence[str], rules: RetryRules, log: Log, *, pool: str) -> None:
-    """Join again and again. Raises JoinFailed after the last attempt.
+    """Retry the join until it succeeds. Raises JoinFailed after the last attempt.
 
-    The pauses grow up to the interval. Attempts before that are extra: neither limit counts them.
+    The pause grows until it reaches the interval. Attempts before that point do not count against either limit.
     """
     attempt = 0
     pause_s = min(FIRST_PAUSE_S, rules.interval_s)

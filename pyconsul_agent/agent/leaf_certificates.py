@@ -31,17 +31,17 @@ from pyconsul_agent.telemetry.log_limits import OnceLog
 from pyconsul_agent.wire.spiffe import MESH_GATEWAY, Identity
 
 LEAVES_MAX = 4096
-"""Beyond it the one that was asked for longest ago goes."""
+"""The maximum number of leaves. Beyond it, the least recently used one is evicted."""
 RENEW_FROM, RENEW_UNTIL = 0.6, 0.9
 SPREAD_S = 30.0
-"""Renewals after a rotation, or after a failure, are spread over so long."""
+"""The period over which renewals are spread after a rotation or a failure."""
 RETRY_S = 1.0
 KEEP_MARGIN_S = 180.0
 """An old leaf is preferred to one from the future only while it has this long left by the CA's clock."""
 RATE_ATTEMPTS_MAX = 10
 WAIT_MIN_S = 0.001
 ROOTS_WAIT_S = 30.0
-"""A step of the wall clock, or an entry that had to go for others, is noticed after it."""
+"""The longest single wait, and thus the longest time before a clock jump or an evicted entry is noticed."""
 
 _Key = tuple[str, str, str, tuple[str, ...]]
 
@@ -112,7 +112,7 @@ class LeafCertificates:
     async def _current(
         self, entry: _Entry, service: str, asked: DCSpecificRequest, roots: IndexedCARoots
     ) -> IssuedCert:
-        """The entry's leaf, renewed if that is due. One that is still valid stands in when servers cannot sign."""
+        """Return the entry's leaf, renewing it if due. If the servers cannot sign, fall back to a still valid one."""
         active = next((root for root in roots.roots or () if root.active), None)
         if active is None:
             raise RPCError(NOT_INITIALIZED)

@@ -20,7 +20,7 @@ from pyconsul_agent.structs.virtual_ip import without_assigned
 
 SERVER_SERVICE = "consul"
 SERF_CHECK = "serfHealth"
-"""These two belong to the leader; no agent ever removes them."""
+"""The leader owns this service and this check, so an agent never removes them."""
 
 
 class NodeInfo(Record):
@@ -37,7 +37,7 @@ class NodeInfo(Record):
 class ServiceEntry(MutableRecord):
     """A local service. `from_config` entries are not persisted.
 
-    With `EnableTagOverride` its tags are those of the catalog, until a definition with others than `given_tags` comes.
+    With `EnableTagOverride`, it uses the catalog's tags until it is registered with tags that differ from `given_tags`.
     """
 
     service: NodeService
@@ -46,20 +46,20 @@ class ServiceEntry(MutableRecord):
     deleted: bool = False
     from_config: bool = False
     given_tags: tuple[str, ...] = ()
-    """As its definition has them."""
+    """The tags in the service's definition."""
     has_new_tags: bool = False
-    """They are to replace those of the catalog."""
+    """Whether the local tags must overwrite those in the catalog."""
     refused: bool = False
-    """It counts as in sync because the servers denied it; registered again, it is sent again."""
+    """Whether it is marked in sync only because the servers denied it. Registering it again resends it."""
 
     @property
     def follows_tags(self) -> bool:
-        """Whether the catalog may have other tags, which must stay."""
+        """Whether the catalog may have different tags that must be preserved."""
         return self.service.enable_tag_override and not self.deleted and not self.has_new_tags
 
 
 class CheckEntry(MutableRecord):
-    """A local check. `deferred` while a change of output alone waits for its timer."""
+    """A local check. `deferred` is set while an output-only change waits for its timer."""
 
     check: HealthCheck
     token: str = field(default="", repr=False)
@@ -72,7 +72,7 @@ class CheckEntry(MutableRecord):
 
 
 class Write(Record):
-    """One request to the servers and what it would bring into sync."""
+    """One request to the servers, and the entries that it syncs."""
 
     request: RegisterRequest | DeregisterRequest
     node: bool = False
@@ -109,25 +109,25 @@ class LocalState:
     # --- reading ----------------------------------------------------------------------------------------------
 
     def live_services(self) -> dict[str, NodeService]:
-        """Services that are not on their way out, by id."""
+        """Return the services that are not marked for removal, by ID."""
         return {key: entry.service for key, entry in self.services.items() if not entry.deleted}
 
     def live_checks(self) -> dict[str, HealthCheck]:
-        """Checks that are not on their way out, by id."""
+        """Return the checks that are not marked for removal, by ID."""
         return {key: entry.check for key, entry in self.checks.items() if not entry.deleted}
 
     def service(self, identity: str) -> NodeService | None:
-        """A live service."""
+        """Return a service, or None if it is unknown or marked for removal."""
         entry = self.services.get(identity)
         return None if entry is None or entry.deleted else entry.service
 
     def check(self, identity: str) -> HealthCheck | None:
-        """A live check."""
+        """Return a check, or None if it is unknown or marked for removal."""
         entry = self.checks.get(identity)
         return None if entry is None or entry.deleted else entry.check
 
     def checks_of(self, service_id: str) -> list[HealthCheck]:
-        """The live checks of a service."""
+        """Return the checks of a service that are not marked for removal."""
         return [check for check in self.live_checks().values() if check.service_id == service_id]
 
     def watch(self, notify: Callable[[str], None]) -> None:
@@ -135,7 +135,7 @@ class LocalState:
         self._watchers.append(notify)
 
     def unwatch(self, notify: Callable[[str], None]) -> None:
-        """End a `watch`."""
+        """Remove a callback that was added with `watch`."""
         self._watchers.remove(notify)
 
     def _notify(self, service_id: str) -> None:
@@ -148,7 +148,7 @@ class LocalState:
     def add_service(self, service: NodeService, token: str = "", *, from_config: bool = False) -> None:
         """Add or replace a service."""
         before, tags = self.services.get(service.id), tuple(service.tags or ())
-        # What is there at the start was there in an earlier life, so the catalog may know better.
+        # A service that is present at startup existed before the restart, so the catalog's tags may be newer.
         is_news = self._compared and (before is None or before.deleted or before.given_tags != tags)
         entry = self.services[service.id] = ServiceEntry(
             service, token, from_config=from_config, given_tags=tags, has_new_tags=is_news
@@ -158,7 +158,7 @@ class LocalState:
         self._notify(service.id)
 
     def set_proxy(self, identity: str, proxy: ConnectProxyConfig) -> None:
-        """Exchange the proxy settings of a live service. Watchers are told even if they are the same."""
+        """Replace the proxy settings of a live service. Watchers are notified even if nothing changed."""
         entry = self.services.get(identity)
         if entry is None or entry.deleted:
             return
@@ -211,7 +211,7 @@ class LocalState:
         entry.deleted, entry.in_sync, entry.deferred = True, False, False
 
     def update_check(self, identity: str, status: str, output: str, now: float, *, defer_output: bool) -> bool:
-        """A check's new result. Returns True when a change of output alone should be deferred by a timer."""
+        """Record a check's result. Return True if only the output changed and the caller should start a timer."""
         entry = self.checks.get(identity)
         if entry is None or entry.deleted:
             return False
@@ -236,16 +236,16 @@ class LocalState:
         return False
 
     def given_services(self) -> set[str]:
-        """The ids of services that did not come from the configuration."""
+        """Return the IDs of the services that did not come from the configuration."""
         return {key for key, entry in self.services.items() if not entry.deleted and not entry.from_config}
 
     def entries(self) -> tuple[dict[str, ServiceEntry], dict[str, CheckEntry]]:
-        """Copies of everything that is not on its way out."""
+        """Return copies of all services and checks that are not marked for removal."""
         services = {key: replace(entry) for key, entry in self.services.items() if not entry.deleted}
         return services, {key: replace(entry) for key, entry in self.checks.items() if not entry.deleted}
 
     def carry_over(self, services: Mapping[str, ServiceEntry], checks: Mapping[str, CheckEntry]) -> None:
-        """After a reload: checks get the status that they had, and what equals what the servers have is in sync."""
+        """Restore check statuses after a reload, and mark unchanged entries as in sync if they were before."""
         for identity, before in services.items():
             entry = self.services.get(identity)
             if entry is not None and not entry.deleted:
@@ -265,22 +265,22 @@ class LocalState:
             self._notify(check.check.service_id)
 
     def set_meta(self, meta: Mapping[str, str]) -> None:
-        """Exchange the node's metadata."""
+        """Replace the node's metadata."""
         if dict(meta) != dict(self.node.meta):
             self.node = replace(self.node, meta=meta)
             self.node_in_sync = False
             self._changed()
 
     def set_discard_output(self, discard: bool) -> None:
-        """Whether outputs of checks are kept from now on."""
+        """Set whether check output is discarded from now on."""
         self._discard_output = discard
 
     def secret_of(self, own: str, *, from_config: bool) -> str:
-        """The secret that something with its `own` one is registered with: that, or the agent's."""
+        """Return the secret to register an entry with: its `own` if set, otherwise the agent's fallback."""
         return own or (self._tokens.registration if from_config else self._tokens.default)
 
     def end_deferral(self, identity: str) -> None:
-        """The timer of a deferred output has ended: send it now."""
+        """Mark a check's deferred output for syncing, because its timer has fired."""
         entry = self.checks.get(identity)
         if entry is None or not entry.deferred:
             return
@@ -290,7 +290,7 @@ class LocalState:
             self._changed()
 
     def critical_too_long(self, limits: Mapping[str, float], now: float) -> list[str]:
-        """Ids of services with a check that has been critical longer than its limit (check id -> seconds)."""
+        """Return the IDs of services with a check that has been critical beyond its limit (check ID -> seconds)."""
         found = []
         for check_id, limit in limits.items():
             entry = self.checks.get(check_id)
@@ -346,11 +346,11 @@ class LocalState:
 
     @property
     def must_compare(self) -> bool:
-        """Whether the catalog must be looked at before `plan` is carried out, lest tags be lost that it alone has."""
+        """Whether `compare` must run before `plan`, so that tags that exist only in the catalog are not lost."""
         return any(entry.follows_tags and not entry.in_sync for entry in self.services.values())
 
     def plan(self) -> list[Write]:
-        """The requests that would bring the catalog in line, node first."""
+        """Return the requests that would bring the catalog in sync, starting with the node."""
         writes: list[Write] = []
         if not self.node_in_sync:
             writes.append(Write(self._register(self._tokens.agent), node=True))
@@ -430,9 +430,9 @@ class LocalState:
         return Write(request, services=services, checks=(check_id,) if check_id else ())
 
     def done(self, write: Write) -> None:
-        """The servers took `write`. An entry that changed while it was under way stays out of sync."""
+        """Record that the servers accepted `write`. An entry that changed while it was in flight stays out of sync."""
         if write.removes:
-            # What was registered again while its removal was under way stays.
+            # Keep entries that were registered again while their removal was in flight.
             for identity in write.services:
                 if (gone := self.services.get(identity)) is not None and gone.deleted:
                     del self.services[identity]
@@ -462,7 +462,7 @@ class LocalState:
                 check_entry.in_sync = replace(check_entry.check, output=sent[identity].output) == sent[identity]
 
     def accept_denial(self, write: Write) -> None:
-        """The servers refused `write` for lack of rights: leave it until the next full sync."""
+        """Record that ACLs denied `write`, so that it is not retried until the next full sync."""
         if write.node:
             self.node_in_sync = True
         for identity in write.services:
@@ -474,13 +474,13 @@ class LocalState:
 
 
 def _stands(before: ServiceEntry | CheckEntry, entry: ServiceEntry | CheckEntry) -> bool:
-    """Whether the catalog has `before`, by the same token: an equal `entry` then needs no write."""
+    """Return whether `before` is in the catalog under the same token, so that an equal `entry` needs no write."""
     is_there = before.in_sync and not before.deleted and not before.refused
     return is_there and (before.token, before.from_config) == (entry.token, entry.from_config)
 
 
 def same_service(mine: NodeService, theirs: NodeService) -> bool:
-    """Equality as anti-entropy sees it: indexes aside, nil and empty alike."""
+    """Compare two services for anti-entropy, ignoring indexes and treating nil as empty."""
     return _normal_service(mine) == _normal_service(theirs)
 
 
@@ -497,7 +497,7 @@ def _normal_service(service: NodeService) -> NodeService:
 
 
 def same_check(mine: HealthCheck, theirs: HealthCheck, *, ignore_output: bool) -> bool:
-    """Equality as anti-entropy sees it: type, interval, time-out and indexes aside."""
+    """Compare two checks for anti-entropy, ignoring type, interval, timeout and indexes."""
     return _normal_check(mine, ignore_output) == _normal_check(theirs, ignore_output)
 
 
@@ -516,5 +516,8 @@ def _normal_check(check: HealthCheck, ignore_output: bool) -> HealthCheck:
 
 
 def _borrows_token(entry: CheckEntry) -> bool:
-    """Whether a check is written with the token of its service or node: maintenance by an order has none of its own."""
+    """Return whether a check is written with its service's or node's token.
+
+    A maintenance check that an operator's order created has no token of its own.
+    """
     return not entry.token and entry.check.type == MAINTENANCE_TYPE

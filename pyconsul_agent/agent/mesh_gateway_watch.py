@@ -47,7 +47,7 @@ FOREVER_S = 365 * 86_400.0
 
 
 class MeshGatewayWatch:
-    """`chain_of` reads a service's discovery chain, and `leaf` the gateway's certificate."""
+    """Collects a mesh gateway's routes. `chain_of` reads a discovery chain, and `leaf` the gateway's certificate."""
 
     def __init__(
         self,
@@ -175,7 +175,7 @@ class MeshGatewayWatch:
         return exports
 
     def _exported(self, name: str) -> ResolvedUpstream | None:
-        """Raises ValueError."""
+        """Resolve an exported service, or return None if its discovery chain is not known yet. Raises ValueError."""
         upstream = Upstream(destination_name=name)
         if (chain := self._chain_of(upstream)) is None:
             return None

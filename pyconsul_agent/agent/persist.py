@@ -1,7 +1,8 @@
-"""The agent's files in its data directory: node id, services, checks, TTL states. Names are SHA-256 of the ids.
+"""The agent's files in its data directory: node ID, services, checks and TTL states.
 
-Writing waits for the disk, so a thread does it: changes are queued, the last one of each file counts, and who must not
-answer before they are durable awaits `kept`. All that came in while the thread was busy is its next batch.
+Definitions are named by the SHA-256 of their IDs. Writes block on the disk, so they run on a thread. Changes are
+queued, and the last change to each file wins. A caller that must not respond before its changes are durable awaits
+`kept`. Changes that arrive while the thread is busy form its next batch.
 """
 
 from __future__ import annotations
@@ -29,18 +30,22 @@ _UUID = patterns.pattern(r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$")
 FILES_MAX = 65_536
 FILE_BYTES_MAX = 4 * 1024 * 1024
 SET_ASIDE = ".corrupt"
-"""Added to the name of a file that nobody can read; such files are never looked at again."""
+"""The suffix that is appended to the name of a corrupt file. Such files are never read again."""
 LOCAL, REMOTE = "local", "remote"
 """Where a definition came from: the agent itself or its configuration, or HTTP."""
 LOCK_FILE = "agent.lock"
 STATUSES_FILE = "check-statuses.json"
-"""Not under `checks/`, where Consul and earlier releases take every file for a definition."""
+"""The file of saved statuses.
+
+It is outside `checks/`, where Consul and earlier releases treat every file as a definition.
+"""
 
 
 def lock_data_dir(files: Files, data_dir: str) -> Callable[[], None]:
-    """Make the data directory and take it for this process until the returned function is called.
+    """Create the data directory and lock it for this process. Return a function that releases the lock.
 
-    Two agents on one directory would both vote with one server's log. Raises ConfigError, also when it is unusable.
+    Two agents that shared a directory would both vote with one server's log. Raises ConfigError if the directory is
+    locked or unusable.
     """
     try:
         files.make_dirs(data_dir, mode=0o700)
@@ -52,11 +57,11 @@ def lock_data_dir(files: Files, data_dir: str) -> Callable[[], None]:
 
 
 HOST_IDS = ("/sys/class/dmi/id/product_uuid", "/etc/machine-id", "/proc/sys/kernel/random/boot_id")
-"""Where a host says who it is, the best first."""
+"""The files that may identify the host, in order of preference."""
 
 
 def host_node_id(files: Files) -> str:
-    """The id that every agent on this host would derive from it, "" when it does not say who it is."""
+    """Derive a node ID that is the same for every agent on this host, or return "" if the host has no identifier."""
     for path in HOST_IDS:
         try:
             text = files.read(path).decode("ascii", "replace").strip().lower()
@@ -71,9 +76,9 @@ def host_node_id(files: Files) -> str:
 
 
 def node_id(env: Env, data_dir: str, configured: str, *, of_host: bool = False) -> str:
-    """The node's id: configured, else kept in `node-id`, else new (and kept). Raises ConfigError.
+    """Return the configured node ID, or the one stored in `node-id`, or create and store one. Raises ConfigError.
 
-    A new one is random, or with `of_host` derived from the host where that is possible.
+    A new ID is random or, with `of_host`, derived from the host if possible.
     """
     if configured:
         return checked_node_id(configured.lower())
@@ -92,7 +97,7 @@ def node_id(env: Env, data_dir: str, configured: str, *, of_host: bool = False) 
 
 
 def checked_node_id(text: str) -> str:
-    """`text` if it is a UUID. Raises ConfigError with Consul's text."""
+    """Return `text` if it is a UUID. Otherwise, raise ConfigError with Consul's text."""
     if len(text) != 36:
         raise ConfigError("failed to setup node ID: specified NodeID is invalid: uuid string is wrong length")
     if not _UUID.match(text):
@@ -120,7 +125,7 @@ class SavedCheck(Record):
 
 
 class TTLState(Record):
-    """What a TTL check said last, and until when (unix seconds) that counts."""
+    """The last update of a TTL check, and when it expires (Unix seconds)."""
 
     check_id: str
     status: str
@@ -129,7 +134,7 @@ class TTLState(Record):
 
 
 class _Change(Record):
-    """What a file shall become: `data`, or gone. It stands for the changes `first` to `last` of the queue."""
+    """A file's pending content, or None to delete it. It merges the queued changes from `first` to `last`."""
 
     data: bytes | None
     sync: bool
@@ -138,9 +143,9 @@ class _Change(Record):
 
 
 class Persistence:
-    """Writes and reads the definitions that came over HTTP. Without a data directory it keeps nothing.
+    """Stores and loads the definitions that were registered over HTTP. Without a data directory, it stores nothing.
 
-    The queue has at most one change for each file, and so as many as there are services and checks.
+    The queue holds at most one change per file, so it is bounded by the number of services and checks.
     """
 
     def __init__(self, files: Files, data_dir: str, worker: Worker, log: Log) -> None:
@@ -156,12 +161,12 @@ class Persistence:
         self._waiting = 0
         self._turn = asyncio.Lock()
         self.queued = 0
-        """How many changes were ever asked for."""
+        """The total number of changes queued so far."""
 
     async def kept(self, since: int) -> None:
-        """Return when all changes of now are on disk. Raises the OSError of one that came after number `since`.
+        """Wait until all changes queued so far are on disk. Raises the OSError of a change numbered above `since`.
 
-        With `since` the number of now no error is the caller's, also not of a change that came while it waited.
+        If `since` is the current value of `queued`, nothing is raised, even for changes that arrive during the wait.
         """
         until = self.queued
         if self._written >= until and not self._failures:
@@ -180,7 +185,7 @@ class Persistence:
                 self._failures.clear()
 
     async def _write_out(self) -> None:
-        """One batch: everything that waits now."""
+        """Write all pending changes as one batch."""
         batch, last = dict(self._unwritten), self.queued
         failed = await self._worker(lambda: _write_files(self._files, batch))
         for path, change in batch.items():
@@ -195,18 +200,18 @@ class Persistence:
             self._failures.append((batch[path], error))
 
     def save_service(self, service: NodeService, token: str) -> None:
-        """Keep a service."""
+        """Queue a service to be saved."""
         body = {"Token": token, "Service": gojson.render(service), "Source": REMOTE}
         if service.locally_registered_as_sidecar:
             body["LocallyRegisteredAsSidecar"] = True
         self._write("services", service.id, body)
 
     def remove_service(self, identity: str) -> None:
-        """Forget a service."""
+        """Queue the removal of a service's file."""
         self._remove("services", identity)
 
     def save_check(self, check: HealthCheck, definition: CheckType | None, token: str, *, source: str = REMOTE) -> None:
-        """Keep a check."""
+        """Queue a check to be saved."""
         kind = None if definition is None else gojson.render(definition)
         self._write(
             "checks",
@@ -215,22 +220,22 @@ class Persistence:
         )
 
     def remove_check(self, identity: str) -> None:
-        """Forget a check and its TTL state."""
+        """Queue the removal of a check's file and its TTL state."""
         self._states.pop(identity, None)
         self._remove("checks", identity)
         self._remove("checks/state", identity)
 
     def save_state(self, state: TTLState) -> None:
-        """Keep what a TTL check said. The same words within the same second are written once."""
+        """Queue a TTL check's update to be saved. Identical updates within the same second are written once."""
         if self._states.get(state.check_id) == state:
             return
         self._states[state.check_id] = state
         body = {"CheckID": state.check_id, "Status": state.status, "Output": state.output, "Expires": state.expires}
-        # Written at each word of each TTL check: what a power failure takes away is said again within the TTL.
+        # No fsync: this runs for every TTL update, and one that is lost in a power failure is repeated within the TTL.
         self._write("checks/state", state.check_id, body, sync=False)
 
     def load_state(self, check_id: str, now_unix: int) -> TTLState | None:
-        """What a TTL check said, unless that has expired."""
+        """Return a TTL check's last update, or None if it is missing, unreadable or expired."""
         path = self._path("checks/state", check_id)
         if not self._dir or not self._exists(path):
             return None
@@ -250,7 +255,9 @@ class Persistence:
         return state
 
     async def save_statuses(self, now_ns: int, statuses: Mapping[str, str]) -> None:
-        """Keep the statuses of `checks.saved_statuses`. No promise: not synced, and a failure is only logged."""
+        """Save the statuses of `checks.saved_statuses` on a best-effort basis: no fsync, and a failure
+        is only logged.
+        """
         if not self._dir:
             return
         path, data = f"{self._dir}/{STATUSES_FILE}", gojson.dump({"Written": now_ns, "Statuses": statuses})
@@ -260,7 +267,7 @@ class Persistence:
             self._log.warn("Cannot save check statuses to disk", path=path, error=str(error))
 
     def load_statuses(self) -> tuple[int, dict[str, str]]:
-        """What `save_statuses` was given last; nothing if that cannot be read, as after a power failure."""
+        """Return what `save_statuses` last wrote, or nothing if it is unreadable, for example after a power failure."""
         path = f"{self._dir}/{STATUSES_FILE}"
         try:
             if self._dir and self._files.exists(path):
@@ -272,17 +279,17 @@ class Persistence:
         return 0, {}
 
     def _require_writable(self, path: str) -> None:
-        """Raises OSError for a file of statuses that cannot be written: a later status may have been lost so."""
+        """Raise OSError if a status file is not writable, because a newer status may then have been lost."""
         if not self._is_writable and path not in self._unwritten:
             self._files.write_atomic(path, self._files.read(path), mode=0o600, sync=False, sync_folder=False)
             self._is_writable = True
 
     def services(self) -> list[SavedService]:
-        """Every service that was kept; corrupt files are named in the log and set aside."""
+        """Load all saved services. Corrupt files are logged and set aside."""
         return list(self._load("services", _saved_service, lambda saved: saved.service.id))
 
     def checks(self) -> list[SavedCheck]:
-        """Every check that was kept; corrupt files are named in the log and set aside."""
+        """Load all saved checks. Corrupt files are logged and set aside."""
         return list(self._load("checks", _saved_check, lambda saved: saved.check.check_id))
 
     def _load(self, folder: str, make: Callable[[Any], T], identity: Callable[[T], str]) -> Iterator[T]:
@@ -310,7 +317,7 @@ class Persistence:
             yield saved
 
     def _names(self, folder: str) -> list[str]:
-        """The paths in a folder as they will be when everything is written, sorted."""
+        """Return the sorted paths in a directory, as they will be once all pending changes are written."""
         there = self._files.list_dir(folder) if self._files.is_dir(folder) else ()
         paths = {f"{folder}/{name}" for name in there}
         for path, change in self._unwritten.items():
@@ -325,7 +332,7 @@ class Persistence:
         return self._files.exists(path) if change is None else change.data is not None
 
     def _object(self, file: str) -> dict[str, Any]:
-        """The JSON object of a file. Raises ValueError, RecursionError, OSError."""
+        """Read the JSON object in a file. Raises ValueError, RecursionError or OSError."""
         change = self._unwritten.get(file)
         if change is not None and change.data is not None:
             text = change.data
@@ -339,13 +346,13 @@ class Persistence:
         return body
 
     def _rename(self, file: str, wanted: str) -> None:
-        """Give a file of an older release, whose name is an MD5, the name under which it will be looked for."""
+        """Rename a file from an older release, which is named by an MD5 hash, to its current name."""
         if file != wanted:
             self._log.info("renaming a definition to its current name", path=file, to=wanted)
             self._files.rename(file, wanted)
 
     def _set_aside(self, file: str, error: Exception) -> None:
-        """Keep what cannot be read for the operator, out of the way."""
+        """Rename a corrupt file so that it is ignored, but remains available to the operator."""
         reason = f"no {error}" if isinstance(error, KeyError) else str(error)
         self._log.error("Corrupt file set aside", path=file, to=file + SET_ASIDE, error=reason)
         try:
@@ -373,7 +380,7 @@ class Persistence:
 
 
 def _write_files(files: Files, batch: Mapping[str, _Change]) -> dict[str, OSError]:
-    """Make files what they shall be, those after one that fails too; what failed, by path. Runs on a thread."""
+    """Apply a batch of changes, continuing after failures, and return the errors by path. Runs on a thread."""
     failed: dict[str, OSError] = {}
     touched: dict[str, list[str]] = {}
     for path, change in batch.items():
@@ -399,7 +406,10 @@ def _write_files(files: Files, batch: Mapping[str, _Change]) -> dict[str, OSErro
 
 
 def _write_status(files: Files, path: str, data: bytes) -> None:
-    """Replace a file of statuses, or else remove it: the next start must not take the former ones. Raises OSError."""
+    """Replace a status file.
+
+    On failure, remove it so that the next start cannot load old statuses, and raise the OSError.
+    """
     try:
         files.write_atomic(path, data, mode=0o600, sync=False, sync_folder=False)
     except OSError:
@@ -409,7 +419,7 @@ def _write_status(files: Files, path: str, data: bytes) -> None:
 
 
 def _make_folder(files: Files, folder: str) -> None:
-    """A folder that outlives a power failure, with those above it."""
+    """Create a directory and its parents so that they survive a power failure."""
     if folder and not files.is_dir(folder):
         above = folder.rpartition("/")[0]
         _make_folder(files, above)
@@ -442,7 +452,7 @@ def _block(value: Any) -> Any:
 
 
 def _from_json(form: type[Any], value: Any) -> Any:
-    """A struct from its JSON view: the msgpack builder, fed with plain values under their Go names."""
+    """Build a struct from its JSON form by passing plain values under their Go names to the msgpack builder."""
     return msgpack.build(form, _as_wire(value))
 
 

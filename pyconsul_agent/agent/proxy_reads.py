@@ -1,7 +1,7 @@
 """The watches behind one proxy's configuration: a task keeps each read current for as long as it is needed.
 
-A question that is new starts a watch, and one that was not asked in a round ends its watch; so the watches always fit
-the registration and its config entries.
+A new request starts a watch, and a watch that is not requested during a round is stopped. The watches therefore always
+match the registration and its config entries.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
 
 WAIT = duration(30.0)
-"""Of a wait in the cache."""
+"""The timeout of one blocking read from the cache."""
 QUERY_POLL_S = 10.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
 SMALL_ROUND_READS = 50
-"""After a round of at most so many reads, the next change is reported at once."""
+"""The largest number of reads in a round after which the next change is still reported immediately."""
 REST_PER_READ_S, REST_MAX_S = 0.0015, 2.0
 FAILURES_MAX = 3
-"""So often a first answer may fail before the snapshot does without it."""
+"""How many times the first read may fail before the snapshot is built without it."""
 FORWARDED = "rpc error making call: "
-"""Each hop adds it to an error, so one cause reads differently from server to server."""
+"""The prefix that each hop adds to an error, which makes the same cause read differently on different servers."""
 
 T = TypeVar("T")
 RequestT = TypeVar("RequestT", bound=QueryOptions)
@@ -39,7 +39,7 @@ ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
 class Answer(MutableRecord, Generic[T]):
-    """The last good value, and the failures since."""
+    """The last successfully read value, and the failures since then."""
 
     value: T | None = None
     failures: int = 0
@@ -54,10 +54,10 @@ class Answer(MutableRecord, Generic[T]):
 
 
 class ProxyReads:
-    """Calls `changed` when an answer is another one.
+    """The reads of one proxy. Calls `changed` when a result changes.
 
-    A round takes time in proportion to its reads, and a transparent proxy may have thousands. If each answer started a
-    round, the agent would do nothing else. So after a large round, the changes are collected for a while.
+    A round takes time in proportion to its reads, and a transparent proxy may have thousands. If each result started a
+    round, the agent would do nothing else, so changes are batched for a while after a large round.
     """
 
     def __init__(self, cache: Cache, proxy_id: str, changed: Callable[[], None], log: Log) -> None:
@@ -70,17 +70,17 @@ class ProxyReads:
         self._watches: dict[Hashable, tuple[Answer[Any], asyncio.Task[None]]] = {}
         self._tasks = TaskOwner(log)
         self._asked: dict[Hashable, bool] = {}
-        """The questions of this round, each with whether the snapshot has to wait for its answer."""
+        """The requests of this round, each with whether the snapshot must wait for its result."""
 
     async def close(self) -> None:
-        """End every watch."""
+        """Stop all watches."""
         if self._rest is not None:
             self._rest.cancel()
         await self._tasks.close()
 
     @contextmanager
     def round(self) -> Iterator[None]:
-        """Ask for everything that is needed now."""
+        """Wrap one round of reads. On exit, stop the watches that the round did not request."""
         self._asked = {}
         yield
         for key in [key for key in self._watches if key not in self._asked]:
@@ -114,7 +114,7 @@ class ProxyReads:
     def cached(
         self, what: str, kind: Kind[RequestT, ReplyT], asked: RequestT, *, is_needed: bool = True
     ) -> Answer[ReplyT]:
-        """The answer to a request that the cache keeps up to date. `what` names it in the log."""
+        """Return the latest reply to a request that the cache keeps up to date. `what` names it in the log."""
         if not kind.refreshed:
             return self.polled(what, kind, asked, is_needed=is_needed)
 
@@ -137,7 +137,7 @@ class ProxyReads:
     def follow(
         self, key: Hashable, what: str, after: Callable[[T | None], Awaitable[T]], *, is_needed: bool = True
     ) -> Answer[T]:
-        """The latest result of `after`, which is called again and again with its previous result."""
+        """Return the latest result of `after`, which is called repeatedly with its previous result."""
         self._asked[key] = is_needed or self._asked.get(key, False)
         if key not in self._watches:
             answer: Answer[T] = Answer(what=what)

@@ -57,7 +57,7 @@ DEFAULTS = Kind("resolved-service-config", methods.CONFIG_ENTRY_RESOLVE_SERVICE_
 
 
 class ProxySources(Record, kw_only=True):
-    """What the watches of all proxies share. `default_allow` holds where no intention does."""
+    """The data sources that all proxy watches share. `default_allow` applies when no intention matches."""
 
     cache: Cache
     leaves: Callable[[str, DCSpecificRequest, tuple[str, ...]], Awaitable[Cached[IssuedCert]]]
@@ -65,7 +65,7 @@ class ProxySources(Record, kw_only=True):
     exposed_checks: Callable[[str], Sequence[ExposePath]]
     datacenter: str
     partition: str | None = None
-    """With one, chains come in the form of Consul 1.16, and clusters get its names."""
+    """If set, chains are returned in the format of Consul 1.16, and clusters are named as in that version."""
     node: str
     address: str
     domains: tuple[str, ...]
@@ -73,7 +73,7 @@ class ProxySources(Record, kw_only=True):
 
 
 class ProxyWatch:
-    """Reads with `token`, and calls `changed` when another snapshot is due."""
+    """The watch for one proxy. It reads with `token`, and calls `changed` when a new snapshot is needed."""
 
     def __init__(self, sources: ProxySources, proxy_id: str, token: str, changed: Callable[[], None], log: Log) -> None:
         self._sources = sources
@@ -83,12 +83,12 @@ class ProxyWatch:
         self._problems: list[str] = []
         self._sites = SiteReads(self._reads, sources.call_peering, self._here, token, self._report)
         self._gateway_mode = MeshGatewayConfig()
-        """Of the upstreams that have none of their own."""
+        """The mesh gateway mode for upstreams that do not set their own."""
         self._has_served = False
         self._ingress_leaf: IssuedCert | None = None
 
     async def close(self) -> None:
-        """End every watch."""
+        """Stop all watches."""
         await self._reads.close()
 
     def missing(self) -> list[str]:
@@ -96,7 +96,7 @@ class ProxyWatch:
         return self._reads.missing()
 
     def snapshot(self, service: NodeService) -> ProxySnapshot | None:
-        """None until the roots and the proxy's own certificates and rules are known."""
+        """Build a snapshot, or return None until the roots and the proxy's own certificates and rules are known."""
         self._problems = []
         join = {
             MESH_GATEWAY_KIND: self._mesh_gateway,
@@ -147,7 +147,7 @@ class ProxyWatch:
         )
 
     def _transparent(self, base: ProxySnapshot) -> Transparent:
-        """Nothing leaves the mesh while it is unknown whether the mesh entry forbids that."""
+        """Read a transparent proxy's data. Traffic may not leave the mesh until the mesh entry is known to allow it."""
         is_open = self._mesh_entry().value is not None and not base.mesh.transparent_proxy.mesh_destinations_only
         watch = TransparentWatch(self._reads, self._here, self._token)
         return watch.read(base.service.proxy, partial(self._upstreams, base), passes_through=is_open)
@@ -225,7 +225,7 @@ class ProxyWatch:
         return {name: entry for name, entry in entries.items() if isinstance(entry, JWTProviderConfigEntry)}
 
     def _linked(self, link: GatewayService) -> Destination | None:
-        """Raises ValueError."""
+        """Return the destination for a terminating gateway's service, or None if data is missing. Raises ValueError."""
         name = link.service.name
         asked = ServiceConfigRequest(datacenter=self._here, token=self._token, name=name)
         defaults = self._reads.cached(f"defaults of {name}", DEFAULTS, asked).value
@@ -267,12 +267,12 @@ class ProxyWatch:
         return self._reads.follow((name, dns_names), f"leaf certificate of {name or 'the gateway'}", after)
 
     def _instances(self, requests: dict[str, ServiceSpecificRequest]) -> Instances | None:
-        """None while some are pending."""
+        """Return the instances for all requests, or None while any is pending."""
         known = self._known_instances(requests, is_needed=True)
         return known if len(known) == len(requests) else None
 
     def _known_instances(self, requests: dict[str, ServiceSpecificRequest], *, is_needed: bool) -> Instances:
-        """Those that are not pending."""
+        """Return the instances for the requests that are no longer pending."""
         answers = {
             key: self._reads.cached(f"instances of {asked.service_name}", HEALTH_NODES, asked, is_needed=is_needed)
             for key, asked in requests.items()
@@ -356,7 +356,7 @@ class ProxyWatch:
         if reply is None:
             return None
         found = DiscoveryTarget(id=name, service=reply.service, datacenter=reply.datacenter)
-        # Servers shuffle them, which is no news for Envoy.
+        # Servers shuffle the instances. Sort them so that Envoy does not see a change.
         instances = sorted(
             reply.nodes or (), key=lambda row: (row.node and row.node.node, row.service and row.service.id)
         )

@@ -67,13 +67,13 @@ class CheckSettings(Record):
     update_interval_s: float = 300.0
     output_bytes_max: int = 4096
     shows_timing: bool = False
-    """Whether the checks in a service's definition carry their interval and time-out, as in later versions."""
+    """Whether the checks in a service's definition include their interval and timeout, as in later versions."""
     reworded_errors: bool = False
     """See `Presented.reworded_registration_errors`."""
 
 
 class PreReloadState(Record):
-    """How things stood before a reload. `said`: the last words of TTL checks."""
+    """The state before a reload. `said` holds the last output of each TTL check."""
 
     services: Mapping[str, ServiceEntry]
     checks: Mapping[str, CheckEntry]
@@ -96,7 +96,7 @@ class Registry:
         synced: Callable[[], Awaitable[None]] | None = None,
         central: CentralConfig | None = None,
     ) -> None:
-        """`synced` waits for the catalog to have the changes so far."""
+        """Create the registry. `synced` waits until the changes so far have reached the catalog."""
         self._synced = synced
         self.central = central
         self.state = state
@@ -135,7 +135,7 @@ class Registry:
                 self.remove_service(service_id)
 
     async def stop(self) -> None:
-        """Stop every runner, and start none any more: HTTP still answers while the agent shuts down."""
+        """Stop all runners and prevent new ones, since HTTP requests are still served during shutdown."""
         was_running, self._stopped = not self._stopped, True
         if was_running:
             await self.kept.write()
@@ -149,10 +149,10 @@ class Registry:
         await self._persistence.kept(self._persistence.queued)
 
     async def durably(self, work: Callable[[], T]) -> T:
-        """Do some of the following. Raises what `work` does, and OSError.
+        """Run `work`, which changes the registry, and wait until its changes are durable.
 
-        On return what it changed is on disk and, while the servers answer, in the catalog. After an OSError the
-        services and checks that it registered are as they were before.
+        On return, the changes are on disk and, if the servers respond, in the catalog. Raises whatever `work` raises,
+        or OSError. After an OSError, the services and checks that it registered are rolled back.
         """
         since, journal, is_lost = self._persistence.queued, Journal(), False
         try:
@@ -224,7 +224,7 @@ class Registry:
         return service if self.central is None else self.central.register(service)
 
     def sidecar_of(self, service: NodeService, token: str) -> sidecars.Sidecar | None:
-        """The sidecar that a service asks for; one that is here keeps an assigned port. Raises ValueError."""
+        """Return the sidecar that a service requests. An existing one keeps its assigned port. Raises ValueError."""
         asked = service.connect.sidecar_service
         if asked is None:
             return None
@@ -234,7 +234,7 @@ class Registry:
         return sidecars.sidecar_of(service, asked, token, taken, self.sidecar_ports)
 
     def assigned_port(self, service_id: str) -> int:
-        """The port of a service's present sidecar if it is one of `sidecar_ports`, else 0."""
+        """Return the port of a service's current sidecar if it is within `sidecar_ports`, otherwise 0."""
         present = self.state.service(service_id + sidecars.SUFFIX)
         lowest, highest = self.sidecar_ports
         return present.port if present is not None and 0 < lowest <= present.port <= highest else 0
@@ -269,7 +269,7 @@ class Registry:
         self._put_check(row, check, token, from_config=from_config, persist=True)
 
     def _admit(self, check: CheckType, from_config: bool, *, is_stored: bool = False) -> None:
-        """Refuse what may not run here."""
+        """Raise ValueError if the check is invalid or may not run on this agent."""
         of_expectation = expectation_problem if is_stored else new_expectation_problem
         if problem := check_problem(check, reworded=self._settings.reworded_errors) or of_expectation(check):
             raise ValueError(f"Invalid check: {problem}")
@@ -318,7 +318,7 @@ class Registry:
         return self.state.remove_check(identity)
 
     def update_ttl(self, identity: str, status: str, output: str) -> None:
-        """Somebody speaks for a TTL check. Raises NotTTL."""
+        """Record an update for a TTL check. Raises NotTTL."""
         timer = self._ttl.get(identity)
         if timer is None:
             raise NotTTL(f'CheckID "{identity}" does not have associated TTL')
@@ -385,7 +385,7 @@ class Registry:
             self._admit(check, from_config=True)
 
     def unload(self) -> PreReloadState:
-        """Take everything out, but not from disk. Gives what `carry_over` wants."""
+        """Remove all services and checks from memory, but not from disk. Return the state for `carry_over`."""
         services, checks = self.state.entries()
         checks = {identity: entry for identity, entry in checks.items() if not self.kept.is_unconfirmed(identity)}
         before = PreReloadState(
@@ -400,7 +400,7 @@ class Registry:
         return before
 
     def carry_over(self, before: PreReloadState) -> None:
-        """Give checks that are here again the status and output that they had; what is as it was needs no sync."""
+        """Restore the status and output of checks that survived a reload. Unchanged entries need no sync."""
         self._set_aside.cancel()
         self.state.carry_over(before.services, before.checks)
         for identity, text in before.said.items():
@@ -410,16 +410,16 @@ class Registry:
     # --- restore ----------------------------------------------------------------------------------------------
 
     def restore(self) -> None:
-        """Load what an earlier process kept; a configured service or check of the same id wins."""
+        """Load the persisted services and checks. A configured one with the same ID takes precedence."""
         self.restore_services(self.saved_services())
         self.restore_checks()
 
     def saved_services(self) -> list[SavedService]:
-        """The services that are kept on disk."""
+        """Return the services that are saved on disk."""
         return self._persistence.services()
 
     def restore_services(self, services: Iterable[SavedService]) -> None:
-        """The first half of `restore`; what the configuration checks may be among them."""
+        """Restore saved services, the first half of `restore`. Configured checks may refer to these services."""
         for saved in services:
             if self.state.service(saved.service.id) is not None:
                 self._persistence.remove_service(saved.service.id)
@@ -427,7 +427,7 @@ class Registry:
             self.state.add_service(self._with_defaults(saved.service), saved.token)
 
     def restore_checks(self) -> None:
-        """The second half of `restore`."""
+        """Restore saved checks, the second half of `restore`."""
         for check in self._persistence.checks():
             identity = check.check.check_id
             if self.state.check(identity) is not None:
@@ -459,7 +459,7 @@ class Registry:
         return timer.run()
 
     def _work(self, identity: str, check: CheckType, token: str) -> Coroutine[Any, Any, None]:
-        """What runs a check that nobody speaks for."""
+        """Return the coroutine that runs a check other than a TTL check."""
         if kinds_of(check)[0] is not ALIAS:
             limit = output_limit(check, self._settings.output_bytes_max)
             probe = self.exposed.probe(check, lambda routed: probe_of(routed, self._tools, limit))

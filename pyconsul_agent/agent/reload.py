@@ -15,7 +15,7 @@ from pyconsul_agent.structs.sidecars import free_port
 
 
 class Definitions(Record):
-    """Everything that the configuration defines; each has been judged on its own."""
+    """The services and checks in the configuration. Each has already been validated individually."""
 
     services: Sequence[ServiceDefinition]
     checks: Sequence[CheckDefinition]
@@ -31,7 +31,7 @@ def _naming(what: str) -> Iterator[None]:
 
 
 def _with_ports(registry: Registry, definitions: Definitions, given: Iterable[NodeService]) -> Definitions:
-    """With a port for each sidecar: the one assigned before, else one that no service here or in `given` has.
+    """Assign each sidecar a port: its previous one, or one that no service in `definitions` or `given` uses.
 
     Raises ConfigError.
     """
@@ -56,7 +56,7 @@ def _with_ports(registry: Registry, definitions: Definitions, given: Iterable[No
 
 
 def load(registry: Registry, definitions: Definitions) -> None:
-    """Services and checks of the configuration, each with those kept from before. Raises ConfigError."""
+    """Load the configured services and checks, together with the persisted ones. Raises ConfigError."""
     saved = registry.saved_services()
     definitions = _with_ports(registry, definitions, (each.service for each in saved))
     for number, service in enumerate(definitions.services):
@@ -70,7 +70,7 @@ def load(registry: Registry, definitions: Definitions) -> None:
 
 
 def examine(registry: Registry, definitions: Definitions) -> Definitions:
-    """Raise ConfigError if `load` would; change nothing. Gives what `exchange` takes."""
+    """Raise ConfigError if `load` would, without changing anything. Return the definitions for `exchange`."""
     given, live = registry.state.given_services(), registry.state.live_services()
     definitions = _with_ports(registry, definitions, (live[identity] for identity in given))
     for number, service in enumerate(definitions.services):
@@ -88,9 +88,9 @@ def examine(registry: Registry, definitions: Definitions) -> Definitions:
 
 
 def exchange(registry: Registry, definitions: Definitions) -> None:
-    """Unload everything and load it again; checks that are still there keep status and output.
+    """Unload everything and load it again. Checks that remain keep their status and output.
 
-    For `definitions` that `examine` has given. The catalog sees only what has changed in the end.
+    `definitions` must come from `examine`. The catalog sees only the net changes.
     """
     before = registry.unload()
     load(registry, definitions)

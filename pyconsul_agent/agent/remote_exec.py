@@ -1,10 +1,12 @@
-"""Runs what `consul exec` asks of this node. Only with `disable_remote_exec = false`: whoever may fire the event and
-write below the prefix runs programs as the agent's user.
+"""Runs `consul exec` jobs on this node.
 
-The event names a prefix and a session; the job lies at `<prefix>/<session>/job`. We write below `<prefix>/<session>/
-<node>/`: `ack` first, then `out/00000`, `out/00001`, ... (an empty one is a sign of life), at last `exit`. Every write
-acquires its key for the session: when the session has ended, because its owner went away, the write is refused and the
-program is killed.
+This requires `disable_remote_exec = false`, because any client that may fire the event and write under the prefix can
+run programs as the agent's user.
+
+The event names a prefix and a session, and the job is stored at `<prefix>/<session>/job`. The agent writes under
+`<prefix>/<session>/<node>/`: first `ack`, then `out/00000`, `out/00001`, ... (an empty one is a heartbeat), and finally
+`exit`. Every write acquires its key for the session. If the session has ended because its owner is gone, the write is
+refused and the program is killed.
 """
 
 from __future__ import annotations
@@ -27,13 +29,13 @@ from pyconsul_agent.structs.methods import KVS_APPLY, KVS_GET
 from pyconsul_agent.structs.requests import KeyRequest, KVSRequest
 
 JOBS_MAX = 16
-"""Programs at a time; further jobs are not acknowledged."""
+"""The maximum number of concurrent jobs. Further jobs are not acknowledged."""
 JOB_S_MAX = 24 * 3600.0
 CHUNK_BYTES = 4096
 CHUNK_DEADLINE_S = 0.5
-"""Less than a chunk is written after this time."""
+"""How long to wait before writing a partial chunk."""
 BACKLOG_BYTES_MAX = 4 * 1024 * 1024
-"""Output that waits to be written; what comes beyond it is dropped, and the output says so."""
+"""The limit for unwritten output. The excess is dropped, and a notice is inserted in its place."""
 DROPPED = b"\n[output dropped: the cluster takes it too slowly]\n"
 NAME_CHARACTERS_MAX = 512
 WAIT_S_MIN, WAIT_S_MAX = 0.1, 3600.0
@@ -53,11 +55,11 @@ class Job(Record):
 
 
 class _Refused(Exception):
-    """The session has ended: nobody waits for us any more."""
+    """The session has ended, so no client is waiting for the result."""
 
 
 def read_target(payload: bytes | None) -> tuple[str, str]:
-    """(prefix, session) of an event. Raises DecodeError."""
+    """Return the prefix and the session that an event names. Raises DecodeError."""
     value = _object(payload or b"")
     prefix, session = value.get("Prefix"), value.get("Session")
     for each in (prefix, session):
@@ -68,7 +70,7 @@ def read_target(payload: bytes | None) -> tuple[str, str]:
 
 
 def read_job(value: bytes | None) -> Job:
-    """The job that a key holds. Raises DecodeError."""
+    """Parse a job from a key's value. Raises DecodeError."""
     spec = _object(value or b"")
     command, arguments, script, wait = (spec.get(key) for key in ("Command", "Args", "Script", "Wait"))
     words = arguments if isinstance(arguments, list) else []
@@ -96,7 +98,7 @@ def _object(data: bytes) -> dict[str, object]:
 
 
 class _Output:
-    """What the program wrote and the store has not yet. Bounded."""
+    """A bounded buffer of program output that has not been written to the KV store yet."""
 
     def __init__(self) -> None:
         self._waiting = bytearray()
@@ -105,7 +107,7 @@ class _Output:
         self.ended = False
 
     def feed(self, data: bytes) -> None:
-        """More of it, as it comes."""
+        """Append output, dropping whatever exceeds the limit."""
         room = BACKLOG_BYTES_MAX - len(self._waiting)
         self._waiting += data[: max(room, 0)]
         if len(data) <= room:
@@ -116,12 +118,12 @@ class _Output:
         self._wake.set()
 
     def end(self) -> None:
-        """No more will come."""
+        """Mark the end of the output."""
         self.ended = True
         self._wake.set()
 
     async def chunk(self, quiet_s: float) -> bytes | None:
-        """The next chunk; empty when nothing came for `quiet_s`, None after the last one."""
+        """Return the next chunk: empty if there was no output for `quiet_s`, or None after the last one."""
         if not self._waiting and not self.ended:
             await self._woken(quiet_s)
         if self._waiting and len(self._waiting) < CHUNK_BYTES and not self.ended:
@@ -146,7 +148,7 @@ class _Output:
 
 
 class RemoteExec:
-    """Takes the events of jobs, one task each (the caller starts it)."""
+    """Handles remote execution events. The caller starts one task per event."""
 
     def __init__(
         self,
@@ -160,7 +162,7 @@ class RemoteExec:
         token: Callable[[], str],
         temporary: Callable[[], str],
     ) -> None:
-        """`temporary` names a new file for a script."""
+        """Create the handler. `temporary` returns a new file name for a script."""
         self._caller = caller
         self._process = process
         self._files = files
@@ -172,7 +174,7 @@ class RemoteExec:
         self._running = 0
 
     async def run(self, event: Event) -> None:
-        """Do what an event asks. Never raises for what others did."""
+        """Run the job that an event names. Failures caused by other nodes or clients are logged, not raised."""
         self._log.debug("received remote exec event", id=event.id)
         if self._running >= JOBS_MAX:
             self._log.warn("remote exec refused: too many jobs are running", id=event.id)
@@ -201,7 +203,7 @@ class RemoteExec:
         await write("exit", str(code).encode())
 
     async def _job(self, prefix: str, session: str) -> Job | None:
-        """From any server; one that has not heard of it yet makes us ask the leader."""
+        """Read the job from any server, and fall back to the leader if that server does not have it yet."""
         key = f"{prefix}/{session}/job".encode("utf-8", "surrogateescape")
         for stale in (True, False):
             asked = KeyRequest(datacenter=self._datacenter, key=key, allow_stale=stale, token=self._token())
@@ -211,14 +213,14 @@ class RemoteExec:
         return None
 
     async def _write(self, key: str, value: bytes, session: str) -> None:
-        """Raises RPCError, and _Refused when the session is over."""
+        """Write a key under the session's lock. Raises RPCError, or _Refused if the session has ended."""
         row = DirEntry(key=key.encode("utf-8", "surrogateescape"), value=value or None, session=session)
         asked = KVSRequest(datacenter=self._datacenter, op="lock", dir_ent=row, token=self._token())
         if not await self._caller.call(KVS_APPLY, asked):
             raise _Refused(f"write of {key} failed")
 
     async def _execute(self, job: Job, write: Write) -> int:
-        """The exit code. Whatever ends us ends the program, and removes the script's file."""
+        """Run the job and return its exit code. On any exit, stop the program and remove the script file."""
         script = ""
         arguments = list(job.arguments)
         if job.script:

@@ -8,18 +8,18 @@ from typing import TypeVar
 T = TypeVar("T")
 Undo = Callable[[], object]
 Journal = dict[Hashable, Undo]
-"""For each service or check that one request has changed, how it becomes what it was."""
+"""The undo action for each service or check that one request has changed."""
 
 
 class Rollbacks:
-    """The journals of the requests that wait for the disk, the oldest first."""
+    """The journals of the requests that are waiting for the disk, oldest first."""
 
     def __init__(self) -> None:
         self._waiting: list[Journal] = []
         self._recording: Journal | None = None
 
     def record(self, journal: Journal, work: Callable[[], T]) -> T:
-        """Run `work`, whose changes go into `journal`. `close` must follow."""
+        """Run `work` and record its changes in `journal`. The caller must call `close` afterwards."""
         self._waiting.append(journal)
         self._recording = journal
         try:
@@ -28,20 +28,23 @@ class Rollbacks:
             self._recording = None
 
     def note(self, key: Hashable, undo: Undo) -> None:
-        """Before a registration changes `key`."""
+        """Record how to undo a change to `key`. Call this before a registration makes the change."""
         if self._recording is None:
             self.settle(key)
         else:
             self._recording.setdefault(key, undo)
 
     def settle(self, key: Hashable) -> None:
-        """`key` changes for good, so no earlier request may put it back."""
+        """Make a change to `key` permanent, so that no earlier request can undo it."""
         for journal in self._waiting:
             if journal is not self._recording:
                 journal.pop(key, None)
 
     def close(self, journal: Journal, *, undo: bool) -> None:
-        """The disk has answered. What a later request has changed again is undone only if that one fails too."""
+        """Close a journal after its disk write, rolling it back if `undo` is set.
+
+        An entry that a later request has changed again is rolled back only if that request fails too.
+        """
         at = next(at for at, each in enumerate(self._waiting) if each is journal)
         del self._waiting[at]
         if not undo:
