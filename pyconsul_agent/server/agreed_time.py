@@ -1,6 +1,6 @@
-"""A wall clock checked against the other servers', by which a leader deletes what has expired.
+"""A wall clock that is cross-checked against the other servers' clocks. The leader uses it to delete expired data.
 
-One wrong clock must not delete a token, a backup or the journal, and must not replace a CA.
+A single wrong clock must not delete a token, a backup or the journal, and must not replace a CA.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from pyconsul_agent.structs.member import MemberStatus, release_of
 DOUBT_S = 60.0
 """A clock that is further ahead than this is logged."""
 JUMP_HOLD_S = 600.0
-"""So long a clock must stay where it has jumped to, before it is believed."""
+"""How long the clock must remain ahead after a jump before the new time is trusted."""
 SHORT_OUTAGE_S = 3600.0
 MAJORITY_CLOCKS_MIN = 3
 
 
 def server_clocks(lan: GossipPool) -> list[float | None]:
-    """By how many seconds each other living server's clock is ahead; None for one that has not told yet."""
+    """Return how many seconds ahead each other live server's clock is, or None for one that has not reported yet."""
     if not lan.has_started:  # there may be other servers
         return [None]
     own, heard = lan.local_member().name, lan.reports.heard
@@ -32,7 +32,10 @@ def server_clocks(lan: GossipPool) -> list[float | None]:
 
 
 class AgreedTime:
-    """The wall clock, unless it has just jumped ahead or is ahead of most servers'. `others` as `server_clocks`."""
+    """The wall clock, corrected if it has just jumped ahead or is ahead of most servers' clocks.
+
+    `others` returns the offsets, as `server_clocks` does.
+    """
 
     def __init__(self, clock: Clock, others: Callable[[], Sequence[float | None]], log: Log) -> None:
         self._clock = clock
@@ -44,7 +47,7 @@ class AgreedTime:
         self._started_at = clock.monotonic()
 
     def now_ns(self) -> int:
-        """A time that has surely come; 0 while other servers could tell theirs, and none has."""
+        """Return a time that has certainly been reached, or 0 if there are other servers and none has reported yet."""
         others = self._others()
         told = sorted([0.0, *(ahead_s for ahead_s in others if ahead_s is not None)])
         if others and len(told) == 1:
@@ -56,7 +59,7 @@ class AgreedTime:
         return self._clock.wall_ns() - round(ahead_s * 1e9)
 
     def estimate_ns(self) -> int:
-        """Return the time with which to date something. It is `now_ns`, or this clock while that is unknown."""
+        """Return the time to use for timestamps: `now_ns`, or the local clock while that is unknown."""
         return self.now_ns() or self._clock.wall_ns() - round(self._jump_s() * 1e9)
 
     def estimate_s(self) -> int:
@@ -64,9 +67,9 @@ class AgreedTime:
         return self.estimate_ns() // 10**9
 
     def majority_s(self) -> int:
-        """Return this clock in seconds, or the median of three or more servers' clocks if it is far from that.
+        """Return the local time in seconds, or the median of three or more servers' clocks if it is far from that.
 
-        It corrects a slow clock too, and believes a jump of all clocks at once. That suits deadlines of access.
+        This also corrects a slow clock, and immediately trusts a jump of all clocks, which suits access deadlines.
         """
         told = sorted([0.0, *(ahead_s for ahead_s in self._others() if ahead_s is not None)])
         median_s = told[(len(told) - 1) // 2] if len(told) >= MAJORITY_CLOCKS_MIN else 0.0
@@ -93,7 +96,7 @@ class AgreedTime:
         return self._clock.wall_ns() / 1e9 - self._clock.monotonic()
 
     def _jump_s(self) -> float:
-        """By how much the clock has jumped ahead and is not believed yet."""
+        """Return the size, in seconds, of a forward clock jump that is not trusted yet."""
         epoch_s, now = self._epoch_s(), self._clock.monotonic()
         if self._jumped_at is None:
             self._jumped_at = now

@@ -1,4 +1,4 @@
-"""The RPC service for agents without a certificate (first byte 7): they may ask for one, and nothing else."""
+"""The RPC service for agents without a certificate (first byte 7), which only lets them request one."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ CONFIGURE = "AutoConfig.InitialConfiguration"
 
 
 class AgentCertificates:
-    """`auto_encrypt.allow_tls`. Any server answers, by two calls that a leader of either make offers."""
+    """Issues agent certificates for `auto_encrypt.allow_tls`.
+
+    Any server can do so, because it uses two RPCs that both Consul and pyconsul leaders offer.
+    """
 
     def __init__(self, remote: Remote, tls: AgentTLS, datacenter: str) -> None:
         self._remote = remote
@@ -26,7 +29,7 @@ class AgentCertificates:
         self._datacenter = datacenter
 
     async def sign(self, request: CASignRequest) -> SignedResponse:
-        """The certificate of an agent, and whom it is to trust. Raises RPCError."""
+        """Return a signed agent certificate and the CA roots that the agent should trust. Raises RPCError."""
         if request.datacenter not in ("", self._datacenter):
             raise RPCError(f"mismatched datacenter: the agent is in {request.datacenter}, we are {self._datacenter}")
         leaf = await self._remote(CONNECT_CA_SIGN, request)
@@ -42,14 +45,14 @@ class AgentCertificates:
 
 
 class AnonymousService:
-    """Without `certificates` it refuses, and says what would have to be configured."""
+    """Serves certificate requests. Without `certificates`, it rejects them and names the setting to enable."""
 
     def __init__(self, *, connect_enabled: bool, certificates: AgentCertificates | None = None) -> None:
         self._connect_enabled = connect_enabled
         self._certificates = certificates
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
-        """Answer a call. Raises RPCError."""
+        """Serve a call, and return the encoded reply. Raises RPCError."""
         if method_name == CONFIGURE:
             raise RPCError("Auto Config is disabled")
         if method_name != SIGN:

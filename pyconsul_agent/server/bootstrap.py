@@ -1,6 +1,6 @@
-"""Bootstraps the first raft configuration once enough servers are there (`-bootstrap-expect`).
+"""Bootstraps the first raft configuration once enough servers have joined (`-bootstrap-expect`).
 
-Runs at each join or update of a server in the LAN pool until it has succeeded or found that there is nothing to do.
+Runs whenever a server joins or is updated in the LAN pool, until it succeeds or finds that there is nothing to do.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ ATTEMPTS_MAX = 6
 
 
 class Raft(Protocol):
-    """What bootstrapping needs of raft."""
+    """The part of the raft node that bootstrapping uses."""
 
     @property
     def last_index(self) -> int: ...
@@ -35,7 +35,7 @@ class Raft(Protocol):
     def term(self) -> int: ...
 
     async def bootstrap(self, configuration: Configuration) -> None:
-        """Raises ValueError when there is any state."""
+        """Write the initial configuration. Raises ValueError if any raft state exists."""
 
 
 class Bootstrapper:
@@ -62,7 +62,7 @@ class Bootstrapper:
         self._lock = asyncio.Lock()
 
     async def consider(self) -> None:
-        """Bootstrap if the time has come."""
+        """Bootstrap the cluster if the expected number of servers is present and none is in a cluster yet."""
         async with self._lock:
             if self.expect:
                 await self._consider()
@@ -80,7 +80,7 @@ class Bootstrapper:
                 self._log.info("Existing Raft peers reported by server, disabling bootstrap mode", server=info.name)
                 self.expect = 0
                 return
-        if self._raft.term:  # a vote request or a leader's entries came while we asked
+        if self._raft.term:  # a vote request or a leader's entries arrived while the peers were being queried
             self._log.info("Another server has bootstrapped the cluster, disabling bootstrap mode")
             self.expect = 0
             return
@@ -96,7 +96,7 @@ class Bootstrapper:
         self.expect = 0
 
     def _electors(self) -> list[ServerInfo] | None:
-        """The servers that would be voters, or None when a member speaks against bootstrapping now."""
+        """Return the servers that would become voters, or None if a member's settings prevent bootstrapping."""
         found = []
         for member, info in servers_of(self._members(), self._datacenter):
             if info.expect and info.expect != self.expect:
@@ -112,7 +112,7 @@ class Bootstrapper:
         return found
 
     async def _has_peers(self, info: ServerInfo) -> bool:
-        """Whether a server is in a cluster already; one that cannot be asked is taken to be in none."""
+        """Return whether a server is already in a cluster. An unreachable server is assumed not to be."""
         server = ServerAddress(info.name, info.address, info.port, info.datacenter)
         asked = DCSpecificRequest(datacenter=self._datacenter)
         for attempt in range(ATTEMPTS_MAX):
@@ -126,7 +126,7 @@ class Bootstrapper:
 
 
 async def bootstrap_alone(raft: RaftNode, config: ServerConfig) -> bool:
-    """Found a cluster at the first start with `-bootstrap` or `-bootstrap-expect=1`. Return whether that happened."""
+    """Create a cluster on the first start with `-bootstrap` or `-bootstrap-expect=1`. Return whether it was created."""
     if not (config.bootstrap or config.expect == 1) or raft.last_index or raft.term:
         return False
     await raft.bootstrap(Configuration(servers=(config.raft_server,)))

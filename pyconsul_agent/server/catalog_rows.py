@@ -1,7 +1,7 @@
-"""Serves DNS's fast path (`agent.read_shortcuts`) straight from the catalog's rows: a node, a service's instances.
+"""Serves the DNS fast path (`agent.read_shortcuts`) directly from catalog rows: a node, or a service's instances.
 
-Implements `interfaces.dns.direct.Rows`. Rights and metrics are those of `Catalog.NodeServices` and
-`Health.ServiceNodes`; every refusal is left to these endpoints.
+Implements `interfaces.dns.direct.Rows`. Permissions and metrics match those of `Catalog.NodeServices` and
+`Health.ServiceNodes`. Rejecting a request is always left to those endpoints.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from pyconsul_agent.wire.read_shortcuts import NOT_BLOCKING, Answered, is_plain
 
 
 class CatalogRows:
-    """`reads` serves the calls that this does not."""
+    """Serves node and service lookups from catalog rows, and delegates all other calls to `reads`."""
 
     def __init__(
         self, core: Core, dispatcher: Dispatcher, limiter: RequestLimiter, tokens: TokenResolver, reads: ServerReads
@@ -50,10 +50,10 @@ class CatalogRows:
         self._reads = reads
         self._requests = BoundedCache[Options, NodeSpecificRequest](CALLS_MAX)
         self._served = BoundedCache[bytes, None](CALLS_MAX)
-        """Names of nodes that were asked for lately. Further calls go to `reads`, which keeps the encoded reply."""
+        """The names of recently requested nodes. Repeated calls go to `reads`, which caches the encoded reply."""
 
     def _rights(self, secret: str, stale: bool) -> Authorizer | None:
-        """Those of a caller who may be answered here and now."""
+        """Return the caller's permissions, or None if this server cannot serve the caller immediately."""
         return self._rights_of(secret) if self._dispatcher.answers_reads(stale) else None
 
     def _rights_of(self, secret: str) -> Authorizer | None:
@@ -95,12 +95,12 @@ class CatalogRows:
     # --- for other agents -----------------------------------------------------------------------------------------
 
     def serve(self, name: str, body: bytes, answered: Answered) -> None:
-        """As `ServerReads.serve`."""
+        """See `ServerReads.serve`."""
         reply = None
         if name == CATALOG_NODE_SERVICES.name:
             try:
                 reply = self._node_reply(body)
-            except Exception as error:  # the endpoint answers instead; the session must go on
+            except Exception as error:  # fall back to the endpoint; the session must continue
                 self._log.error("RPC handler failed", method=name, error=f"{type(error).__name__}: {error}")
         if reply is None:
             self._reads.serve(name, body, answered)
@@ -109,7 +109,7 @@ class CatalogRows:
             answered(reply)
 
     def _node_reply(self, body: bytes) -> bytes | None:
-        """The reply to the first call for a node, if its caller may see all of it."""
+        """Return the reply to the first call for a node, or None if the call needs another path or rows are hidden."""
         parts = split_node_call(body) if len(body) <= CALL_BYTES_MAX else None
         if parts is None:
             return None
@@ -130,7 +130,7 @@ class CatalogRows:
         return encode_node_reply(index or 1, node, services, self._reads.last_contact())
 
     def _request(self, options: Options, body: bytes) -> NodeSpecificRequest | None:
-        """The request, if it asks for nothing but a node; it is kept for further calls with these options."""
+        """Decode a plain node request, and cache it for later calls with these options. Return None for any other."""
         if NOT_BLOCKING not in body:
             return None
         try:
@@ -139,7 +139,7 @@ class CatalogRows:
         except (DecodeError, RPCError):
             return None
         if nameless.node or not request.node:
-            return None  # what was split off is not the name
+            return None  # the part that was split off is not the node name
         if request.filter or not is_plain(CATALOG_NODE_SERVICES, request, self._reads.datacenter):
             return None
         self._requests.put(options, request)

@@ -1,4 +1,4 @@
-"""The settings of a server node. Durations in seconds."""
+"""The settings of a server node. Durations are in seconds."""
 
 from __future__ import annotations
 
@@ -19,24 +19,27 @@ from pyconsul_agent.version import REFERENCE, Presented
 
 
 class HistoryConfig(Record, kw_only=True):
-    """The limits of the journal of changes, and under which prefixes it keeps the values of keys."""
+    """The limits of the change journal, and the KV prefixes for which it keeps values."""
 
     max_age_s: float
     max_bytes: int
     kv_prefixes: tuple[bytes, ...] = ()
     sets_kv_prefixes: bool = False
-    """Whether the configuration has that key, even as an empty list."""
+    """Whether the configuration sets the KV prefixes explicitly, even to an empty list."""
     max_value_bytes: int = 0
-    """0: as many as `max_bytes`."""
+    """The size limit for stored values. 0 means the same as `max_bytes`."""
 
     @property
     def value_bytes_max(self) -> int:
-        """The budget of values."""
+        """The effective size limit for stored values, in bytes."""
         return self.max_value_bytes or self.max_bytes
 
 
 class ServerConfig(MemberConfig, kw_only=True):
-    """One server. Addresses are IPs; `wan_port` 0 is no WAN pool; `expect` 1 is the same as `bootstrap`."""
+    """The settings of one server.
+
+    Addresses are IPs. `wan_port` 0 disables the WAN pool. `expect` 1 is equivalent to `bootstrap`.
+    """
 
     presented: Presented = REFERENCE
 
@@ -47,11 +50,11 @@ class ServerConfig(MemberConfig, kw_only=True):
     wan_port: int = 8302
     grpc_port: int = 0
     grpc_tls_port: int = 0
-    """Both are only announced by gossip; 0 is none."""
+    """The two gRPC ports are only advertised through gossip. 0 means that the port is disabled."""
     peering_enabled: bool = True
     peering_port: int = DEFAULT_PORT
     peering_host: str = ""
-    """Where peers are accepted. Empty if the agent's own gRPC port listens there, and passes their connections on."""
+    """The host on which to accept peers. Empty if the agent's own gRPC port listens there and passes connections on."""
 
     bootstrap: bool = False
     expect: int = 0
@@ -70,33 +73,38 @@ class ServerConfig(MemberConfig, kw_only=True):
     rpc_connections_per_client: int = 100
     request_rates: RequestRates = field(default_factory=RequestRates)
     enable_streaming: bool = True
-    """Whether byte 8 of the server port is served."""
+    """Whether the server port accepts streaming connections (first byte 8)."""
     has_ca: bool = False
-    """Whether this server can speak TLS to others, which it tells by gossip."""
+    """Whether this server can use TLS with other agents, which it advertises through gossip."""
     session_ttl_min_s: float = 10.0
     external_checks: bool = False
-    """Whether this agent is to run some, though it may lack the right to say so in the state."""
+    """Whether this agent is configured to run external checks, even if it lacks permission to record
+    that in the state.
+    """
     primary_datacenter: str = ""
-    """Where config entries are written; empty: here."""
+    """The datacenter in which config entries are written. Empty means this one."""
     connect_enabled: bool = False
     connect_follows_state: bool = False
-    """Neither `connect.enabled` nor `present_version` is set: Connect is on if the state has a CA."""
+    """Whether Connect is enabled by a CA in the state.
+
+    True if neither `connect.enabled` nor `present_version` is set.
+    """
     auto_encrypt: bool = False
-    """Whether client agents get certificates of Connect's CA, and are admitted with them."""
+    """Whether client agents receive certificates from the Connect CA and can authenticate with them."""
     ca_provider: str = "consul"
     ca_config: Mapping[str, Any] = field(default_factory=dict)
-    """Both count only when the CA is created."""
+    """The CA provider and its configuration take effect only when the CA is created."""
     ca_on_demand: bool = False
     """Whether the CA is created by the first request that needs it, so that a short-lived server starts quickly."""
     intention_policy: str = ""
-    """Between services that no intention names: allow or deny; empty: the default policy of ACLs."""
+    """The policy (allow or deny) for services that no intention matches. Empty means the default ACL policy."""
     bootstrap_entries: tuple[ConfigEntry, ...] = ()
-    """What a new leader of the primary datacenter writes when it is not there."""
+    """The config entries that a new leader of the primary datacenter writes if they do not exist."""
     history: HistoryConfig | None = None
-    """None: no journal of changes is kept."""
+    """The settings of the change journal, or None if no journal is kept."""
     query_default_s: float = 300.0
     query_max_s: float = 600.0
-    """How long blocking queries wait that do not say, and at most."""
+    """The default and maximum wait times of blocking queries."""
 
     @property
     def is_primary(self) -> bool:
@@ -105,7 +113,7 @@ class ServerConfig(MemberConfig, kw_only=True):
 
     @property
     def source_host(self) -> str | None:
-        """The source address of dials: the bound one, unless that is "any"."""
+        """The source address for outgoing connections: the bind address, or None if that is a wildcard."""
         return None if self.bind in ("0.0.0.0", "::") else self.bind  # noqa: S104
 
     @property

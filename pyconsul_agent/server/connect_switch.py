@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 class ConnectSwitch:
-    """`connect.enabled` decides. Where it is unset, a CA in the state does, so that a moved mesh keeps working."""
+    """Follows `connect.enabled`.
+
+    If that is unset, a CA in the state enables Connect, so a migrated mesh keeps working.
+    """
 
     def __init__(self, config: ServerConfig, store: Store, make_ca: Callable[[], CADuty]) -> None:
         self._config = config
@@ -22,12 +25,12 @@ class ConnectSwitch:
         self._make_ca = make_ca
 
     def is_on(self) -> bool:
-        """Whether it is on now."""
+        """Return whether Connect is currently enabled."""
         config = self._config
         return config.connect_enabled or (config.connect_follows_state and len(self._store.tables.ca_roots) > 0)
 
     def ca(self) -> CADuty | None:
-        """The duty that tends the CA; None while Connect is off."""
+        """Return the leader duty that maintains the CA, or None while Connect is disabled."""
         return self._duty if self.is_on() else None
 
     @cached_property
@@ -35,15 +38,15 @@ class ConnectSwitch:
         return self._make_ca()
 
     async def create_ca(self) -> None:
-        """As the leader, turn Connect on where it follows the state. Raises RPCError."""
+        """Create the CA on the leader, which enables Connect on servers that follow the state. Raises RPCError."""
         await self._duty.authority.initialize()
 
     async def establish(self) -> None:
-        """`CADuty.establish`, if Connect is on."""
+        """Call `CADuty.establish` if Connect is enabled."""
         if ca := self.ca():
             await ca.establish()
 
     async def run(self) -> None:
-        """`CADuty.run`, if Connect is on. A leader begins its duties anew when its state has been replaced."""
+        """Call `CADuty.run` if Connect is enabled. A leader restarts its duties when its state is replaced."""
         if ca := self.ca():
             await ca.run()

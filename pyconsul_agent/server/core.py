@@ -35,7 +35,10 @@ from pyconsul_agent.version import VERSION
 
 
 class Core(Record):
-    """For those who build the parts of a server; a part itself is given the few things of it that it needs."""
+    """The shared foundation from which a server's parts are built.
+
+    Each part receives only the members that it needs.
+    """
 
     config: ServerConfig
     tokens: OwnTokens
@@ -54,7 +57,7 @@ class Core(Record):
     pool: RPCPool
     lan: GossipPool
     wan: GossipPool | None
-    """None: this server is in no federation."""
+    """The WAN gossip pool, or None if this server is not part of a federation."""
     directory: ServerDirectory
     datacenters: Datacenters
 
@@ -69,7 +72,7 @@ def make_core(
     fatal: Callable[[BaseException], None],
     tokens: OwnTokens,
 ) -> Core:
-    """Nothing runs yet. `fatal` is told why the server cannot go on."""
+    """Build the core without starting anything. `fatal` is called with the error if the server cannot continue."""
     store = Store()
     machine = StateMachine(store, env.clock.monotonic, warn=lambda text: log.warn(text), measure=meters.fsm)
     directory = ServerDirectory(config.datacenter, config.node_name)
@@ -127,7 +130,7 @@ def make_core(
 
 
 def make_pools(config: ServerConfig, env: Env, log: Log, meter: GossipMeter) -> tuple[GossipPool, GossipPool | None]:
-    """Create the LAN and the WAN gossip pool; no WAN where its port is off."""
+    """Create the LAN and WAN gossip pools. The WAN pool is None if its port is disabled."""
     tags = ServerTags(
         datacenter=config.datacenter,
         node_id=config.node_id,

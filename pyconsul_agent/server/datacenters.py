@@ -11,7 +11,7 @@ from pyconsul_agent.structs.member import MemberStatus
 
 
 class Datacenters:
-    """Every datacenter, seen from this one. `primary` may be empty: then it is this one."""
+    """All datacenters, as seen from this one. An empty `primary` means that this datacenter is the primary."""
 
     def __init__(
         self, own: str, primary: str, directory: ServerDirectory, lan: GossipPool, wan: GossipPool | None
@@ -23,29 +23,29 @@ class Datacenters:
         self._wan = wan
 
     def names(self) -> list[str]:
-        """Every known one, this one first."""
+        """Return the names of all known datacenters, this one first."""
         return self._directory.datacenters()
 
     def others(self) -> list[str]:
-        """The nearest first."""
+        """Return the names of the other datacenters, nearest first."""
         others = self.names()[1:]
         if self._wan is None or not others:
             return others
         return nearest_datacenters(others, self._wan.coordinate(), self.coordinates())
 
     def is_known(self, datacenter: str) -> bool:
-        """Whether any server of another one is known."""
+        """Return whether any server is known in the given remote datacenter."""
         return self._directory.has_datacenter(datacenter)
 
     def servers_in(self, datacenter: str) -> list[ServerInfo]:
-        """The servers of a datacenter that have not left; failed ones will come back."""
+        """Return a datacenter's servers that have not left. Failed servers are included, because they may recover."""
         if datacenter != self.own:
             return self._directory.servers_in(datacenter)
         known = servers_by_id(self._lan.members(), datacenter).values()
         return [info for info in known if info.status is not MemberStatus.LEFT]
 
     def coordinates(self) -> list[DatacenterMap]:
-        """Where the servers of each datacenter are in the WAN pool, as far as they have told."""
+        """Return the WAN coordinates of each datacenter's live servers, for those that have reported one."""
         if self._wan is None:
             return []
         found: dict[str, list[Coordinate]] = {}

@@ -36,21 +36,21 @@ ReplyT = TypeVar("ReplyT")
 
 
 class FailFastCalls:
-    """Reads that do not wait for a leader; those of DNS, whose clients give up within seconds."""
+    """Makes reads that fail instead of waiting for a leader. DNS uses this, because its clients time out quickly."""
 
     def __init__(self, dispatcher: Dispatcher, service: MeteredDispatch) -> None:
         self._dispatcher = dispatcher
         self._service = service
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """As `agent.delegate.Caller.call`."""
+        """See `agent.delegate.Caller.call`."""
         if method.where is not Where.LOCAL and self._dispatcher.would_hold(request):
             raise NoLeader
         return await self._service.call(method, request)
 
 
 class ServerDelegate(LanMember):
-    """Implements `agent.delegate.Delegate` for server mode, but for its end, which `ServerNode` adds."""
+    """Implements `agent.delegate.Delegate` for server mode, except for shutdown, which `ServerNode` adds."""
 
     is_server = True
 
@@ -84,9 +84,9 @@ class ServerDelegate(LanMember):
         self._leader_watch = leader_watch
 
     def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> Coroutine[Any, Any, ReplyT]:
-        """Answer or forward a call of this agent."""
+        """Serve or forward a call from this server's own agent."""
         is_own = self._raft.is_leader or not method.is_read or getattr(request, "allow_stale", False)
-        if is_own and method.name != HISTORY_CHANGES.name:  # followers of the journal come by the thousand
+        if is_own and method.name != HISTORY_CHANGES.name:  # thousands of clients may follow the journal
             return self._service.call(method, request)
         return self._waits.call(method, request)
 
@@ -95,7 +95,9 @@ class ServerDelegate(LanMember):
         return await self._snapshots.answer(request, archive)
 
     def stamp(self, part: str) -> Hashable | None:
-        """While reads are limited no answer is reused, so that each is counted."""
+        """Return the dispatcher's stamp, or None while reads are rate-limited, so that no cached reply
+        goes uncounted.
+        """
         return None if self._service.limiter.limits_reads else self._dispatcher.stamp(part)
 
     # --- the pools --------------------------------------------------------------------------------------------
@@ -109,7 +111,10 @@ class ServerDelegate(LanMember):
         return await self._wan.join(addresses)
 
     async def force_leave(self, node: str, *, prune: bool = False, wan: bool = False) -> None:
-        """On the LAN, and on the WAN under its name there. With `wan` only there, where `node` is that name."""
+        """Force a node out of the LAN pool, and out of the WAN pool under its WAN name.
+
+        With `wan`, only the WAN pool is affected, and `node` must be the WAN name.
+        """
         there = node if wan else wan_name(node, self._config.datacenter)
         places = [(self._wan, there)] if wan else [(self._lan, node), (self._wan, there)]
         found = [(pool, name) for pool, name in places if pool is not None and pool.member(name) is not None]
@@ -148,7 +153,7 @@ class ServerDelegate(LanMember):
         return self._leader_watch.diagnosis(brief=brief)
 
     def servers_to_call(self) -> Sequence[ServerAddress]:
-        """Whom this server depends on: its leader, or without one the other living servers."""
+        """Return the servers that this one depends on: the leader, or all other live servers if there is no leader."""
         leader, config = self._raft.leader_address, self._config
         others = [
             info
@@ -162,7 +167,7 @@ class ServerDelegate(LanMember):
         return await self._pool.probe(server, method, request)
 
     async def look_up_token(self, secret: str) -> object | None:
-        """The token of a secret, None if there is none. Raises ConsulError."""
+        """Resolve a secret to its token, or None if there is none. Raises ConsulError."""
         found = await self.tokens.resolve(secret)
         if found.down_policy:
             raise NoPathToDatacenter
@@ -171,17 +176,19 @@ class ServerDelegate(LanMember):
     # --- the catalog, for DNS ---------------------------------------------------------------------------------
 
     def catalog_age_s(self) -> float | None:
-        """How long ago this server's state was surely current; None when it cannot answer even stale reads."""
+        """Return the seconds since this server's state was known to be current, or None if it cannot
+        serve stale reads.
+        """
         if not (self._raft.settled and self._raft.has_caught_up):
             return None
         return 0.0 if self._raft.is_leader else self._raft.last_contact_s
 
     def is_told_of(self, secret: str) -> bool:
-        """Whether `watch_catalog` tells of every change of what the owner of a secret may see."""
+        """Return whether `watch_catalog` reports every change to what the secret's owner may see."""
         return self.tokens.is_lasting(secret)
 
     def watch_catalog(self, changed: Callable[[], None]) -> None:
-        """Call `changed` whenever nodes, services or checks have changed, what tokens allow, or the whole state."""
+        """Call `changed` whenever nodes, services, checks or token permissions change, or the state is replaced."""
         watch = WatchSet()
         for table in (NODES, SERVICES, CHECKS, *acl.DECIDING):
             watch.table(table)

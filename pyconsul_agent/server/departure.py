@@ -1,6 +1,6 @@
-"""A server's graceful leave of its cluster, in Consul's order.
+"""Removes a server gracefully from its cluster, in the same order of steps as Consul.
 
-Nothing here fails: what cannot be done in order is logged.
+Nothing here raises: a step that cannot be completed is logged.
 """
 
 from __future__ import annotations
@@ -18,36 +18,36 @@ from pyconsul_agent.server.protocols import Membership
 from pyconsul_agent.structs.raft import Suffrage
 
 REMOVAL_GRACE_S = 5.0
-"""How long those who stay may take to remove us from the raft configuration, once we have left the pools."""
+"""How long the remaining servers may take to remove this one from the raft configuration after it leaves the pools."""
 PATIENCE_S = 8.0
-"""We wait for that no longer than so long after the leave began."""
+"""The upper limit on the wait for that removal, measured from the start of the leave."""
 REMOVAL_POLL_S = 0.05
 HEAD_START_S = 1.0
-"""How long the next pool waits for the word in the one before."""
+"""How long to wait for the leave announcement in one pool before starting it in the next."""
 
 
 class Pool(Protocol):
-    """A gossip pool, for one who leaves it."""
+    """The part of a gossip pool that a leaving server uses."""
 
     async def begin_leave(self) -> bool:
-        """Say that we leave. False if there was nothing to leave."""
+        """Announce that this server is leaving. Return False if there was nothing to leave."""
 
     async def finish_leave(self) -> None:
-        """Wait until the word has had its time to spread."""
+        """Wait until the announcement has had time to propagate."""
 
 
 class Consensus(Membership, Protocol):
-    """This server's place in raft."""
+    """The part of the raft node that a leaving server uses."""
 
     @property
     def is_leader(self) -> bool: ...
 
     def leave(self) -> None:
-        """Let others lead from now on, if any can."""
+        """Leave leadership to the other servers from now on, if any of them can lead."""
 
 
 class Departure:
-    """The leave of one server. `node_id` and `address` (`ip:port`) are its own."""
+    """Carries out one server's graceful leave. `node_id` and `address` (`ip:port`) identify that server."""
 
     def __init__(
         self, consensus: Consensus, clock: Clock, log: Log, *, node_id: str, address: str, drain_s: float
@@ -60,10 +60,11 @@ class Departure:
         self._drain_s = drain_s
 
     async def run(self, pools: Sequence[Pool], on_left: Callable[[], None]) -> None:
-        """Hand leadership over, leave `pools`, drain, and wait to be removed. `on_left` comes once all know.
+        """Transfer leadership, leave `pools`, drain, and wait to be removed from raft.
 
-        The word in all pools spreads while we drain, which halves the time that the original takes; so does the wait
-        for the removal, which can be in vain when those who stay have no quorum: `docker stop` gives 10 s in all.
+        `on_left` is called once the leave has been announced in all pools. The announcements propagate during the
+        drain, which halves the time that Consul takes. The wait for removal also overlaps the drain, because it can be
+        futile if the remaining servers have no quorum, and `docker stop` allows only 10 s in total.
         """
         patience_ends = self._clock.monotonic() + PATIENCE_S
         self._consensus.leave()
@@ -86,7 +87,10 @@ class Departure:
         await asyncio.gather(sleep(drained_at - self._clock.monotonic()), *waits)
 
     async def _begin(self, pools: Sequence[Pool]) -> list[bool]:
-        """Say in each pool that we leave, in Consul's order; a slow one does not hold up the next. Who was a member."""
+        """Announce the leave in each pool, in Consul's order. A slow pool does not hold up the next.
+
+        Returns, for each pool, whether this server was a member.
+        """
         async with asyncio.TaskGroup() as group:
             begun: list[asyncio.Task[bool]] = []
             for pool in pools:
@@ -103,11 +107,11 @@ class Departure:
             self._log.error("failed to transfer leadership, removing the server", error=str(error))
             try:
                 await self._consensus.remove_server(self._node_id)
-            except (RaftError, RPCError) as failure:  # NotLeader when the reign ended meanwhile, among others
+            except (RaftError, RPCError) as failure:  # for example NotLeader, if leadership was lost
                 self._log.error("failed to remove ourself as raft peer", error=str(failure))
 
     async def _hand_on(self) -> None:
-        """Give away a leadership that is won meanwhile: no leader removes itself for having left. Until cancelled."""
+        """Transfer any leadership won while leaving, until cancelled. A leader that has left never removes itself."""
         while True:
             led = self._consensus.is_leader
             await sleep(REMOVAL_POLL_S)
@@ -118,10 +122,10 @@ class Departure:
                     self._log.warn("elected while leaving, and failed to transfer leadership", error=str(error))
 
     async def _removed(self, deadline: float) -> None:
-        """Wait until the configuration no longer holds us, or the time for it is over."""
+        """Wait until this server is no longer in the raft configuration, or until the deadline."""
         while self._clock.monotonic() < deadline:
             configuration, _ = self._consensus.configuration()
-            # Protocol 2 has no other IDs than addresses.
+            # Raft protocol 2 uses addresses as IDs.
             if all(server.id not in (self._node_id, self._address) for server in configuration.servers or ()):
                 return
             await sleep(REMOVAL_POLL_S)

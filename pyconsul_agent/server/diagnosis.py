@@ -22,7 +22,7 @@ REPORT_INTERVAL_S = 10.0
 
 
 class DiagnosisInputs(Record, kw_only=True):
-    """What a diagnosis is made of. `known`: every server of the datacenter that gossip knows, by raft ID."""
+    """The inputs to a diagnosis. `known` holds every server in the datacenter that gossip knows, by raft ID."""
 
     own_id: str
     leader: str
@@ -32,11 +32,11 @@ class DiagnosisInputs(Record, kw_only=True):
     configuration: Configuration
     known: Mapping[str, ServerInfo]
     expect: int = 0
-    """Servers that `-bootstrap-expect` still waits for; 0 when that is over, or was never asked for."""
+    """The server count that `-bootstrap-expect` is waiting for, or 0 if bootstrapping is over or was not requested."""
     refusals: Mapping[str, Refusal] = field(default_factory=dict)
     dial_errors: Mapping[str, str] = field(default_factory=dict)
     remembered: Mapping[str, str] = field(default_factory=dict)
-    """Names of servers met before, by raft ID: gossip may know nothing yet of those that are waited for."""
+    """The names of previously seen servers by raft ID, because gossip may not know the missing servers yet."""
     recovering: bool = False
     """Whether an election needs every server of the configuration, as after `peers.json`."""
     is_stray: bool = False
@@ -44,7 +44,7 @@ class DiagnosisInputs(Record, kw_only=True):
 
 
 def facts_of(core: Core, expect: int, remembered: Mapping[str, str]) -> DiagnosisInputs:
-    """What raft and gossip know at this moment; `expect` and `remembered` as in Facts."""
+    """Collect the current state of raft and gossip. See `DiagnosisInputs` for `expect` and `remembered`."""
     raft, config = core.raft, core.config
     return DiagnosisInputs(
         own_id=config.node_id,
@@ -65,7 +65,7 @@ def facts_of(core: Core, expect: int, remembered: Mapping[str, str]) -> Diagnosi
 
 
 def diagnose(facts: DiagnosisInputs, leaderless_s: float) -> Diagnosis:
-    """The report; `leaderless_s` is how long there has been no leader."""
+    """Build the diagnosis. `leaderless_s` is how long there has been no leader."""
     configured = facts.configuration.servers or ()
     voters = [server for server in configured if server.suffrage == Suffrage.VOTER]
     rows = _rows(facts, configured)
@@ -84,7 +84,7 @@ def diagnose(facts: DiagnosisInputs, leaderless_s: float) -> Diagnosis:
 
 
 def _rows(facts: DiagnosisInputs, configured: Sequence[Server]) -> list[DiagnosedServer]:
-    """Those of the raft configuration first, then others that only gossip knows."""
+    """Return a row for each server: first those in the raft configuration, then those that only gossip knows."""
     rows = [_row(facts, server.id, server.address, server.suffrage == Suffrage.VOTER) for server in configured]
     present = {server.id for server in configured}
     others = sorted(facts.known.items(), key=lambda item: item[1].name)
@@ -170,7 +170,10 @@ def _not_bootstrapped(facts: DiagnosisInputs) -> str:
 
 
 def _is_absent(row: DiagnosedServer) -> bool:
-    """A server that only gives its vote dials nobody: to it, one that gossip does not know is missing too."""
+    """Return whether a server is missing.
+
+    A server that only votes never dials, so it also counts those unknown to gossip.
+    """
     return bool(row.dial) or row.gossip in ("failed", "left") or (row.gossip == "unknown" and not row.vote)
 
 
@@ -183,7 +186,7 @@ def _list(names: Iterable[str]) -> str:
 
 
 class LeaderWatch:
-    """Says every 10 s without a leader why there is none; `diagnosis` tells the same at any time."""
+    """Logs every 10 s why there is no leader, while there is none. `diagnosis` returns the same on demand."""
 
     def __init__(
         self,
@@ -199,17 +202,17 @@ class LeaderWatch:
         self._since = clock.monotonic()
 
     def leader_changed(self, address: str) -> None:
-        """Another leader is known, or none (an empty address)."""
+        """Record a leader change. An empty address means that there is no leader."""
         if not address:
             self._since = self._clock.monotonic()
 
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:
-        """As of now. `brief` leaves out the divergence, whose cost grows with the state."""
+        """Return the current diagnosis. `brief` omits the divergence check, whose cost grows with the state."""
         found = diagnose(self._facts(), self._clock.monotonic() - self._since)
         return found if brief else replace(found, divergence=self._divergence())
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Log the reason for a missing leader periodically, until cancelled."""
         while True:
             await sleep(REPORT_INTERVAL_S)
             found = self.diagnosis(brief=True)

@@ -1,6 +1,6 @@
-"""The servers that gossip knows: of this datacenter by raft address and id, of others in the order to ask them.
+"""Tracks the servers that gossip knows: local ones by raft address and ID, remote ones in the order to try them.
 
-Pure bookkeeping, fed with member events; it implements `forward.ServerLookup`.
+This is pure bookkeeping, driven by member events. It implements `forward.ServerLookup`.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from pyconsul_agent.structs.member import Member, MemberEventKind, MemberStatus
 from pyconsul_agent.structs.raft import Server
 
 PRE_VOTE_BUILD = (1, 21, 0)
-"""The earliest Consul that is known to answer pre-votes."""
+"""The earliest Consul version that is known to respond to pre-votes."""
 ALIVE = (MemberStatus.ALIVE, MemberStatus.LEAVING)
 
 
 class ServerDirectory:
-    """Known servers. `own_name` is this server's node name: it is never offered for forwarding."""
+    """The known servers. `own_name` is this server's node name, which is never returned as a forwarding target."""
 
     def __init__(self, datacenter: str, own_name: str) -> None:
         self._datacenter = datacenter
@@ -28,13 +28,13 @@ class ServerDirectory:
         self._lan: dict[str, ServerInfo] = {}
         self._wan: dict[str, list[ServerInfo]] = {}
         self._seen_at: dict[str, tuple[str, int]] = {}
-        """Raft ID -> where that server of this datacenter was last seen alive."""
+        """The address and port at which each server in this datacenter was last seen alive, by raft ID."""
         self._pre_voters: set[str] = set()
 
     # --- feeding ----------------------------------------------------------------------------------------------
 
     def lan_event(self, kind: MemberEventKind, member: Member) -> ServerInfo | None:
-        """Take a LAN event; the server that it is about, if it is one of this datacenter."""
+        """Apply a LAN event. Return the affected server, or None if the member is not a server in this datacenter."""
         info = parse_server(member)
         if info is None or info.datacenter != self._datacenter:
             return None
@@ -51,7 +51,7 @@ class ServerDirectory:
         return info
 
     def wan_event(self, kind: MemberEventKind, member: Member) -> ServerInfo | None:
-        """Take a WAN event; the server that it is about."""
+        """Apply a WAN event. Return the affected server, or None if the member is not a server."""
         info = parse_server(member)
         if info is None:
             return None
@@ -60,7 +60,7 @@ class ServerDirectory:
         if kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
             kept.append(info)
         elif kind is MemberEventKind.FAILED:
-            # A failed server keeps its datacenter known, though nobody is there to ask.
+            # A failed server keeps its datacenter known, even if no server there can be called.
             kept.append(info)
         self._wan[info.datacenter] = kept
         if not kept:
@@ -70,28 +70,28 @@ class ServerDirectory:
     # --- looking up -------------------------------------------------------------------------------------------
 
     def server_at(self, raft_address: str) -> ServerAddress | None:
-        """The other server of this datacenter with that raft address."""
+        """Return the server in this datacenter with that raft address, or None if it is unknown or is this server."""
         for info in self._lan.values():
             if info.name != self._own_name and address_of(info) == raft_address:
                 return _address(info)
         return None
 
     def by_id(self, server_id: str) -> ServerInfo | None:
-        """The live server of this datacenter with that id."""
+        """Return the live server in this datacenter with that ID, or None."""
         for info in self._lan.values():
             if info.id == server_id:
                 return info
         return None
 
     def dial_address(self, server: Server) -> tuple[str, int]:
-        """Where raft should dial a peer: the address that gossip knows for its id, else the configuration's.
+        """Return the address at which raft should dial a peer: the one from gossip, or else the configured one.
 
-        Raises DialError when that is no `ip:port` (peers.json is written by hand).
+        Raises DialError if the configured address is not `ip:port` (peers.json is written by hand).
         """
         found = [info for info in self._lan.values() if info.id == server.id]
         if found:
-            # Of two with one ID (a copied data directory) the one that raft knows: what the other has stored is not
-            # what this peer promised.
+            # If two servers share an ID (a copied data directory), prefer the address that raft knows. The other server
+            # has not stored what this peer acknowledged.
             info = next((info for info in found if address_of(info) == server.address), found[0])
             return info.address, info.port
         host, _, port = server.address.rpartition(":")
@@ -100,40 +100,40 @@ class ServerDirectory:
         return host.strip("[]"), int(port)
 
     def lives_at(self, server_id: str, host: str, port: int) -> bool:
-        """Whether the server with that raft ID was last seen there, alive."""
+        """Return whether the server with that raft ID was last seen alive at this address."""
         return self._seen_at.get(server_id) == (host, port)
 
     def knows_pre_vote(self, server_id: str) -> bool:
-        """Whether the server with that raft ID answers pre-votes, by its build when it was last seen."""
+        """Return whether the server with that raft ID supports pre-votes, based on its last known build."""
         return server_id in self._pre_voters
 
     @property
     def lan_servers(self) -> list[ServerInfo]:
-        """The live servers of this datacenter, self included."""
+        """The live servers in this datacenter, including this one."""
         return list(self._lan.values())
 
     def servers_in(self, datacenter: str) -> list[ServerInfo]:
-        """The servers of another datacenter that have not left."""
+        """Return the servers in another datacenter that have not left."""
         return list(self._wan.get(datacenter, ()))
 
     def has_datacenter(self, datacenter: str) -> bool:
-        """Whether any server of it is known."""
+        """Return whether any server in the datacenter is known."""
         return datacenter in self._wan
 
     def datacenters(self) -> list[str]:
-        """Every known datacenter, this one first."""
+        """Return the names of all known datacenters, this one first."""
         others = sorted(name for name in self._wan if name != self._datacenter)
         return [self._datacenter, *others]
 
     def route(self, datacenter: str) -> ServerAddress | None:
-        """The server of a datacenter to ask now."""
+        """Return the server to call next in the datacenter, or None if no other server is alive there."""
         for info in self._wan.get(datacenter, ()):
             if info.status in ALIVE and (info.short_name, datacenter) != (self._own_name, self._datacenter):
                 return _address(info)
         return None
 
     def failed(self, server: ServerAddress) -> None:
-        """A call to it failed: the next one goes to another."""
+        """Move a server to the end of its datacenter's list after a failed call, so that another is tried next."""
         servers = self._wan.get(server.datacenter, [])
         for position, info in enumerate(servers):
             if info.name == server.name:
@@ -142,7 +142,7 @@ class ServerDirectory:
 
 
 def address_of(info: ServerInfo) -> str:
-    """`ip:port` of a server's RPC port, as raft writes it."""
+    """Return a server's RPC address as `ip:port`, in the format that raft uses."""
     return endpoint(info.address, info.port)
 
 
@@ -151,13 +151,13 @@ def _address(info: ServerInfo) -> ServerAddress:
 
 
 def servers_of(members: Iterable[Member], datacenter: str) -> list[tuple[Member, ServerInfo]]:
-    """The servers of a datacenter among members of any status."""
+    """Return the members that are servers in the datacenter, regardless of their status."""
     found = ((member, parse_server(member)) for member in members)
     return [(member, info) for member, info in found if info is not None and info.datacenter == datacenter]
 
 
 def servers_by_id(members: Iterable[Member], datacenter: str) -> dict[str, ServerInfo]:
-    """The servers of a datacenter by raft ID; of two names with one ID (a renamed server) the live one counts."""
+    """Return a datacenter's servers by raft ID. If two names share an ID (a renamed server), the live one wins."""
     found: dict[str, ServerInfo] = {}
     for _, info in servers_of(members, datacenter):
         if info.id and (info.id not in found or info.status in ALIVE):

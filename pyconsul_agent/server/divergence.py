@@ -1,4 +1,4 @@
-"""Reports why servers of this datacenter may come to hold different states, or already do.
+"""Reports why the states of this datacenter's servers have diverged or may diverge.
 
 See docs/reference/differences.md#unknown-data.
 """
@@ -16,11 +16,17 @@ from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, later
 from pyconsul_agent.version import STORED, Presented, of_release
 
 REMEDY = "Save and restore a snapshot while a pyconsul server is the leader"
-"""A snapshot of Consul's keeps a node's two spellings, which the two kinds of server then load differently."""
+"""The fix for divergence.
+
+A Consul snapshot keeps both spellings of a node, which Consul and pyconsul load differently.
+"""
 
 
 def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> list[str]:
-    """What may happen beside this server. Our own apply every command alike, whatever they present."""
+    """Return the risks of running alongside this server.
+
+    There are none for a pyconsul server, which applies every command identically whatever version it presents.
+    """
     if server.is_ours:
         return []
     theirs = of_release(server.build)
@@ -55,16 +61,17 @@ def _with_later_headers(store: Store) -> str:
 
 
 def divergence(servers: Iterable[ServerInfo], store: Store, presented: Presented) -> tuple[str, ...]:
-    """What has happened, then what may."""
+    """Describe the divergence that has already occurred, followed by the risks of further divergence."""
     theirs = [each for each in servers if not each.is_ours]
     ahead = sorted(line for each in theirs for line in divergence_risks(each, store, presented))
     return (*dropped_data.findings(store), *(_splits(store) if theirs else ()), *ahead)
 
 
 class DivergenceWatch:
-    """A server's `divergence`, which goes on naming a split after the last server of Consul has left.
+    """Tracks a server's `divergence`, and keeps reporting a split after the last Consul server has left.
 
-    A server of ours that was filled from Consul's snapshot has Consul's side of the split, and cannot know it.
+    A pyconsul server that was initialized from a Consul snapshot holds Consul's side of the split, and cannot detect
+    it.
     """
 
     def __init__(
@@ -75,13 +82,13 @@ class DivergenceWatch:
         self._presented = presented
         self._was_mixed = False
         self._mixed_until = 0
-        """The index of the latest split that may have come about beside a server of Consul."""
+        """The index of the latest split that may have occurred while a Consul server was present."""
 
     def lines(self) -> tuple[str, ...]:
-        """As of now."""
+        """Return the current divergence report, one line per finding."""
         servers, store = list(self._servers()), self._store()
         is_mixed = not all(each.is_ours for each in servers)
-        if is_mixed or self._was_mixed:  # it may have left just after a split
+        if is_mixed or self._was_mixed:  # the Consul server may have left just after a split
             self._mixed_until = max(store.splits.values(), default=0)
         self._was_mixed = is_mixed
         inherited = [
@@ -93,7 +100,7 @@ class DivergenceWatch:
 
 
 def _splits(store: Store) -> Iterator[str]:
-    """Where a fault of Consul's servers has parted them from ours, or will."""
+    """Describe where Consul bugs have caused, or will cause, Consul servers to diverge from pyconsul servers."""
     for what, index in store.splits.items():
         yield f"the Consul servers have diverged since index {index}: {what}. {REMEDY}"
     for check in store.tables.checks.rows.values():

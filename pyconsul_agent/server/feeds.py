@@ -1,8 +1,8 @@
-"""The event feeds of streaming subscriptions: per topic and service, a view of the store and its recent events.
+"""The event feeds of streaming subscriptions: for each topic and service, a view of the store and its recent events.
 
-A feed updates its view when the store says that something it looked at has changed, and tells the differences as
-one event. What it has told lately is kept, for those who come back with an index and for slow readers; each reader
-has only a position in it, so that a reader who does not read costs nothing but its turn to begin again.
+A feed updates its view when the store reports a change to something that it read, and publishes the differences as one
+event. Recent events are retained for slow readers and for readers that resume from an index. Each reader holds only a
+position in that buffer, so a stalled reader costs nothing and simply has to start over.
 """
 
 from __future__ import annotations
@@ -33,28 +33,28 @@ from pyconsul_agent.wire.subscribe import encode_deregistered, encode_event, enc
 
 FEEDS_MAX = 16_384
 EVENTS_MAX = 256
-"""Kept per feed, at most."""
+"""The maximum number of events retained per feed."""
 FEED_BYTES_MAX = 1024 * 1024
 ALL_BYTES_MAX = 64 * 1024 * 1024
-"""Kept of all feeds together; each has its share. The last event of a feed is kept whatever its size."""
+"""The size limit for retained events, shared equally by all feeds. A feed's last event is kept whatever its size."""
 IDLE_S = 60.0
-"""How long a feed goes on that nobody reads, for readers who come back."""
+"""How long a feed without readers stays open, so that readers can resume."""
 
 
 Key = tuple[Topic, str, Authorizer, str]
-"""Topic, service, rights, cluster peer."""
+"""The identity of a feed: topic, service, permissions and cluster peer."""
 
 
 class Interrupted(RPCError):
-    """The reader must begin again: the state was replaced, or it has fallen too far behind."""
+    """The reader must start over, because the state was replaced or the reader has fallen too far behind."""
 
 
 class TooManyFeeds(RPCError):
-    """No more services can be followed."""
+    """No more feeds can be opened, because the limit on feeds or watchers has been reached."""
 
 
 class PublishedEvent(Record):
-    """One event that was told. `data` is encoded."""
+    """An event that a feed has published. `data` is already encoded."""
 
     index: int
     data: bytes
@@ -73,7 +73,7 @@ class _Row(MutableRecord):
 
 
 class Reader:
-    """A position in a feed. `changed` is set when there is something to take."""
+    """A position in a feed. `changed` is set when new events are available."""
 
     def __init__(self, feed: Feed) -> None:
         self._feed = feed
@@ -81,7 +81,7 @@ class Reader:
         self.changed = asyncio.Event()
 
     def resume(self, index: int) -> bool:
-        """Go to where `index` was the newest; False when that is not known any more."""
+        """Move to just after the event with `index`. Return False if that position is no longer retained."""
         position = self._feed.position_of(index)
         if position is None:
             return False
@@ -89,7 +89,7 @@ class Reader:
         return True
 
     def take(self) -> list[bytes]:
-        """The events since the last time. Raises Interrupted."""
+        """Return the events published since the last call. Raises Interrupted."""
         self.changed.clear()
         told = self._feed.since(self._position)
         self._position = self._feed.end
@@ -97,7 +97,7 @@ class Reader:
 
 
 class Feed:
-    """The instances of one service as one topic has them, for those who have the same `rights`."""
+    """The instances of one service under one topic, shared by all readers that have the same `rights`."""
 
     def __init__(
         self, store: Store, topic: Topic, name: str, rights: Authorizer, share: Callable[[], int], peer: str = ""
@@ -109,17 +109,20 @@ class Feed:
         self._connect = topic is Topic.SERVICE_HEALTH_CONNECT
         self._share = share
         self._rows: dict[bytes, dict[bytes, _Row]] = {}
-        """By node, then by key in the services table."""
+        """The current view, keyed by node and then by the key in the services table."""
         self._sole_name: str | None = None
-        """The name of all instances, as they spell it; None when there are several or none, or gateways."""
+        """The exact service name that all instances share.
+
+        None if there are several names, no instances, or gateways.
+        """
         self._looked_at = 0
         """The position in the store's changed nodes that the view has reached."""
         self._told: deque[PublishedEvent] = deque()
         self._bytes = 0
         self._base = 0
-        """The index of the view before the first of `_told`."""
+        """The view's index before the first retained event in `_told`."""
         self.end = 0
-        """How many events were told in all."""
+        """The total number of events published."""
         self.index = 0
         self.readers: dict[Reader, None] = {}
         self.broken = False
@@ -130,7 +133,7 @@ class Feed:
         self._base = self.index
 
     def close(self) -> None:
-        """Look no more. Idempotent."""
+        """Stop following the store, and wake all readers. Idempotent."""
         self.broken = True
         if self._due is not None:
             self._due.cancel()
@@ -144,30 +147,30 @@ class Feed:
     # --- for readers ------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Steps[tuple[int, list[bytes]]]:
-        """The index and one encoded event per instance, by node and service ID, as they are at the first step."""
+        """Return the index and one encoded event per instance, sorted by node and service ID, as of the first step."""
         if not self._rows:
-            # The index of what is not there goes on with that of the catalog, which nobody watches for it.
+            # The index of an absent service advances with the catalog's index, which this feed does not watch.
             index, _ = health.service_nodes(self._view(), WatchSet(), self._name, connect=self._connect)
             self.index = self._index_of(index)
         index, rows = self.index, {key: row for on_node in self._rows.values() for key, row in on_node.items()}
         return index, (yield from mapped(sorted(rows), lambda key: encode_event(index, rows[key].part())))
 
     def since(self, position: int) -> list[bytes]:
-        """What was told from a position on. Raises Interrupted."""
+        """Return the events published since a position. Raises Interrupted."""
         missing = self.end - position
         if self.broken or missing > len(self._told):
             raise Interrupted("the events are gone")
         return [self._told[at].data for at in range(len(self._told) - missing, len(self._told))]
 
     def position_of(self, index: int) -> int | None:
-        """The position after the event with `index`."""
+        """Return the position after the event with `index`, or None if it is not retained."""
         for at in range(len(self._told) - 1, -1, -1):
             if self._told[at].index == index:
                 return self.end - (len(self._told) - 1 - at)
         return self.end - len(self._told) if index == self._base and index > 0 else None
 
     def refresh(self) -> None:
-        """Take what has changed in the store but not been looked at yet."""
+        """Apply any pending store changes to the view now."""
         if self._due is not None:
             self._due.cancel()
             self._update()
@@ -175,7 +178,10 @@ class Feed:
     # --- following the store ----------------------------------------------------------------------------------
 
     def _changed(self) -> None:
-        """In the middle of a commit: looked at afterwards, once for all that one turn of the loop commits."""
+        """Schedule an update.
+
+        This runs during a commit, so one later update covers all commits of the loop iteration.
+        """
         if self._due is None and not self.broken:
             self._due = asyncio.get_running_loop().call_soon(self._update)
 
@@ -196,7 +202,7 @@ class Feed:
             self._tell(encode_events(self.index, parts))
 
     def _look(self) -> Iterator[bytes]:
-        """Bring the view up to date; the differences as parts of an event."""
+        """Reread the whole view, and return the differences as parts of an event."""
         if self._token is not None:
             self._store.watchers.unregister(self._token)
         watch, view = WatchSet(), self._view()
@@ -212,9 +218,9 @@ class Feed:
         return self._replace(sorted(self._rows), found, index)
 
     def _look_at_changes(self) -> Iterator[bytes] | None:
-        """As `_look`, but reads only the nodes that changed. None unless the same things remain to be watched.
+        """Like `_look`, but read only the changed nodes. Return None if the set of watched items might change.
 
-        They do while all instances have one name and one of them stays: hence fewer changes than nodes.
+        It stays the same while all instances have one name and at least one remains, hence fewer changes than nodes.
         """
         nodes = self._store.changed_nodes.since(self._looked_at, at_most=len(self._rows) - 1)
         if self._peer or nodes is None or self._sole_name is None or self._has_gateways():
@@ -234,7 +240,7 @@ class Feed:
         return any(mapping.gateway_kind == TERMINATING_GATEWAY for mapping in mappings)
 
     def _replace(self, nodes: list[bytes], found: list[CheckServiceNode], index: int) -> Iterator[bytes]:
-        """Put `found` in the place of what the view has on `nodes`; the differences, encoded when they are taken."""
+        """Replace the view's instances on `nodes` with `found`, and return the differences, encoded lazily."""
         if self.rights is not MANAGE and not self._peer:
             found = [instance for instance in found if self._shows(instance)]
         old = {key: row for node in nodes for key, row in self._rows.pop(node, {}).items()}
@@ -250,16 +256,16 @@ class Feed:
                 new.append(row)
             self._rows.setdefault(node_of(key), {})[key] = row
         self.index, self._looked_at = self._index_of(index), self._store.changed_nodes.position
-        # Consul's agents tell instances apart by letter case and ours do not, so a former spelling has to go first.
+        # Consul agents compare instance names case-sensitively and pyconsul does not, so remove the old spelling first.
         gone_first = map(encode_deregistered, respelled)
         return chain(gone_first, map(_Row.part, new), (encode_deregistered(row.instance) for row in old.values()))
 
     def _index_of(self, of_instances: int) -> int:
-        """The index that a query of the same instances has."""
+        """Return the index that a query for the same instances would report."""
         return max(1, connect_index(self._view(), of_instances) if self._connect else of_instances)
 
     def _shows(self, instance: CheckServiceNode) -> bool:
-        """Who asks for proxies of a service must be allowed to know that one too."""
+        """Return whether readers may see an instance. Seeing a service's proxies also requires read access to it."""
         return sees_instance(self.rights, instance) and (not self._connect or self.rights.service_read(self._name))
 
     def _tell(self, data: bytes) -> None:
@@ -284,13 +290,15 @@ def _names(instances: list[CheckServiceNode]) -> set[str]:
 
 
 class Feeds:
-    """The feeds that are read, or were lately."""
+    """The feeds that have readers, or had some recently."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._watcher: int | None = None
-        """Tells of changes of rights, as soon as there are any."""
-        # By the exact name: rules of ACLs know letter case.
+        """The store watcher for permission changes, registered once the first reader with limited
+        permissions arrives.
+        """
+        # Keyed by the exact service name, because ACL rules are case-sensitive.
         self._feeds: dict[Key, Feed] = {}
         self._idle: dict[Key, asyncio.TimerHandle] = {}
 
@@ -299,7 +307,7 @@ class Feeds:
 
     @contextmanager
     def read(self, topic: Topic, name: str, rights: Authorizer, peer: str = "") -> Iterator[tuple[Feed, Reader]]:
-        """A feed, as it is now, and a position at its end. Raises TooManyFeeds."""
+        """Provide an up-to-date feed and a reader positioned at its end. Raises TooManyFeeds."""
         if self._watcher is None and rights is not MANAGE:
             watch = WatchSet()
             for table in acl.DECIDING:
@@ -317,7 +325,7 @@ class Feeds:
                 self._unread(key, feed)
 
     def close(self) -> None:
-        """End them all."""
+        """Close all feeds."""
         if self._watcher is not None:
             self._store.watchers.unregister(self._watcher)
             self._watcher = None
@@ -329,7 +337,7 @@ class Feeds:
         self._feeds.clear()
 
     def _wake(self) -> None:
-        """Rights may have changed: every reader looks at its own."""
+        """Wake every reader so that it rechecks its permissions, which may have changed."""
         for feed in self._feeds.values():
             for reader in feed.readers:
                 reader.changed.set()

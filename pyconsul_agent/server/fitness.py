@@ -1,4 +1,4 @@
-"""Keeps callers away from a server that cannot serve them, and tells a leader that nobody can connect to it."""
+"""Keeps callers away from a server that cannot serve them, and notifies a leader whose port is unreachable."""
 
 from __future__ import annotations
 
@@ -16,15 +16,18 @@ DISK_STALLED_S = 5.0
 """After one write has taken this long, a follower leaves stale reads to the leader."""
 PING_TIMEOUT_S = 1.5
 UNREACHABLE_S, UNREACHABLE_S_MAX = 3.0, 600.0
-"""How long a leader must be unreachable before it is told. The time doubles with each leader that is unreachable in
-turn: the fault is then probably here, and leadership must not go round in circles."""
+"""How long a leader must be unreachable before it is notified.
+
+The time doubles with each consecutive unreachable leader, because the fault is then probably on this server, and
+leadership must not keep rotating.
+"""
 
 
 class StateWatch:
-    """Notices when this server's state has stopped following the cluster, or belongs to another one.
+    """Detects when this server's state has stopped following the cluster, or belongs to another cluster.
 
-    `cut_callers` ends the connections of other agents, whose blocked reads and subscriptions would never be woken here.
-    They then turn to another server.
+    `cut_callers` closes the connections of other agents, whose blocked reads and subscriptions would never be woken
+    here. Those agents then switch to another server.
     """
 
     def __init__(self, core: Core, cut_callers: Callable[[], None]) -> None:
@@ -34,7 +37,7 @@ class StateWatch:
         self._is_stalled = False
 
     def is_usable(self) -> bool:
-        """Whether stale reads may use this server's state. Without a leader, an old state is better than none."""
+        """Return whether stale reads may use this server's state. Without a leader, old state is better than none."""
         return not (self._is_stalled or self._raft.is_stray)
 
     async def run(self) -> None:

@@ -1,7 +1,7 @@
-"""Forwards RPCs to the server that can answer them: the leader, or a server of another datacenter.
+"""Forwards RPCs to the server that can serve them: the leader, or a server in another datacenter.
 
-Bodies go through unchanged, so a newer caller's unknown fields reach a newer server. Who the servers are is asked of
-`ServerLookup`, which gossip gives.
+Bodies are passed on unchanged, so fields that this server does not know still reach a newer server. Servers are found
+through `ServerLookup`, which is fed by gossip.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ class ServerLookup(Protocol):
     """The servers that gossip knows."""
 
     def server_at(self, raft_address: str) -> ServerAddress | None:
-        """The server of this datacenter whose raft address is `ip:port`; None also for this very server.
+        """Return the server in this datacenter whose raft address is `ip:port`, or None if it is unknown.
 
-        A server that forwarded to itself would never stop.
+        Also returns None for this server, because forwarding to itself would loop forever.
         """
 
     def has_datacenter(self, datacenter: str) -> bool:
-        """Whether any server of it is known, reachable or not."""
+        """Return whether any server in the datacenter is known, reachable or not."""
 
     def route(self, datacenter: str) -> ServerAddress | None:
-        """The server of it to ask now, None when none is alive."""
+        """Return the server to call next in the datacenter, or None if none is alive."""
 
     def failed(self, server: ServerAddress) -> None:
-        """A call to it failed: ask another one next time."""
+        """Record that a call to the server failed, so that the next call goes to another one."""
 
 
 class LeaderNotTracked(RPCError):
-    """Raft names a leader that gossip does not know (yet)."""
+    """Raft reports a leader that gossip does not know (yet)."""
 
     def __init__(self) -> None:
         super().__init__(netrpc.LEADER_NOT_TRACKED)
@@ -54,7 +54,7 @@ class Forwarder:
         servers: ServerLookup,
         crossed: Callable[[str], None] = lambda datacenter: None,
     ) -> None:
-        """`crossed` hears of each call to another datacenter."""
+        """Create the forwarder. `crossed` is called with the datacenter's name for each cross-datacenter call."""
         self._pool = pool
         self._crossed = crossed
         self._leadership = leadership
@@ -62,16 +62,19 @@ class Forwarder:
         self._last_leader = ""
 
     def leader_is(self, address: str) -> None:
-        """Raft names a leader. If the one before it is silent, the calls that wait there fail.
+        """Record the current raft leader. If the previous leader is unresponsive, fail the calls waiting on it.
 
-        compat: in Consul they wait until a keepalive fails, and their HTTP connections count meanwhile.
+        compat: in Consul they wait until a keepalive fails, and their HTTP connections count in the meantime.
         """
         if address not in ("", self._last_leader):
-            self._pool.abort_if_silent(self._last_leader)  # by address: gossip may have given it up already
+            self._pool.abort_if_silent(self._last_leader)  # by address: gossip may have dropped it already
             self._last_leader = address
 
     async def to_leader(self, name: str, body: bytes) -> bytes:
-        """Raises NoLeader or LeaderNotTracked when nothing was sent, else RPCError with the prefix of one hop."""
+        """Forward a call to the leader, and return its reply.
+
+        Raises NoLeader or LeaderNotTracked if nothing was sent, and otherwise RPCError with the prefix of one hop.
+        """
         address = self._leadership.leader_address
         if not address:
             raise NoLeader
@@ -81,7 +84,7 @@ class Forwarder:
         return await self._pool.call_raw(server, name, body, shared=name in SHARED)
 
     async def to_datacenter(self, datacenter: str, name: str, body: bytes) -> bytes:
-        """One attempt at one server there. Raises NoPathToDatacenter or RPCError."""
+        """Forward a call to one server in the datacenter, without retrying. Raises NoPathToDatacenter or RPCError."""
         server = self._servers.route(datacenter)
         if server is None:
             if self._servers.has_datacenter(datacenter):

@@ -14,11 +14,11 @@ from pyconsul_agent.structs.config_kinds import kind_of
 from pyconsul_agent.structs.member import Member, MemberStatus
 
 Gauge = tuple[str, float, Mapping[str, str]]
-"""(name, value, labels)."""
+"""A gauge sample: its name, value and labels."""
 
 
 class RaftFacts(Protocol):
-    """What is asked of raft."""
+    """The part of the raft node that the gauges read."""
 
     @property
     def is_leader(self) -> bool: ...
@@ -32,7 +32,7 @@ class RaftFacts(Protocol):
 
 
 class ServerMeasures:
-    """Samples the gauges; `read` is called once in an interval."""
+    """Samples the gauges. `read` is called once per metrics interval."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class ServerMeasures:
         self._services = ServiceGauges(store)
 
     def read(self) -> Iterator[Gauge]:
-        """Every gauge."""
+        """Yield the current value of every gauge."""
         yield from self._of_raft()
         if (journal := self._journal) is not None:
             row_bytes, value_bytes = journal.sizes

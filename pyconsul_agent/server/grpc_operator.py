@@ -1,4 +1,4 @@
-"""`OperatorService.TransferLeader`, the gRPC call by which Consul's agents ask for another leader."""
+"""`OperatorService.TransferLeader`, the gRPC call with which Consul agents request a leadership transfer."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from pyconsul_agent.wire.grpc import GRPCError, Status
 async def transfer_leader(
     transfer: Callable[[TransferLeaderRequest], Awaitable[None]], datacenter: str, body: bytes, asked: Metadata
 ) -> tuple[bytes, Metadata]:
-    """Goes the way of our own requests, so to the leader and past its ACLs. Raises GRPCError and DecodeError."""
+    """Serve the call as a pyconsul RPC, so it is forwarded to the leader and authorized there.
+
+    Raises GRPCError or DecodeError.
+    """
     try:
         await transfer(replace(REQUEST.decode(body), datacenter=datacenter, token=asked.get("x-consul-token", "")))
     except RPCError as error:

@@ -31,7 +31,7 @@ Reply = tuple[bytes, Metadata]
 
 
 def peering_methods(call: Remote) -> dict[str, UnaryMethod]:
-    """Return the methods by path."""
+    """Return the service's gRPC methods, keyed by path."""
     served: dict[str, Callable[[Remote, bytes, Metadata], Awaitable[Reply]]] = {
         "GenerateToken": partial(_write, methods.PEERING_GENERATE_TOKEN, peering.GENERATE_REQUEST),
         "Establish": partial(_write, methods.PEERING_ESTABLISH, peering.ESTABLISH_REQUEST),
@@ -43,7 +43,7 @@ def peering_methods(call: Remote) -> dict[str, UnaryMethod]:
     }
     return {
         **{peering.PEERING_SERVICE + name: partial(method, call) for name, method in served.items()},
-        # A follower of Consul forwards a dialer's call here.
+        # A Consul follower forwards a dialer's call here.
         peering.EXCHANGE_PATH: partial(exchange_secret, partial(call, methods.PEERING_EXCHANGE)),
     }
 

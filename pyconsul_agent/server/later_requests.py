@@ -1,4 +1,4 @@
-"""Refuses RPCs of later Consul agents that would mean something else without the fields that we do not know."""
+"""Rejects RPCs from newer Consul agents whose meaning would change if their unknown fields were ignored."""
 
 from __future__ import annotations
 
@@ -15,18 +15,19 @@ RequestT = TypeVar("RequestT")
 
 NAMED_MAX = 8
 SELECTORS = (".PeerName", ".Peer", ".SamenessGroup")
-"""Fields of reads that say what is asked about. Other unknown ones only tune the answer."""
+"""The fields that select what a read is about. Other unknown fields only fine-tune the reply."""
 _MAY_SELECT = patterns.pattern(rb"(?:Peer(?:Name)?|SamenessGroup)[\xa1-\xbf\xd9-\xdb]").search
-"""One of these keys before a value that is not empty: spares all other reads the search for unknown fields."""
+"""Finds one of these keys followed by a non-empty value, so that all other reads skip the search for unknown fields."""
 
 
 def decode_call(method: Method[RequestT, Any], body: bytes) -> RequestT:
-    """The request in `body`. Raises DecodeError.
+    """Decode the request in `body`.
 
-    Raises RPCError for a write that sets an unknown field, and for a read with one of SELECTORS.
+    Raises DecodeError if it is malformed, and RPCError for a write that sets an unknown field or a read that sets one
+    of `SELECTORS`.
     """
     if method.name == methods.KVS_APPLY.name or not (method.write or _MAY_SELECT(body)):
-        return decode(method.request, body)  # writes of keys have the same fields in every version
+        return decode(method.request, body)  # KV writes have the same fields in every version
     request, unknown = build_noting_unknown(method.request, unpack(body))
     names = [name for name in unknown if method.write or name.endswith(SELECTORS)]
     if names:

@@ -21,16 +21,16 @@ ReplyT = TypeVar("ReplyT")
 
 
 class Dispatch(RPCService, Protocol):
-    """What is metered: `server.dispatch.Dispatcher`."""
+    """The interface of the metered dispatcher, implemented by `server.dispatch.Dispatcher`."""
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT: ...
 
     def is_read(self, method_name: str) -> bool:
-        """Whether a method is offered that reads."""
+        """Return whether this is the name of a known read method."""
 
 
 class MeteredDispatch:
-    """A dispatcher, metered and limited. With every call of `call`, this agent called itself."""
+    """Adds metrics and rate limits to a dispatcher. Each use of `call` counts as a call by this server's own agent."""
 
     def __init__(self, inner: Dispatch, meter: RPCMeter, clock: Clock, limiter: RequestLimiter) -> None:
         self.limiter = limiter
@@ -39,7 +39,7 @@ class MeteredDispatch:
         self._now = clock.monotonic
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """As `Dispatcher.call`."""
+        """Rate-limit and measure `Dispatcher.call`."""
         began, failed, exceeded = self._now(), True, False
         read = method.is_read
         try:
@@ -58,7 +58,7 @@ class MeteredDispatch:
             meter.answered(self._now() - began, read=read, consistent=consistent, failed=failed)
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
-        """As `Dispatcher.serve`."""
+        """Rate-limit and measure `Dispatcher.serve`."""
         began, failed = self._now(), True
         self._meter.network_call()
         try:
@@ -76,7 +76,7 @@ LOOKUPS = {methods.CATALOG_SERVICE_NODES.name: "catalog", methods.HEALTH_SERVICE
 
 
 def metered(endpoints: Sequence[Endpoint], meter: RPCMeter, clock: Clock) -> list[Endpoint]:
-    """The endpoints; those that Consul measures with a meter around what they do here, after all forwarding."""
+    """Return the endpoints, with metrics added to those that Consul measures. Forwarding time is not included."""
     return [_metered(endpoint, meter, clock.monotonic) for endpoint in endpoints]
 
 
@@ -105,7 +105,7 @@ def _metered(endpoint: Endpoint, meter: RPCMeter, now: Callable[[], float]) -> E
 
 
 def lookup_counter(meter: RPCMeter, name: str, request: Any, reply: Any) -> Callable[[], None]:
-    """What counts this call of one of LOOKUPS, each time that it is answered so."""
+    """Return a function that counts this `LOOKUPS` call, to be called each time this reply is sent."""
     area = LOOKUPS[name]
     kind = f"{area}.{'connect' if request.connect else 'service'}"
     tags = request.service_tags or ((request.service_tag,) if request.service_tag else ())

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 
 class ServerMethods(Record):
-    """The methods, and what has a life of its own while this server leads."""
+    """A server's RPC endpoints, and the components behind them that have work to do while it is the leader."""
 
     endpoints: list[Endpoint]
     coordinates: Coordinates
@@ -74,9 +74,10 @@ def offered(
     access: AccessControl,
     http: HTTPCall | None = None,
 ) -> ServerMethods:
-    """Build every endpoint. `server_states` are autopilot's, by server id; `remote` makes calls of our own.
+    """Build every endpoint.
 
-    `introduce` is for sessions of nodes that the leader has not registered yet.
+    `server_states` returns autopilot's states by server ID. `remote` makes this server's own calls. `introduce` is used
+    for sessions on nodes that the leader has not registered yet.
     """
     config, env, log, store, raft, datacenters = (
         core.config,
@@ -191,9 +192,9 @@ def _history(core: Core, blocking: Blocking, consistency: Consistency, *, lists:
 
 
 def _server_names(core: Core) -> dict[str, str]:
-    """Of the servers that may have a journal, by ID; the address for one that gossip does not know.
+    """Return the names of the servers that may have a journal, by ID. The address stands in for an unknown name.
 
-    Raft's configuration is not enough: autopilot takes a dead server out of it within seconds, and its files stay.
+    The raft configuration is not enough: autopilot removes a dead server from it within seconds, but its files remain.
     """
     names = {server.id: server.address for server in core.raft.configuration()[0].servers or ()}
     known = servers_by_id(core.lan.members(), core.config.datacenter)

@@ -1,4 +1,4 @@
-"""`ServerNode`: wires a server's parts, and starts and stops them in order. What they decide is theirs."""
+"""`ServerNode` wires a server's parts together, and starts and stops them in order. The logic lives in the parts."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ from pyconsul_agent.telemetry.instruments import Instruments
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 MakeEnrolling = Callable[[Core, Remote, Callable[[], bool]], ServerEnrollment]
-"""Its last argument tells whether this server leads and is ready."""
+"""A factory for a server's enrollment. Its last argument returns whether this server is the leader and is ready."""
 
 NEW_FOUNDER_S = 60.0
 
@@ -218,7 +218,7 @@ class ServerNode(ServerDelegate):
         )
 
     def _make_ports(self, core: Core) -> tuple[Streaming, RPCServer]:
-        """What listens on the server port: subscriptions, and everything with them."""
+        """Create the streaming service and the RPC server that share the server port."""
         config, env, log = core.config, core.env, core.log
         streaming = Streaming(
             core.dialer,
@@ -271,13 +271,13 @@ class ServerNode(ServerDelegate):
         return self._rpc.limit_log.refused + self._service.limiter.limit_log.refused
 
     def set_request_rates(self, rates: RequestRates) -> None:
-        """Other `limits.request_limits` (reload)."""
+        """Apply new `limits.request_limits` after a reload."""
         self._service.limiter.use(rates)
 
     def set_limits(
         self, *, trailing_logs: int, snapshot_threshold: int, snapshot_interval_s: float, connections_per_client: int
     ) -> None:
-        """What may change while a server runs (reload)."""
+        """Apply the snapshot and connection limits after a reload."""
         policy = SnapshotPolicy(interval_s=snapshot_interval_s, threshold=snapshot_threshold)
         self._raft.set_snapshots(policy, trailing_logs)
         self._rpc.set_connections_per_client(connections_per_client)
@@ -285,9 +285,9 @@ class ServerNode(ServerDelegate):
     # --- life -------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Load what is on disk, listen, become a member of the pools. Raises NetError or StorageError.
+        """Load the data on disk, start listening, and start the gossip pools. Raises NetError or StorageError.
 
-        The newest snapshot is restored afterwards: until then reads are refused, or wait for a leader.
+        The newest snapshot is restored afterwards. Until then, reads are rejected or wait for a leader.
         """
         await self._search.load()
         await self._core.history.start_raft(self._knows_other_servers)
@@ -302,11 +302,11 @@ class ServerNode(ServerDelegate):
         self._tasks.start(self._core.evidence.run(), "evidence of health")
         self._tasks.start(self._state_watch.run(), "state watch")
         self._tasks.start(LeaderPortWatch(self._core).run(), "leader port watch")
-        # A leader has duties toward the pool: they begin now, also those of one elected before there was a pool.
+        # Leader duties need the gossip pool, so they start only now, even if this server was elected earlier.
         self._raft.on_leadership(self._leader.leadership)
         if self._raft.is_leader:
             self._leader.leadership(True, self._raft.term)
-        # Last, so that a lone server knows itself as a member before it elects itself.
+        # Bootstrap last, so that a lone server sees itself as a gossip member before it elects itself.
         if await bootstrap_alone(self._raft, self._config):
             self._is_new_founder = True
             self._tasks.start(self._outgrow_founding(), "new founder")
@@ -316,19 +316,19 @@ class ServerNode(ServerDelegate):
         self._is_new_founder = False
 
     def _may_be_stray(self) -> bool:
-        """Return whether this server has just founded a cluster, and has met a server of another one.
+        """Return whether this server has just created a cluster and has seen a server from another one.
 
-        It is then most likely that cluster's first server with an emptied disk, and the client agents still call it.
-        It gives way when the others next contact it. What it acknowledged until then would be lost.
+        It is then most likely that cluster's first server with a wiped disk, and the client agents still call it. It
+        steps aside when the others next contact it, and anything that it acknowledged until then would be lost.
         """
         return self._is_new_founder and bool(self._raft.foreign_servers())
 
     async def restored(self) -> None:
-        """Return when the state that was on disk is in place."""
+        """Wait until the state from disk has been restored."""
         await self._raft.restored()
 
     async def shutdown(self) -> None:
-        """Stop everything, without leaving. Idempotent."""
+        """Stop everything without leaving the cluster. Idempotent."""
         if self._stopped:
             return
         self._stopped = True
@@ -348,7 +348,7 @@ class ServerNode(ServerDelegate):
         await self._core.pool.close()
 
     async def leave(self) -> None:
-        """Leave in Consul's order. Stopping is left to the caller."""
+        """Leave the cluster gracefully, in Consul's order. The caller must shut the server down afterwards."""
         self._log.event("leave_start", mode="server")
         self._search.leave()
         me, clock = self._config.raft_server, self._core.env.clock
@@ -376,7 +376,9 @@ class ServerNode(ServerDelegate):
         self._forwarder.leader_is(address)
 
     def _server_moved(self, info: ServerInfo) -> None:
-        """Gossip knows a (new) address of a server: old sessions to it are dropped, and raft need not wait."""
+        """Handle a server's (new) gossip address: drop sessions to its old addresses, and let raft retry
+        immediately.
+        """
         for risk in divergence_risks(info, self._core.store, self._config.presented):
             self._log.warn("the states of servers may diverge", reason=risk)
         self._core.raft.reachable(info.id)
@@ -388,12 +390,12 @@ class ServerNode(ServerDelegate):
 
 
 def access_control(core: Core, remote: Remote, web: HTTPClient | None) -> AccessControl:
-    """The access control that the configuration asks for. `remote` makes calls of this server's own."""
+    """Build the configured access control. `remote` makes this server's own calls."""
     settings = core.config.acl
     if settings is None:
         return AccessControl()
     assert web is not None, "a server with ACLs needs a way to ask identity providers"
-    # What only servers with ACLs need takes a good part of a start to read.
+    # Imported here because loading the ACL modules takes a noticeable share of the startup time.
     from pyconsul_agent.server.acl.enabled import enabled
 
     return enabled(core, remote, web, settings)

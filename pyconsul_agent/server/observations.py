@@ -22,13 +22,16 @@ from pyconsul_agent.wire.external_checks import NOT_RUN, PROBLEMS, is_external
 
 CA_WARNED_S = 28 * 86_400.0
 CA_WARNED_SHARE = 0.25
-"""Of a short life; an intermediate is renewed when half of it is over."""
+"""The share of a short lifetime that remains when the warning starts.
+
+An intermediate is renewed at the halfway point.
+"""
 SCAN_INTERVAL_S = 10.0
-"""Between two looks at what grows with the state."""
+"""The minimum time between scans whose cost grows with the size of the state."""
 
 
 class ServerObserver:
-    """`server_states` is autopilot's last judgment."""
+    """Collects a server's observations. `server_states` returns autopilot's latest evaluation."""
 
     def __init__(
         self,
@@ -52,7 +55,7 @@ class ServerObserver:
         self._lifetimes: tuple[Lifetime, ...] = ()
 
     async def observe(self) -> ServerObservations:
-        """As of now; what the state tells, as of the last scan."""
+        """Return the current observations. Those derived from the state date from the last scan."""
         core = self._core
         await self._scan()
         leads, now = core.raft.is_leader, core.env.clock.monotonic()
@@ -82,7 +85,7 @@ class ServerObserver:
         )
 
     def _enrolled_servers(self) -> tuple[str, ...]:
-        """Return their names. Reading them decodes every machine's row, so it is repeated only after a change."""
+        """Return the enrolled servers' names. They are cached, because reading them decodes every machine's row."""
         store = self._core.store
         version = store.generation, store.index(SYSTEM_METADATA)
         if self._enrolling is not None and version != self._enrolled_version:
@@ -131,7 +134,7 @@ def _links_between(servers: list[ServerState]) -> Iterator[BrokenLink]:
 
 
 def _connect_lifetimes(store: Store) -> Iterator[Lifetime]:
-    """Of the active root, and of the intermediate that signs for it."""
+    """Yield the lifetimes of the active root certificate and of the intermediate that signs for it."""
     root = next((root for root in store.tables.ca_roots.scan() if root.active), None)
     if root is None or root.not_after.is_zero:
         return
@@ -139,7 +142,7 @@ def _connect_lifetimes(store: Store) -> Iterator[Lifetime]:
     if root.intermediate_certs:
         from pyconsul_agent.server.ca.certificates import intermediate_validity, key_id
 
-        # A root that signs by itself has only its cross-signed copies there, which are meant to end.
+        # If the root signs directly, this list holds only its cross-signed copies, which are meant to expire.
         if key_id(root.root_cert) != root.signing_key_id and any(span := intermediate_validity(root)):
             spans["intermediate"] = span
     for name, (begins, ends) in spans.items():
@@ -148,9 +151,9 @@ def _connect_lifetimes(store: Store) -> Iterator[Lifetime]:
 
 
 def unattended(store: Store) -> Steps[dict[str, str]]:
-    """The nodes without an agent whose checks nobody runs, and why.
+    """Return the agentless nodes whose checks no agent runs, each with the reason.
 
-    A runner takes some time to report a new check, so its silence counts only once the leader has failed the check.
+    A runner takes time to report on a new check, so a missing report counts only once the leader has failed the check.
     """
     tables = store.tables
     has_esm = tables.services.first("name", b"consul-esm") is not None

@@ -1,4 +1,4 @@
-"""Handles a server's gossip events: tracks the servers, triggers bootstrap and reconciliation, hands events on."""
+"""Handles a server's gossip events: tracks servers, triggers bootstrap and reconciliation, and notifies listeners."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, UserEven
 
 FLOOD_INTERVAL_S = 60.0
 FLOOD_JOINS_MAX = 64
-"""Servers that are tried in one round; a datacenter has a handful."""
+"""The maximum number of servers to try in one round. A datacenter has only a handful."""
 
 
 class PoolWatcher:
@@ -48,14 +48,14 @@ class PoolWatcher:
         self._tasks = TaskOwner(log)
 
     def start(self, lan: GossipPool) -> None:
-        """Follow the pools from now on."""
+        """Start consuming the events of both pools."""
         self._tasks.start(self._follow_lan(lan), "lan events")
         if self._wan is not None:
             self._tasks.start(self._follow_wan(self._wan), "wan events")
             self._tasks.start(self._flood_forever(self._wan), "flood joins")
 
     async def stop(self) -> None:
-        """Stop following."""
+        """Stop consuming events."""
         await self._tasks.close()
 
     async def _follow_lan(self, pool: GossipPool) -> None:
@@ -98,7 +98,7 @@ class PoolWatcher:
             self._log.event("server_removed", **fields)
 
     async def _flood_forever(self, wan: GossipPool) -> None:
-        """Try again, one after the other, what did not come about when the servers arrived."""
+        """Periodically retry, one at a time, the WAN joins that did not succeed when the servers first appeared."""
         while True:
             await sleep(FLOOD_INTERVAL_S)
             missing = [info for info in self._directory.lan_servers if self._lacks(wan, info)]
@@ -106,7 +106,7 @@ class PoolWatcher:
                 await self._join_wan(wan, info)
 
     def _flood(self, info: ServerInfo) -> None:
-        """Bring a server of our LAN into the WAN pool."""
+        """Join a server from the LAN pool to the WAN pool, if it is missing there."""
         if self._wan is not None and self._lacks(self._wan, info):
             self._tasks.start(self._join_wan(self._wan, info), "flood join")
 

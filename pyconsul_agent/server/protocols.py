@@ -18,136 +18,138 @@ from pyconsul_agent.structs.raft import Configuration
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 Read = Coroutine[Any, Any, ReplyT]
-"""What a method gives that only hands on a coroutine: without a frame of its own, of which a blocked read has many."""
+"""The return type of a method that passes on a coroutine without awaiting it, which saves a frame per blocked read."""
 
 
 Run = Callable[[Any], Awaitable[Any]]
-"""Answers a request."""
+"""A function that serves a request and returns the reply."""
 
 
 class Endpoint(Record):
-    """A method as this server offers it. `run` is called after routing, with the request."""
+    """An RPC method and this server's handler for it. `run` is called with the request, after routing."""
 
     method: Method[Any, Any]
     run: Callable[..., Awaitable[Any]]
     judges: bool = False
-    """Whether `run` is also told who asks (`ResolvedToken`): it must look something up before it can judge."""
+    """Whether `run` also receives the caller's `ResolvedToken`, because it must look something up to authorize the
+    call.
+    """
 
 
 class EndpointGuard(Protocol):
-    """What stands between callers and endpoints."""
+    """Wraps endpoints with the checks that run before a caller reaches them."""
 
     def __call__(self, endpoint: Endpoint) -> Run:
-        """The endpoint as the dispatcher may run it."""
+        """Return the guarded handler that the dispatcher runs for this endpoint."""
 
 
 AdmitLarge = Callable[[str, str, int], Awaitable[None]]
-"""`server.acl.guard.Guard.admit_large`."""
+"""The signature of `server.acl.guard.Guard.admit_large`."""
 
 
 def unguarded(endpoint: Endpoint) -> Run:
-    """While ACLs are off, everybody may do everything."""
+    """Return the endpoint's handler without any authorization, for use when ACLs are disabled."""
     return partial(endpoint.run, who=UNRESTRICTED) if endpoint.judges else endpoint.run
 
 
 class Proposer(Protocol):
-    """The replicated log, for those who write."""
+    """The interface through which writers append to the replicated log."""
 
     @property
     def is_leader(self) -> bool: ...
 
     async def apply(self, kind: int, body: bytes) -> Any:
-        """Commit one FSM command (`kind` is its type byte) and return what the state machine answered.
+        """Commit one FSM command (`kind` is its type byte), and return the state machine's result.
 
-        Raises RaftError when it was not, or may not have been, committed. An error that the state machine itself
-        returned is returned as an exception *value*, because each endpoint words it in its own way.
+        Raises RaftError if the command was not, or may not have been, committed. An error from the state machine itself
+        is returned as an exception *value*, because each endpoint words it differently.
         """
 
     async def barrier(self) -> None:
-        """Return when everything committed before has been applied here. Raises RaftError."""
+        """Wait until all previously committed entries have been applied on this server. Raises RaftError."""
 
 
 class Leadership(Protocol):
-    """What this server knows of who leads."""
+    """This server's view of who the leader is."""
 
     @property
     def is_leader(self) -> bool: ...
 
     @property
     def leader_address(self) -> str:
-        """`ip:port` of the raft leader, empty when there is none."""
+        """The raft leader's `ip:port`, or an empty string if there is no leader."""
 
     @property
     def last_contact_s(self) -> float | None:
-        """Seconds since the leader was last heard; 0 on the leader, None if never."""
+        """The seconds since the last contact with the leader: 0 on the leader, None if there was never any."""
 
     async def verify(self) -> None:
         """Prove leadership by a quorum round. Raises NotLeader or another RaftError."""
 
     @property
     def lease_valid(self) -> bool:
-        """Whether this server leads and may answer a default read now (promise P3)."""
+        """Whether this server is the leader and may serve a default read now (promise P3)."""
 
 
 class Membership(Protocol):
-    """Changes of the raft configuration; only the leader's succeed."""
+    """Reads and changes the raft configuration. Changes succeed only on the leader."""
 
     def configuration(self) -> tuple[Configuration, int]:
-        """The latest configuration and its index."""
+        """Return the latest configuration and its index."""
 
     async def add_voter(self, id: str, address: str) -> None: ...
     async def add_nonvoter(self, id: str, address: str) -> None: ...
     async def move_servers(self, addresses: Mapping[str, str]) -> None:
-        """Change the addresses of servers, by ID, all at once: some may have exchanged theirs."""
+        """Change the addresses of servers, keyed by ID, in one step, because some may have swapped addresses."""
 
     async def remove_server(self, id: str) -> None: ...
     async def transfer_leadership(self, id: str = "") -> None: ...
 
 
 Measure = Callable[[str, float], None]
-"""Hears how many seconds something named took."""
+"""A callback that receives the name of an operation and its duration in seconds."""
 
 
 def unmeasured(name: str, seconds: float) -> None:
-    """For those whom nobody measures."""
+    """Discard a measurement. This is the `Measure` to use when no metrics are collected."""
 
 
 class MemberView(Protocol):
-    """The LAN pool, for reconciling."""
+    """The view of the LAN pool that reconciliation uses."""
 
     def members(self) -> Sequence[Member]: ...
 
 
 class Remote(Protocol):
-    """Calls of our own, which are answered wherever the request and its method say."""
+    """Makes this server's own RPCs, which are routed according to the request and its method."""
 
     async def __call__(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """Raises RPCError."""
+        """Make the call, and return its reply. Raises RPCError."""
 
 
 class HTTPCall(Protocol):
-    """A request to a server outside of the cluster. See `agent.outgoing.providers`."""
+    """Sends an HTTP request to a server outside the cluster. See `agent.outgoing.providers`."""
 
     async def __call__(
         self, method: str, url: str, headers: Sequence[tuple[str, str]], body: bytes, *, tls: AgentTLS, verify: bool
     ) -> tuple[int, bytes]:
-        """Status and body. Raises NetError."""
+        """Send the request, and return the response's status and body. Raises NetError."""
 
 
 class ServerEnrollment(Protocol):
     """What enrollment adds to a server."""
 
     def endpoints(self) -> list[Endpoint]:
-        """Its methods."""
+        """Return the RPC endpoints for enrollment."""
 
     def anonymous(self, others: RPCService) -> RPCService:
-        """What answers callers without a certificate, in front of `others`."""
+        """Return the service for callers without a certificate, which falls back to `others`."""
 
     def refuses(self, member: Member) -> bool:
-        """Whether a member stays out of catalog and raft: it is being removed, or only claims to be a server."""
+        """Return whether to keep a member out of the catalog and raft: it is being removed, or poses as a server."""
 
     def lifetimes(self) -> Iterable[Lifetime]:
-        """Those of the credentials that it has issued."""
+        """Return the lifetimes of the credentials that enrollment has issued."""
 
     async def save_before_restore(self) -> str:
         """Save an encrypted backup, and return its path. Raises OSError and ConsulError."""
@@ -156,10 +158,10 @@ class ServerEnrollment(Protocol):
         """Return the names of the enrolled servers, except those that are being removed."""
 
     def is_founding(self) -> bool:
-        """Return whether this server founds the cluster, and has not yet established it."""
+        """Return whether this server is creating the cluster and has not yet established it."""
 
     async def establish(self) -> None:
-        """What a new leader writes before it answers."""
+        """Write what a new leader must commit before it serves requests."""
 
     async def lead(self) -> None:
-        """The leader's duty, until cancelled."""
+        """Run the leader's enrollment duty until cancelled."""

@@ -1,4 +1,4 @@
-"""At a server's start: the operator's `raft/peers.json`, if there is one, becomes the raft configuration."""
+"""Replaces the raft configuration at startup with the operator's `raft/peers.json`, if that file exists."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ from pyconsul_agent.state.store import Store
 
 
 async def recover_if_asked(env: Env, directory: str, make_storage: Callable[[], RaftStorage], log: Log) -> bool:
-    """Carry out what `<directory>/peers.json` asks for, before raft starts; whether there was something to do.
+    """Apply `<directory>/peers.json` before raft starts, and return whether a recovery took place.
 
-    `make_storage` gives a storage that nobody else uses: it is used up. Raises ConfigError (the file), RaftError
-    (nothing to recover), StorageError. The file is removed last, so that a crash in between repeats the whole.
+    `make_storage` must return an unshared storage, because it is closed afterwards. The file is removed last, so that
+    the whole recovery is repeated after a crash.
+
+    Raises ConfigError (invalid file), RaftError (nothing to recover) or StorageError.
     """
     files = env.files
     is_relic = files.exists(f"{directory}/peers.json") and not files.exists(f"{directory}/peers.info")
@@ -40,7 +42,7 @@ async def recover_if_asked(env: Env, directory: str, make_storage: Callable[[], 
     finally:
         await storage.close()
         await worker.close()
-    if files.exists(terms := f"{directory}/history/{TERMS_FILE}"):  # the journal's positions of before are refused
+    if files.exists(terms := f"{directory}/history/{TERMS_FILE}"):  # invalidates earlier journal positions
         files.remove(terms)
         files.sync_dir(f"{directory}/history")
     raft_recovery.finished(files, directory)

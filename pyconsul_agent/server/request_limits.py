@@ -1,4 +1,4 @@
-"""`limits.request_limits`: how many reads and writes a second one server takes, from all callers together."""
+"""Enforces `limits.request_limits`: the reads and writes per second that one server accepts from all callers."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from pyconsul_agent.telemetry.log_limits import LimitLog
 from pyconsul_agent.telemetry.meters import RPCMeter
 
 BURST_S = 10
-"""The requests of so many seconds may come at once."""
+"""The allowed burst, as a number of seconds' worth of requests."""
 BURST_MAX = 2**31
 
 EXEMPT = ("Status.", "Operator.", "ACL.TokenRead", "ACL.PolicyResolve", "ACL.RoleResolve", "ACL.GetPolicy")
-"""An overloaded cluster stays operable, and load cannot make agents fall back on their ACL down policy."""
+"""Methods exempt from limits, so that an overloaded cluster stays operable and load cannot trigger the
+ACL down policy.
+"""
 
 
 class RequestRates(Record):
-    """Requests a second; a negative rate is no limit. `mode` is disabled, permissive or enforcing."""
+    """Limits in requests per second. A negative rate means no limit. `mode` is disabled, permissive or enforcing."""
 
     mode: str = "disabled"
     read: float = -1.0
@@ -28,7 +30,7 @@ class RequestRates(Record):
 
 
 class RequestLimiter:
-    """A token bucket for reads and one for writes."""
+    """Limits the request rate with one token bucket for reads and one for writes."""
 
     def __init__(
         self, rates: RequestRates, now: Callable[[], float], is_leader: Callable[[], bool], meter: RPCMeter, log: Log
@@ -41,7 +43,7 @@ class RequestLimiter:
         self.use(rates)
 
     def use(self, rates: RequestRates) -> None:
-        """These rates from now on."""
+        """Apply these rates from now on."""
         self._mode = rates.mode
         self.active = rates.mode != "disabled"
         self.limits_reads = self.active and rates.read >= 0
@@ -51,7 +53,7 @@ class RequestLimiter:
             bucket.limit(rate, burst, self._now())
 
     def admit(self, method_name: str, source: str, *, is_read: bool) -> None:
-        """Count a request. Raises RPCError when it is over an enforced limit."""
+        """Count a request. Raises RPCError if it exceeds an enforced limit."""
         if method_name.startswith(EXEMPT) or (self._reads if is_read else self._writes).take(self._now()):
             return
         kind, enforced = "global/read" if is_read else "global/write", self._mode == "enforcing"

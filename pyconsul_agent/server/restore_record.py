@@ -1,4 +1,4 @@
-"""Records a `snapshot restore`: saves the state that it replaces, and notes in the journal who restored."""
+"""Records a `snapshot restore`: backs up the state that it replaces, and notes in the journal who ran it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from pyconsul_agent.structs.requests import SnapshotRequest, TxnRequest
 
 
 class RestoreRecord:
-    """Runs on the leader. `prove` waits until its state is current."""
+    """Records a restore on the leader. `prove` waits until the leader's state is current."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class RestoreRecord:
             self._log.warn("the journal does not say who restored the snapshot", actor=actor, error=str(error))
 
     async def _save_backup(self) -> str:
-        # Imported here, because a server without enrollment loads none of that package at its start.
+        # Imported here so that a server without enrollment does not load that package at startup.
         from pyconsul_agent.server.enrollment.backup_writer import save_before_restore
 
         name, data_dir = self._core.config.node_name, self._core.config.data_dir

@@ -11,13 +11,13 @@ from pyconsul_agent.state.store import Store
 
 NAME = "health.instances"
 SERVICES_MAX = 1000
-"""Each takes three series, and an agent has 4,096 gauges at most."""
+"""The maximum number of services with gauges. Each takes three series, and an agent has at most 4,096 gauges."""
 GONE_SHOWN_READS = 90
 """A service whose last instance deregisters is shown with zeros for 15 minutes, so that an alert can fire."""
 
 
 class ServiceGauges:
-    """Counts instances by service. `read` is called once in an interval of the metrics."""
+    """Counts instances by service. `read` is called once per metrics interval."""
 
     def __init__(self, store: Callable[[], Store]) -> None:
         self._store = store

@@ -1,7 +1,7 @@
 """Serves the requests that save and restore a snapshot of the whole state (docs/internals/rpc.md, byte 5).
 
-The order of decisions is Consul's: other datacenter, leader, then the operation here. There is no waiting for a leader.
-An archive is judged to its last byte, and its state kept in a scratch file, before anything is touched.
+Requests are routed in Consul's order: another datacenter, the leader, then this server. They never wait for a leader.
+An archive is validated completely, and its state written to a scratch file, before anything is changed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
 
 PIECE_BYTES = 64 * 1024
 FEED_BYTES = 16 * 1024
-"""Judged at once: what it may inflate to (some 1000 times) is held in memory."""
+"""The size of the pieces in which an archive is validated. A piece can inflate about 1000-fold in memory."""
 
 NANOSECONDS_PER_SECOND = 1_000_000_000
 
@@ -37,26 +37,27 @@ AroundRestore = Callable[[SnapshotRequest, SnapshotMeta], AbstractAsyncContextMa
 
 
 class RestorableRaft(Protocol):
-    """What is asked of `runtime.raft.driver.RaftNode`."""
+    """The part of `runtime.raft.driver.RaftNode` that snapshots use."""
 
     async def open_snapshot(self) -> SnapshotSource:
         """Take a fresh snapshot and open it. Raises RaftError."""
 
     def scratch(self) -> SnapshotSink:
-        """A place for a state that is not believed yet."""
+        """Return temporary storage for a state that has not been validated yet."""
 
     async def restore(self, chunks: Iterable[bytes], saved: SnapshotMeta) -> None:
-        """Replace the state machine everywhere. Raises RaftError, NotLeader, DecodeError."""
+        """Replace the state on all servers. Raises RaftError, NotLeader or DecodeError."""
 
     async def barrier(self) -> None:
-        """Return when everything committed before has been applied here. Raises RaftError."""
+        """Wait until all previously committed entries have been applied on this server. Raises RaftError."""
 
 
 class Snapshots:
-    """Answers snapshot requests of this server's own agent, of other servers and of clients.
+    """Serves snapshot requests from this server's own agent, other servers and clients.
 
-    `consistent` proves what a consistent read needs, `reassert` makes the leader begin its duties anew, `admit` refuses
-    callers who may not, by their secrets: a snapshot holds all tokens. `restored_behind` says where the log goes on.
+    `consistent` proves leadership for a consistent read. `reassert` restarts the leader's duties. `admit` authorizes a
+    caller by its secret, because a snapshot contains all tokens. `restored_behind` returns the index after which the
+    log continues.
     """
 
     def __init__(
@@ -92,7 +93,7 @@ class Snapshots:
         self._restoring = False
 
     async def answer(self, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
-        """Save or restore, here or where it must be done. Raises ConsulError, whose text is the answer."""
+        """Save or restore a snapshot, forwarding if needed. Raises ConsulError, whose text is sent to the caller."""
         if request.datacenter != self._datacenter:
             return await self._elsewhere(request, archive)
         if not request.allow_stale and not self._leadership.is_leader:
@@ -142,14 +143,14 @@ class Snapshots:
         return SnapshotAnswer(replace(response, index=source.meta.index), archive)
 
     def _meta(self) -> SnapshotResponse:
-        """Told before the snapshot is taken: it may be newer than this says, never older."""
+        """Return the response metadata. It is read before the snapshot is taken, so the snapshot is never older."""
         if self._leadership.is_leader:
             return SnapshotResponse(known_leader=True, last_contact=Duration(0))
         since = self._leadership.last_contact_s
         return SnapshotResponse(known_leader=bool(self._leadership.leader_address), last_contact=duration(since or 0.0))
 
     async def _archive(self, source: SnapshotSource, secret: str) -> AsyncGenerator[bytes, None]:
-        """Packed on the worker, a piece whenever the receiver takes one and still has the right."""
+        """Yield the archive in pieces, packed on the worker on demand. The caller is reauthorized for each piece."""
         packed = write_archive(source.meta, source.chunks(), self._wall_ns() // NANOSECONDS_PER_SECOND)
         while piece := await self._worker(lambda: _piece(packed)):
             await self._admit(secret)
@@ -165,7 +166,7 @@ class Snapshots:
             scratch = self._raft.scratch()
             try:
                 meta = await self._judged(archive, scratch)
-                await self._admit(request.token)  # the upload takes as long as its sender likes
+                await self._admit(request.token)  # reauthorize: the sender can prolong the upload at will
                 async with self._around_restore(request, meta) as backup:
                     await self._put_in_place(scratch, meta)
             finally:
@@ -175,7 +176,7 @@ class Snapshots:
         return SnapshotAnswer(SnapshotResponse(backup=backup), nothing())
 
     async def _judged(self, archive: Archive, scratch: SnapshotSink) -> SnapshotMeta:
-        """Read the archive to its end; its state is then in `scratch`. Raises DecodeError."""
+        """Validate the whole archive, write its state to `scratch`, and return its metadata. Raises DecodeError."""
         state: list[bytes] = []
         reader = ArchiveReader(state.append)
 
@@ -210,7 +211,7 @@ class Snapshots:
 
 
 def _piece(packed: Iterator[bytes]) -> bytes:
-    """The next bytes of an archive, about `PIECE_BYTES` of them; none at its end. On the worker."""
+    """Return about `PIECE_BYTES` more bytes of an archive, or no bytes at its end. Runs on the worker."""
     parts, size = [], 0
     for part in packed:
         parts.append(part)
@@ -224,7 +225,7 @@ _ESCAPES = {7: "a", 8: "b", 9: "t", 10: "n", 11: "v", 12: "f", 13: "r", 39: "'",
 
 
 def go_character(number: int) -> str:
-    """A number as Go's `%q` prints it: the character of that code in single quotes."""
+    """Format a number as Go's `%q` does: the character with that code, in single quotes."""
     if number in _ESCAPES:
         return f"'\\{_ESCAPES[number]}'"
     if not 0 <= number <= 0x10FFFF or 0xD800 <= number <= 0xDFFF:

@@ -1,6 +1,6 @@
 """gRPC on a server: incoming connections, the methods offered, and calls to other datacenters.
 
-HTTP/2 is imported when the first such connection comes: most servers of this make start without ever needing it.
+HTTP/2 support is imported on the first gRPC connection, because most pyconsul servers never need it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ ReplyT = TypeVar("ReplyT")
 
 
 class Streaming:
-    """What stands behind first byte 8. `settled` as in `dispatch.Dispatcher`; `call` serves operators."""
+    """Serves gRPC connections (first byte 8). See `dispatch.Dispatcher` for `settled`. `call` makes operators' RPCs."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class Streaming:
         self._pool: GRPCPool | None = None
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
-        """A connection after its first byte."""
+        """Serve a connection whose first byte has already been read."""
         if self._server is None:
             from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
             from pyconsul_agent.runtime.rpc.grpc_transfer import PATH
@@ -83,7 +83,7 @@ class Streaming:
         await self._server.serve(reader, writer, peer)
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
-        """Have the leader hand over, be it ours or Consul's. Raises RPCError."""
+        """Ask the leader, whether pyconsul or Consul, to transfer leadership. Raises RPCError."""
         from pyconsul_agent.runtime.rpc.grpc_transfer import transfer
 
         assert self._call is not None, "only servers that serve operators are asked"
@@ -91,7 +91,7 @@ class Streaming:
         await transfer(by_rpc, request, self._connections(), lambda: self._servers.server_at(self._leader_address()))
 
     async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """Call a method of peering at the leader, be it ours or Consul's. Raises RPCError."""
+        """Call a peering method on the leader, whether pyconsul or Consul. Raises RPCError."""
         assert self._call is not None, "only servers that serve operators are asked"
         try:
             return await self._call(method, request)
@@ -110,13 +110,13 @@ class Streaming:
         return self._pool
 
     async def close(self) -> None:
-        """Stop following the store and end calls to others."""
+        """Stop following the store, and close the connections to other servers."""
         self.feeds.close()
         if self._pool is not None:
             await self._pool.close()
 
     async def _elsewhere(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
-        """The subscription at one server of the datacenter that it names. Raises RPCError."""
+        """Forward the subscription to a server in the requested datacenter, and yield its messages. Raises RPCError."""
         server = self._servers.route(request.datacenter)
         if server is None:
             if self._servers.has_datacenter(request.datacenter):

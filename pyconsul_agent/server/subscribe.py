@@ -1,7 +1,7 @@
-"""`StateChangeSubscription.Subscribe`: a snapshot of events, then what changes, for as long as the caller listens.
+"""`StateChangeSubscription.Subscribe`: sends a snapshot as events, then streams changes until the caller disconnects.
 
-Any server answers from its own state, as the original does: what it tells may be old, never wrong. The rules of the
-order of events are in docs/internals/rpc.md#grpc-subscribe.
+As in Consul, any server serves this from its own state, so events may be stale but are never wrong. The ordering rules
+for events are in docs/internals/rpc.md#grpc-subscribe.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from pyconsul_agent.wire.subscribe import (
 )
 
 SEND_BYTES = 16 * 1024
-"""Of small messages so many go together."""
+"""Small messages are sent in batches of up to this many bytes."""
 
 Remote = Callable[[SubscribeRequest], AsyncGenerator[bytes, None]]
-"""The same subscription at a server of another datacenter, message by message. Raises RPCError."""
+"""Forwards a subscription to a server in another datacenter, and yields its messages. Raises RPCError."""
 
 
 class Subscriptions:
-    """The method."""
+    """The handler for the `Subscribe` method."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class Subscriptions:
         self._remote = remote
 
     async def serve(self, body: bytes, send: Send) -> None:
-        """One subscription. Raises GRPCError when it must end, DecodeError when the request is none."""
+        """Serve one subscription. Raises GRPCError when it must end, and DecodeError if the request is malformed."""
         request = REQUEST.decode(body)
         if subject := request.named_subject:
             request = replace(request, key=subject.key, peer_name=subject.peer_name, named_subject=None)
@@ -64,7 +64,7 @@ class Subscriptions:
             await self._pass_through(request, send)
             return
         if not self._settled():
-            # A restored state that may yet be taken back is shown to nobody (P4); when it came, all calls ended.
+            # A restored state that may still be undone must stay hidden (P4). The restore ended all open calls.
             raise GRPCError(Status.UNAVAILABLE, RESTORING)
         if not request.key:
             raise GRPCError(Status.INVALID_ARGUMENT, KEY_REQUIRED)
@@ -85,7 +85,8 @@ class Subscriptions:
             raise GRPCError(Status.RESOURCE_EXHAUSTED, str(error)) from None
 
     async def _follow(self, request: SubscribeRequest, feed: Feed, reader: Reader, send: Send) -> None:
-        changed_at = basis_of(self._store, effective_secret(request.token)).changed_at  # older views had other rights
+        # earlier views used other permissions
+        changed_at = basis_of(self._store, effective_secret(request.token)).changed_at
         if request.index < max(1, changed_at) or not reader.resume(request.index):
             index, messages = await paced(feed.snapshot())
             if request.index:
@@ -99,7 +100,7 @@ class Subscriptions:
             )
 
     async def _rights(self, secret: str) -> Authorizer:
-        """What the caller may do. Raises RPCError."""
+        """Return the caller's permissions. Raises RPCError."""
         return (self._tokens.at_once(secret) or await self._tokens.resolve(secret)).authorizer
 
     async def _pass_through(self, request: SubscribeRequest, send: Send) -> None:

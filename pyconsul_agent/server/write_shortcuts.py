@@ -31,7 +31,7 @@ _COMMAND = bytes((CommandType.KVS,))
 
 
 class ServerWrites:
-    """Proposes as `KVS.Apply` does, and counts as `server.metered` does. `others` serves all other methods."""
+    """Proposes KV writes like `KVS.Apply`, and counts them like `server.metered`. `others` serves all other methods."""
 
     def __init__(
         self, core: Core, dispatcher: Dispatcher, limiter: RequestLimiter, tokens: TokenResolver, others: ServePlain
@@ -66,8 +66,8 @@ class ServerWrites:
             answered(None)
 
     def _serve_write(self, body: bytes, answered: Answered) -> bool:
-        # The request is encoded anew for the log. The caller's bytes could hold a field twice, or in a form that only
-        # our decoder accepts, and a Consul server would then apply something else than was authorized here.
+        # The request is re-encoded for the log. The caller's bytes could hold a field twice, or in a form that only our
+        # decoder accepts, and a Consul server would then apply something other than what was authorized here.
         try:
             request = msgpack.decode(KVSRequest, body)
         except DecodeError:  # the general path reports it, or reads the rest of the request
