@@ -31,11 +31,11 @@ PRIVATE_NETWORKS = tuple(
     )
 )
 _NOT_PUBLIC_V6 = tuple(ip_network(text) for text in ("::1/128", "fe80::/10", "fc00::/16"))
-"""The only ones that Consul passes over. `IPv6Address.is_global` is another thing, and changes with the Python."""
+"""The only networks that Consul skips. `IPv6Address.is_global` differs, and varies between Python versions."""
 
 
 def parse_ip(text: str) -> IPv4Address | IPv6Address | None:
-    """The address of `text`, or None."""
+    """Parse an IP address, or return None if `text` is not one."""
     try:
         return ip_address(text)
     except ValueError:
@@ -43,13 +43,13 @@ def parse_ip(text: str) -> IPv4Address | IPv6Address | None:
 
 
 def is_private(ip: str) -> bool:
-    """Whether `ip` is an IPv4 address of a private network."""
+    """Return True if `ip` is an IPv4 address in a private network."""
     address = parse_ip(ip)
     return isinstance(address, IPv4Address) and any(address in network for network in PRIVATE_NETWORKS)
 
 
 def is_container_bridge(address: InterfaceAddress) -> bool:
-    """Whether the address belongs to a network of this host's containers, which other hosts do not reach."""
+    """Return True if the address belongs to a local container network, which other hosts cannot reach."""
     return not address.is_default_route and BRIDGE_NAME.fullmatch(address.interface) is not None
 
 
@@ -98,7 +98,7 @@ def _ambiguous(kind: str, ips: Sequence[str]) -> str:
 
 
 def public_ipv6(addresses: Sequence[InterfaceAddress]) -> str:
-    """The one public IPv6 address. Raises ConfigError with Consul's texts."""
+    """Return the host's only public IPv6 address. Raises ConfigError with Consul's messages."""
     found = [
         address.ip
         for address in addresses

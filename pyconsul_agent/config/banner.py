@@ -13,21 +13,21 @@ _TAIL = "\n==> Log data will now stream in as it occurs:\n\n"
 
 
 def opening(options: Options) -> str:
-    """The first lines of the classic screen; empty for the other formats."""
+    """Return the first lines of the classic banner, or "" for the other formats."""
     if options.log_format != "classic":
         return ""
     return "==> Starting Consul agent...\n==> Starting Consul agent RPC...\n"
 
 
 def banner(options: Options, *, node_id: str, encrypted: bool) -> str:
-    """The screen of a configuration; empty when lines are JSON. `encrypted`: gossip has keys, perhaps from a file."""
+    """Return the startup banner, or "" for JSON logs. `encrypted` means that gossip has keys, possibly from a file."""
     if options.log_format == "json":
         return ""
     return _classic(options, encrypted) if options.log_format == "classic" else _modern(options, node_id, encrypted)
 
 
 def ui_address(options: Options) -> str:
-    """Where people open the web interface from this or another machine; empty where it is off or has no HTTP."""
+    """Return the URL of the web interface, or "" if the interface or HTTP is disabled."""
     wanted = options.ui_config
     hosts = [host for host in options.resolved.http if not host.startswith("unix:")]
     if not (wanted.enabled or wanted.dir) or options.ports.http <= 0 or not hosts:

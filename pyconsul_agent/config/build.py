@@ -1,7 +1,8 @@
-"""Builds `Options` from decoded configuration blocks, and checks unknown keys, types and old spellings. Opens no file.
+"""Builds `Options` from decoded configuration blocks, checking for unknown keys, wrong types and deprecated names.
 
-`check(raw)` judges one source alone and returns it in today's spelling; `build(raw)` makes the options of the merged
-sources. The dataclasses of `config.options` are the schema. Texts of errors are Consul's (1.10.11, measured).
+`check(raw)` validates a single source and returns it with current key names. `build(raw)` creates the options from the
+merged sources. The dataclasses of `config.options` are the schema. Error messages match those observed from Consul
+1.10.11. This module opens no files.
 """
 
 from __future__ import annotations
@@ -41,10 +42,10 @@ MOVED = {
     "acl_enable_key_list_policy": "acl.enable_key_list_policy",
     "enable_acl_replication": "acl.enable_token_replication",
 }
-"""Old spellings; the new key wins when both are given."""
+"""Deprecated key names and their replacements. If both are given, the new key wins."""
 
 RENAMED = {"master": "initial_management", "agent_master": "agent_recovery"}
-"""Keys of `acl.tokens` before 1.11, which most files still have: no warning."""
+"""The pre-1.11 keys of `acl.tokens`. Most files still use them, so they cause no warning."""
 
 ENTERPRISE = {
     "license_path",
@@ -75,7 +76,7 @@ GONE = {
     "acl_enforce_version_8",
     "reap",
 }
-"""Keys of old files; accepted with a warning, without effect."""
+"""Obsolete keys, which are ignored with a warning."""
 
 WITHOUT_EFFECT = {
     "auto_config",
@@ -98,7 +99,7 @@ WITHOUT_EFFECT = {
     "telemetry.certificate",
     "telemetry.disable_per_tenancy_usage_metrics",
 }
-"""Keys of today's Consul for things that this agent does not have; accepted with a warning."""
+"""Keys of current Consul for features that this agent lacks. They are accepted with a warning."""
 
 CIRCONUS = "telemetry.circonus_"
 
@@ -108,7 +109,7 @@ VALUES_WITHOUT_EFFECT = {
     "tls.https.verify_outgoing": True,
     "tls.grpc.verify_outgoing": True,
 }
-"""Flags whose other value is what this agent always does; this one is accepted with a warning."""
+"""Flag values that are accepted with a warning, because this agent always behaves as the opposite value does."""
 
 REFUSED = {
     "auto_config.enabled": "this agent cannot fetch its certificates, gossip key and token, and would run without them",
@@ -117,7 +118,7 @@ REFUSED = {
         "this agent cannot restrict the key exchange of TLS to these groups",
     ),
 }
-"""Keys that protect and cannot be honored, with the reason. Empty or false they ask for nothing."""
+"""Security-related keys that cannot be honored, with the reason. They are accepted only if empty or false."""
 
 SILENT = {
     "snapshot_agent",
@@ -138,11 +139,11 @@ SILENT = {
     "license_update_base_time",
     "license_update_max_time",
 }
-"""Decoded by Consul and always overridden."""
+"""Keys that Consul decodes but always overrides."""
 
 
 def is_silent(path: str) -> bool:
-    """Whether `path` is decoded and then not used, without a word."""
+    """Return True if the key `path` is decoded and then ignored without a warning."""
     return path in SILENT
 
 
@@ -150,7 +151,7 @@ def is_silent(path: str) -> bool:
 
 
 def check(raw: Raw) -> tuple[dict[str, Any], list[str]]:
-    """A source in today's spelling with lower-case keys, and the warnings about it. Raises ConfigError."""
+    """Validate a source, and return it with current, lowercase key names along with warnings. Raises ConfigError."""
     source = _lower(raw)
     warnings: list[str] = []
     _modernize(source, warnings)
@@ -167,7 +168,7 @@ def check(raw: Raw) -> tuple[dict[str, Any], list[str]]:
 
 
 def _lower(raw: Raw) -> dict[str, Any]:
-    """Keys in lower case. A key that comes twice in different case keeps its second spelling, so it is unknown."""
+    """Lowercase the keys. A second key that differs only in case keeps its spelling, so it is reported as unknown."""
     result: dict[str, Any] = {}
     for key, value in raw.items():
         lower = key.lower()
@@ -176,7 +177,7 @@ def _lower(raw: Raw) -> dict[str, Any]:
 
 
 def _modernize(source: dict[str, Any], warnings: list[str]) -> None:
-    """Move old spellings to their present places."""
+    """Move the values of deprecated keys to their current keys."""
     if "recursor" in source:
         warnings.append('"recursor" is deprecated, use "recursors"')
         recursors = source.get("recursors", [])
@@ -212,7 +213,7 @@ def _set_default(source: dict[str, Any], path: str, value: Any) -> None:
 
 
 def _single(value: Any) -> Any:
-    """A one-element list of blocks stands for the block (HCL makes such lists)."""
+    """Unwrap a list that holds a single block, as HCL produces."""
     if isinstance(value, list) and len(value) == 1 and isinstance(value[0], Mapping):
         return value[0]
     return value
@@ -269,7 +270,7 @@ def _check_section(
 
 
 def _refuse(path: str, value: Any) -> None:
-    """Raises ConfigError if this key, or one in its block, is of `REFUSED` and set."""
+    """Raise ConfigError if this key, or a key in its block, is listed in `REFUSED` and set."""
     given = [(path, value)]
     for block in value if isinstance(value, list) else [value]:
         if isinstance(block, Mapping):
@@ -332,7 +333,7 @@ def _texts(path: str, value: Any, wrong: list[str]) -> Any:
 
 
 def _text_or_none(path: str, element: Any, wrong: list[str]) -> Any:
-    """A text of a list or map; null is an empty one, as in every definition."""
+    """Return a string element of a list or map. As in all definitions, null becomes an empty string."""
     if isinstance(element, str | None):
         return element or ""
     wrong.append(f"'{path}' expected type 'string', got unconvertible type '{_go_kind(element)}'")
@@ -384,7 +385,7 @@ _CHECKERS: dict[str, Callable[[str, Any, list[str]], Any]] = {
 
 
 def build(raw: Raw, *, warnings: tuple[str, ...] = (), dev_mode: bool = False) -> Options:
-    """Options of a merged, checked block. Raises ConfigError for durations that do not parse."""
+    """Build the options from a merged, checked block. Raises ConfigError for an invalid duration."""
     wrong: list[str] = []
     values = _section_values(raw, Options, "", wrong)
     if wrong:

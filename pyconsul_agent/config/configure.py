@@ -14,7 +14,7 @@ from pyconsul_agent.record import replace
 
 
 def configure(sources: Sources, *, files: Files, interfaces: Sequence[InterfaceAddress], hostname: str) -> Options:
-    """Read, merge, check and complete. Raises ConfigError with one text for the operator."""
+    """Read, merge, validate and complete the configuration. Raises ConfigError with one message for the operator."""
     options = load(sources, files)
     directory = options.ui_config.dir
     if directory and not files.is_dir(directory):
@@ -28,6 +28,6 @@ def configure(sources: Sources, *, files: Files, interfaces: Sequence[InterfaceA
         with locating(options.origins):
             return validate(options, interfaces, hostname)
     except ConfigError as error:
-        # What is missing may stand in a file that was not read.
+        # The missing setting may be in a file that was skipped.
         skipped = [text for text in options.warnings if text.startswith(SKIPPED)]
         raise ConfigError("\n".join([str(error).rstrip("\n"), *skipped]) if skipped else str(error)) from None

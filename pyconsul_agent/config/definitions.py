@@ -17,11 +17,11 @@ from pyconsul_agent.wire.go.mapstructure import Decoded, decode_file, kind_of, u
 T = TypeVar("T")
 
 SINGULAR: Mapping[str, str] = {"service": "services", "check": "checks"}
-"""Keys that hold one block, and the lists that it becomes a part of."""
+"""The keys that hold a single block, and the lists that those blocks are added to."""
 
 SHELL = "/bin/sh"
 OLD_SCRIPTS = "old_scripts"
-"""Under this key the paths of `script`s go from a source to the options."""
+"""The key that carries the paths of `script` settings from a source to the options."""
 
 WORDS: Mapping[About, str] = {
     "name": 'Failed to register service "{name}": {text}',
@@ -34,14 +34,17 @@ WORDS: Mapping[About, str] = {
     "tagged address": 'Failed to register service "{name}": {text}',
     "check": 'Failed to validate checks for service "{name}": {text}',
 }
-"""What Consul says of a fault in a file. It starts with the faults that are not here."""
+"""Consul's message for each kind of fault in a file. Faults not listed here do not prevent startup."""
 
 
 # --- reading -------------------------------------------------------------------------------------------------------
 
 
 def read(form: type[T], path: str, value: Any, outcome: Decoded, old_scripts: list[str]) -> list[T]:
-    """The definitions under one key. `outcome` gets what is wrong with them, `old_scripts` each `script`."""
+    """Read the definitions under one key.
+
+    Errors are added to `outcome`, and the path of each `script` to `old_scripts`.
+    """
     if path in SINGULAR:
         return [_read(form, path, unwrap_single(value), outcome, old_scripts)]
     if not isinstance(value, list):
@@ -61,14 +64,14 @@ def _read(form: type[T], path: str, block: Any, outcome: Decoded, old_scripts: l
     block = {key: _checks_with_args(key, item, path, old_scripts) for key, item in block.items()}
     definition = cast(ServiceDefinition, decode_file(form, block, path, outcome))
     if any(key.lower() == "check" and item is not None for key, item in block.items()):
-        # An empty `check` is one that nothing runs, and is judged as such; a body's is none.
+        # In a file, an empty `check` is validated as a check with nothing to run. In a request body, it means no check.
         checks = (*(definition.checks or ()), definition.check)
         definition = replace(definition, check=CheckType(), checks=checks)
     return cast(T, definition)
 
 
 def _checks_with_args(key: str, value: Any, path: str, old_scripts: list[str]) -> Any:
-    """The value of a service's key; if it holds checks, with `args` for `script`."""
+    """Return the value of a service's key, converting `script` to `args` if the key holds checks."""
     if key.lower() not in ("check", "checks"):
         return value
     where = f"{path}.{key.lower()}"
@@ -79,7 +82,7 @@ def _checks_with_args(key: str, value: Any, path: str, old_scripts: list[str]) -
 
 
 def _with_args(check: Any, path: str, old_scripts: list[str]) -> Any:
-    """A check as it is written since 1.0: `script`, a text for the shell, has become `args`."""
+    """Convert a check's `script` (a shell command) to `args`, the form used since Consul 1.0."""
     if not isinstance(check, dict):
         return check
     lower = {key.lower(): key for key in check}
@@ -95,7 +98,7 @@ def _with_args(check: Any, path: str, old_scripts: list[str]) -> Any:
 
 
 def problems(services: Sequence[ServiceDefinition], checks: Sequence[CheckDefinition]) -> Iterator[str]:
-    """Why an agent does not start with these definitions."""
+    """Yield the errors in these definitions that prevent the agent from starting."""
     for number, service in enumerate(services):
         for fault in faults(service):
             if fault.about in WORDS:
@@ -132,7 +135,7 @@ def port_problem(services: Sequence[ServiceDefinition], ports: tuple[int, int]) 
 def startup_warnings(
     services: Sequence[ServiceDefinition], checks: Sequence[CheckDefinition], *, scripts: bool
 ) -> Iterator[str]:
-    """Why an agent might not start with these definitions, though flags or what it has registered may help."""
+    """Yield problems that may prevent startup, unless flags or existing registrations resolve them."""
     known = {identity for service in services for identity in ids_of(service)}
     for check in checks:
         if check.service_id and check.service_id not in known:

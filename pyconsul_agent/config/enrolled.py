@@ -22,13 +22,16 @@ BACKUP_S_MIN = 10.0
 TOKEN_FILE_BYTES_MAX = 4096
 IDENTITY_BYTES_MAX = 4 * 1024 * 1024
 OTHER_DATA = ("raft", "serf")
-"""What any agent leaves in its data directory."""
+"""The entries that every agent creates in its data directory."""
 RESTORE_FILE = "restore.json"
-"""Written before raft's folder by `-restore`: without `enrollment.json` it shows that the restore was cut short."""
+"""The file that `-restore` writes before the Raft directory.
+
+Without `enrollment.json`, it marks an interrupted restore.
+"""
 
 
 def defaults(role: str) -> Mapping[str, Any]:
-    """Below all files and flags."""
+    """Return the defaults for a role, which all files and flags override."""
     return {
         "server": role == SERVER,
         "acl": {"enabled": True, "default_policy": "deny"},
@@ -55,7 +58,7 @@ def remembered_names(files: Files, data_dir: str) -> Mapping[str, str]:
 
 
 def stored_identity(files: Files, data_dir: str) -> Identity | None:
-    """`enrollment.json`, if there is one. Raises ConfigError."""
+    """Read `enrollment.json`, or return None if it does not exist. Raises ConfigError."""
     path = f"{data_dir}/{IDENTITY_FILE}"
     try:
         data = files.read(path, bytes_max=IDENTITY_BYTES_MAX)
@@ -90,7 +93,10 @@ def enrolled(
     restore: str | None,
     trial: bool = False,
 ) -> Enrolled:
-    """What the data directory says, and at the first start the flags and the environment. Raises ConfigError."""
+    """Determine the enrollment from the data directory or, on first start, flags and environment.
+
+    Raises ConfigError.
+    """
     if not data_dir:
         raise ConfigError("-init and -join-token need -data-dir: the machine's key is kept there")
     if (identity := stored_identity(files, data_dir)) is not None:
@@ -141,7 +147,7 @@ def role_of_token(text: str | None) -> str:
 
 def _unused_token(files: Files, environ: Mapping[str, str], token: str | None, path: str | None) -> str | None:
     """Return the join token that an enrolled machine is given. Its file may be gone since the first start."""
-    if path is not None and not files.is_file(path):  # a pipe would be waited for
+    if path is not None and not files.is_file(path):  # reading a pipe would block
         return ""
     try:
         return _token_text(files, environ, token, path)
@@ -150,7 +156,7 @@ def _unused_token(files: Files, environ: Mapping[str, str], token: str | None, p
 
 
 def _token_text(files: Files, environ: Mapping[str, str], token: str | None, path: str | None) -> str | None:
-    """Flags win over variables."""
+    """Return the join token from the flags or, failing that, from environment variables."""
     if token is None and path is None:
         token, path = environ.get(JOIN_TOKEN_VARIABLE) or None, environ.get(f"{JOIN_TOKEN_VARIABLE}_FILE") or None
     if path is None:
@@ -166,7 +172,7 @@ def _token_text(files: Files, environ: Mapping[str, str], token: str | None, pat
 
 
 def refuse_conflicts(options: Options, role: str) -> None:
-    """Raises ConfigError for options, not yet validated, that enrollment cannot honor."""
+    """Raise ConfigError if the options, which are not yet validated, conflict with enrollment."""
     if options.server != (role == SERVER):
         raise ConfigError(f"this machine is enrolled as a {role} by its join token: remove the `server` setting")
     if not CERTIFICATE_TTL_MIN_S <= options.enrollment.certificate_ttl <= CERTIFICATE_TTL_MAX_S:

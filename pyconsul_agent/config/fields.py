@@ -17,14 +17,14 @@ EMPTY: Mapping[str, Any] = MappingProxyType({})
 
 
 class FieldOptions(TypedDict, total=False):
-    """What an option may say besides its default."""
+    """The attributes that an option may declare in addition to its default."""
 
     key: str
-    """In files, if that is not its name."""
+    """The key in configuration files, if it differs from the field's name."""
     debug: str
     """Its name in the `DebugConfig` of `/v1/agent/self`."""
     reloads: bool
-    """A reload takes it over."""
+    """True if a reload applies changes to this option."""
 
 
 def _option(kind: str, default: Any, more: FieldOptions) -> Any:
@@ -35,7 +35,7 @@ def _option(kind: str, default: Any, more: FieldOptions) -> Any:
 
 
 def text(default: str = "", **more: Unpack[FieldOptions]) -> str:
-    """A string."""
+    """Declare a string."""
     return _option("text", default, more)  # type: ignore[no-any-return]
 
 
@@ -46,76 +46,76 @@ def secret(**more: Unpack[FieldOptions]) -> str:
 
 
 def flag(default: bool = False, **more: Unpack[FieldOptions]) -> bool:
-    """A boolean."""
+    """Declare a boolean."""
     return _option("flag", default, more)  # type: ignore[no-any-return]
 
 
 def tristate(**more: Unpack[FieldOptions]) -> bool | None:
-    """A boolean whose default depends on the others; `validate` decides it."""
+    """Declare a boolean whose default depends on other options and is set by `validate`."""
     return _option("flag", None, more)  # type: ignore[no-any-return]
 
 
 def integer(default: int = 0, **more: Unpack[FieldOptions]) -> int:
-    """A whole number."""
+    """Declare an integer."""
     return _option("integer", default, more)  # type: ignore[no-any-return]
 
 
 def optional_integer(**more: Unpack[FieldOptions]) -> int | None:
-    """A whole number that is None unless it is set."""
+    """Declare an integer that is None unless it is set."""
     return _option("integer", None, more)  # type: ignore[no-any-return]
 
 
 def number(default: float = 0.0, **more: Unpack[FieldOptions]) -> float:
-    """A number."""
+    """Declare a floating-point number."""
     return _option("number", default, more)  # type: ignore[no-any-return]
 
 
 def duration(default: float = 0.0, **more: Unpack[FieldOptions]) -> float:
-    """Seconds; a Go duration text in files."""
+    """Declare a duration in seconds, written in files as a Go duration string."""
     return _option("duration", default, more)  # type: ignore[no-any-return]
 
 
 def texts(default: tuple[str, ...] = (), **more: Unpack[FieldOptions]) -> tuple[str, ...]:
-    """A list of strings."""
+    """Declare a list of strings."""
     return _option("texts", default, more)  # type: ignore[no-any-return]
 
 
 def optional_texts(**more: Unpack[FieldOptions]) -> tuple[str, ...] | None:
-    """A list of strings that is None unless it is set."""
+    """Declare a list of strings that is None unless it is set."""
     return _option("texts", None, more)  # type: ignore[no-any-return]
 
 
 def text_map(**more: Unpack[FieldOptions]) -> Mapping[str, str]:
-    """A map of strings."""
+    """Declare a map of strings."""
     return _option("text_map", EMPTY, more)  # type: ignore[no-any-return]
 
 
 def duration_map(**more: Unpack[FieldOptions]) -> Mapping[str, float]:
-    """A map of durations, seconds."""
+    """Declare a map of durations in seconds."""
     return _option("duration_map", EMPTY, more)  # type: ignore[no-any-return]
 
 
 def blocks(**more: Unpack[FieldOptions]) -> tuple[Raw, ...]:
-    """A list of blocks that another package interprets (watches)."""
+    """Declare a list of blocks that another package interprets, such as watches."""
     return _option("blocks", (), more)  # type: ignore[no-any-return]
 
 
 def definitions(form: type[T], **more: Unpack[FieldOptions]) -> tuple[T, ...]:
-    """A list of blocks that are read as `form`."""
+    """Declare a list of blocks that are decoded as `form`."""
     declared: tuple[T, ...] = field(default=(), metadata={"kind": "blocks", "key": "", "form": form, **more})
     return declared
 
 
 def block(**more: Unpack[FieldOptions]) -> Raw:
-    """A block that another package interprets."""
+    """Declare a block that another package interprets."""
     return _option("block", EMPTY, more)  # type: ignore[no-any-return]
 
 
 def derived(default: Any) -> Any:
-    """Not a key of files."""
+    """Declare a computed field, which has no key in configuration files."""
     return _option("derived", default, {})
 
 
 def section(default: Any, **more: Unpack[FieldOptions]) -> Any:
-    """A block with keys of its own."""
+    """Declare a nested block with its own keys."""
     return _option("section", default, more)

@@ -40,7 +40,7 @@ def _is_address(name: str) -> bool:
 
 
 def _matches_role(name: str, datacenter: str, domain: str) -> bool:
-    """Whether the name covers ROLE.DATACENTER.DOMAIN or NODE.server.DATACENTER.DOMAIN."""
+    """Return True if the name matches ROLE.DATACENTER.DOMAIN or NODE.server.DATACENTER.DOMAIN."""
     if not name.endswith(f".{domain}"):
         return False
     labels = name.removesuffix(f".{domain}").split(".")

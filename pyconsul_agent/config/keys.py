@@ -22,7 +22,7 @@ TYPES = {
 OLDER_TLS = ("ca_file", "ca_path", "cert_file", "key_file", "tls_min_version", "tls_cipher_suites", "verify_")
 """Prefixes of the top-level keys that `config.tls` moves into the block `tls`, and which reload with it."""
 READ_ONCE = "acl.tokens.initial_management"
-"""Servers take it at their start, though the rest of its block reloads."""
+"""A key that servers read only at startup, although the rest of its block is reloadable."""
 
 
 class Key(Record):
@@ -35,7 +35,7 @@ class Key(Record):
 
 
 def all_keys() -> list[Key]:
-    """Every key that holds a value, in the order of `Options`."""
+    """Return every key that holds a value, in the order of `Options`."""
     return [
         Key(name, TYPES.get(kind, kind), _spelled(kind, value), reloads)
         for name, kind, value, reloads in _keys_of(Options())
@@ -43,7 +43,7 @@ def all_keys() -> list[Key]:
 
 
 def nearest(name: str) -> list[str]:
-    """Up to three keys or blocks that `name` may have meant, the best first. Their last part alone may match."""
+    """Return up to three keys or blocks similar to `name`, best first. A match of the last component is enough."""
     names = dict.fromkeys(each for key in all_keys() for each in (key.name.rpartition(".")[0], key.name) if each)
     if found := get_close_matches(name, names, cutoff=0.8):
         return found
@@ -55,13 +55,13 @@ def nearest(name: str) -> list[str]:
 
 
 def awaiting_restart(running: Options, fresh: Options) -> list[str]:
-    """The keys that differ, and that a reload does not take over."""
+    """Return the changed keys that a reload does not apply."""
     old = {name: value for name, _, value, _ in _keys_of(running)}
     return [name for name, _, value, reloads in _keys_of(fresh) if not reloads and value != old[name]]
 
 
 def _keys_of(section: Any, prefix: str = "", *, reloads: bool = False) -> Iterator[tuple[str, str, Any, bool]]:
-    """Name, kind and value of each key, and whether a reload takes it over."""
+    """Yield each key's name, kind and value, and whether it is reloadable."""
     for option in fields(section):
         kind, value = option.metadata["kind"], getattr(section, option.name)
         name = prefix + (option.metadata["key"] or option.name)

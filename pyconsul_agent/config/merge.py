@@ -15,7 +15,7 @@ _SINGULAR = {"service": "services", "check": "checks"}
 
 
 def merge(sources: Iterable[Raw]) -> dict[str, Any]:
-    """One block out of many; later ones win."""
+    """Merge the sources into one block. Later sources take precedence."""
     result: dict[str, Any] = {}
     for source in sources:
         _merge_into(result, _without_singulars(source))
@@ -23,7 +23,7 @@ def merge(sources: Iterable[Raw]) -> dict[str, Any]:
 
 
 def _without_singulars(source: Raw) -> dict[str, Any]:
-    """`source` with `service` and `check` moved to the ends of `services` and `checks`."""
+    """Return `source` with `service` and `check` appended to `services` and `checks`."""
     plural = {key: value for key, value in source.items() if key not in _SINGULAR}
     for one, many in _SINGULAR.items():
         if one in source:

@@ -39,9 +39,9 @@ from pyconsul_agent.version import DEFAULT, PRESENTABLE, Presented
 DAY_S = 86400.0
 HOUR_S = 3600.0
 IDENTITY_FILE = "enrollment.json"
-"""In the data directory of an enrolled agent."""
+"""The file in an enrolled agent's data directory that holds its identity."""
 SET_ASIDE = "before-restore-"
-"""Begins the name of the folder there with a server's data from before a restore."""
+"""The name prefix of the subdirectory that keeps a server's data from before a restore."""
 JOIN_TOKEN_VARIABLE = "PYCONSUL_JOIN_TOKEN"  # noqa: S105  (a name)
 
 
@@ -66,7 +66,7 @@ class Ports(Record, kw_only=True):
 
 
 class Addresses(Record, kw_only=True):
-    """Listening addresses as written: blank-separated, templates, `unix://` paths; empty means `client_addr`."""
+    """Listen addresses as configured: space-separated IPs, templates or `unix://` paths. Empty means `client_addr`."""
 
     dns: str = text()
     http: str = text()
@@ -77,7 +77,7 @@ class Addresses(Record, kw_only=True):
 
 
 class Resolved(Record, kw_only=True):
-    """Addresses after templates and defaults; IP texts without ports, `unix:///path` where that is allowed."""
+    """Addresses after templates and defaults are applied: IPs without ports, or `unix:///path` where allowed."""
 
     bind: str = "0.0.0.0"  # noqa: S104
     advertise: str = ""
@@ -96,7 +96,7 @@ class Resolved(Record, kw_only=True):
 
 
 class Performance(Record, kw_only=True):
-    """How eager the agent is. The three raft times are multiplied by `raft_multiplier`."""
+    """The agent's timing settings. The three Raft timeouts are multiplied by `raft_multiplier`."""
 
     raft_multiplier: int = integer(5)
     leave_drain_time: float = duration(5.0, debug="LeaveDrainTime")
@@ -107,7 +107,10 @@ class Performance(Record, kw_only=True):
 
 
 class Gossip(Record, kw_only=True):
-    """A pool's memberlist timing. Defaults are the LAN's. `extra_pings` is ours: 0 for memberlist's probes alone."""
+    """A pool's memberlist timing, with LAN defaults.
+
+    `extra_pings` is a pyconsul addition; 0 leaves only memberlist's probes.
+    """
 
     compression: bool = derived(True)
     extra_pings: int = integer(4)
@@ -123,7 +126,7 @@ GOSSIP_WAN = Gossip(extra_pings=0, gossip_interval=0.5, probe_interval=5.0, prob
 
 
 class Autopilot(Record, kw_only=True):
-    """Initial values only; afterwards they live in raft."""
+    """Autopilot's initial settings. After bootstrap, the settings are stored in Raft."""
 
     cleanup_dead_servers: bool = flag(True, debug="AutopilotCleanupDeadServers")
     last_contact_threshold: float = duration(0.2, debug="AutopilotLastContactThreshold")
@@ -133,7 +136,7 @@ class Autopilot(Record, kw_only=True):
 
 
 class SOA(Record, kw_only=True):
-    """Numbers of the zone's SOA record, seconds."""
+    """The timers of the zone's SOA record, in seconds."""
 
     refresh: int = integer(3600)
     retry: int = integer(600)
@@ -156,7 +159,7 @@ NEARBY = (
 
 
 class DNS(Record, kw_only=True):
-    """`dns_config`."""
+    """The `dns_config` block."""
 
     allow_stale: bool = flag(True, debug="DNSAllowStale")
     max_stale: float = duration(87600 * HOUR_S, debug="DNSMaxStale")
@@ -176,7 +179,7 @@ class DNS(Record, kw_only=True):
 
 
 class HTTP(Record, kw_only=True):
-    """`http_config`."""
+    """The `http_config` block."""
 
     block_endpoints: tuple[str, ...] = texts(debug="HTTPBlockEndpoints")
     allow_write_http_from: tuple[str, ...] = texts(debug="AllowWriteHTTPFrom")
@@ -190,7 +193,7 @@ class HTTP(Record, kw_only=True):
 
 
 class RequestLimits(Record, kw_only=True):
-    """Reads and writes a second that a server takes; -1 is any number."""
+    """The reads and writes per second that a server accepts. -1 means unlimited."""
 
     mode: str = text("disabled")
     read_rate: float = number(-1.0)
@@ -243,7 +246,7 @@ class ACL(Record, kw_only=True):
 
 
 class PortTLS(Record, kw_only=True):
-    """How a port, and the calls that belong to it, use TLS. What is not set follows from `tls.defaults`."""
+    """The TLS settings of a port and its outgoing calls. Unset values are inherited from `tls.defaults`."""
 
     ca_file: str = text()
     ca_path: str = text()
@@ -256,19 +259,19 @@ class PortTLS(Record, kw_only=True):
 
 
 class ServerTLS(PortTLS, kw_only=True):
-    """The same where servers are called."""
+    """The TLS settings for connections to servers."""
 
     verify_server_hostname: bool | None = tristate()
 
 
 class GRPCTLS(PortTLS, kw_only=True):
-    """The same for proxies; `use_auto_cert` shows them the certificate of `auto_encrypt` if there is no other."""
+    """The TLS settings for proxies. `use_auto_cert` presents the `auto_encrypt` certificate if no other is set."""
 
     use_auto_cert: bool = flag()
 
 
 class TLS(Record, kw_only=True):
-    """`tls`, the form of Consul 1.12 and later. `validate` completes it from the keys at the top, so it says it all."""
+    """The `tls` block of Consul 1.12 and later. `validate` merges the top-level TLS keys into it, so it is complete."""
 
     defaults: ServerTLS = section(ServerTLS())
     internal_rpc: ServerTLS = section(ServerTLS())
@@ -292,7 +295,7 @@ class Telemetry(Record, kw_only=True):
 
 
 class UI(Record, kw_only=True):
-    """`ui_config`."""
+    """The `ui_config` block."""
 
     enabled: bool = flag(reloads=True)
     dir: str = text()
@@ -344,7 +347,7 @@ class ExternalCheckOptions(Record, kw_only=True):
 
 
 class CacheOptions(Record, kw_only=True):
-    """`cache`: how often an entry of the agent's cache may be fetched, per second and at once."""
+    """The `cache` block: the rate per second and the burst at which each cache entry may be fetched."""
 
     entry_fetch_rate: float = number(float("inf"))
     entry_fetch_max_burst: int = integer(2)
@@ -431,7 +434,7 @@ class UnixSockets(Record, kw_only=True):
 class Options(Record, kw_only=True):
     """A whole configuration."""
 
-    # who and where
+    # identity and location
     node_name: str = text(debug="NodeName")
     node_id: str = text()
     node_meta: Mapping[str, str] = text_map(debug="NodeMeta", reloads=True)
@@ -556,7 +559,7 @@ class Options(Record, kw_only=True):
     alt_domain: str = text(debug="DNSAltDomain")
     recursors: tuple[str, ...] = texts(debug="DNSRecursors", reloads=True)
     dns_allow_recursion: tuple[str, ...] = texts(NEARBY, reloads=True)
-    """Ours: for whom `recursors` are asked. Anybody would make the agent an open resolver."""
+    """The networks allowed to use `recursors` (a pyconsul addition). Allowing all makes the agent an open resolver."""
     dns_config: DNS = section(DNS(), reloads=True)
     http_config: HTTP = section(HTTP())
     ui_config: UI = section(UI())
@@ -565,7 +568,7 @@ class Options(Record, kw_only=True):
     services: tuple[ServiceDefinition, ...] = definitions(ServiceDefinition, reloads=True)
     checks: tuple[CheckDefinition, ...] = definitions(CheckDefinition, reloads=True)
     old_scripts: tuple[str, ...] = derived(())
-    """Where files have checks in the form that they had before 1.0, `script`."""
+    """The paths of the checks in files that use the pre-1.0 `script` key."""
     watches: tuple[Raw, ...] = blocks(reloads=True)
     notifications: tuple[Raw, ...] = blocks(reloads=True)
     config_entries: Raw = block()
@@ -582,11 +585,11 @@ class Options(Record, kw_only=True):
     syslog_facility: str = text("LOCAL0")
     telemetry: Telemetry = section(Telemetry())
 
-    # what the reader of the files wants the operator to know; logged once the log exists
+    # warnings from reading the files, which are logged once logging is set up
     warnings: tuple[str, ...] = derived(())
     origins: Origins = derived(Origins())
 
     @property
     def presented(self) -> Presented:
-        """What `present_version` stands for, once it is validated."""
+        """Return the Consul version that `present_version` selects. The options must have been validated."""
         return PRESENTABLE[self.present_version] if self.present_version else DEFAULT

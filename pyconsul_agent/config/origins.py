@@ -1,8 +1,8 @@
-"""Finds the file and line where a key was set, for errors that show only after everything was merged.
+"""Finds the file and line where a key was set, for errors that appear only after all sources are merged.
 
-An error's text speaks of keys: by their names, by an element (`services[3]`), or in words of Consul's (`SPOKEN`).
-`located` adds file and line of each that a file sets; what flags set stays as it is, as its user has just typed it.
-Files are looked through only when there is an error.
+An error message refers to keys by name, by list element (`services[3]`), or in Consul's wording (`SPOKEN`). `located`
+adds the file and line of each key that a file sets. Keys set by flags get no location, since the user has just typed
+them. Files are scanned only when there is an error.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import Record, field
 
 PLACES_MAX = 4
-"""So many places are added to one line at most."""
+"""The maximum number of locations added to one line of an error."""
 
 SPOKEN: tuple[tuple[str, tuple[str, ...]], ...] = (
     ("Invalid log level", ("log_level",)),
@@ -32,11 +32,11 @@ SPOKEN: tuple[tuple[str, tuple[str, ...]], ...] = (
     ("HTTP address", ("addresses.http", "client_addr", "ports.http")),
     ("VerifyIncoming", ("verify_incoming", "verify_incoming_rpc", "verify_incoming_https")),
 )
-"""How an error begins that does not name its key, and the keys that it is about."""
+"""The prefixes of errors that do not name their key, and the keys that each refers to."""
 
 _SINGULAR = {"services": "service", "checks": "check"}
 _KEY = patterns.pattern(r"(?<![\w./-])[a-z][a-z0-9_]*+(?:\.[a-z0-9_]++)*+(?![\w\[/])")
-"""A word that may be a key: no part of a path, no flag."""
+"""Matches a word that may be a key, excluding path components and flags."""
 _ELEMENT = patterns.pattern(r"\b(services|checks|watches|config_entries\.bootstrap)\[(\d+)\]")
 _TOKEN = patterns.pattern(
     r"""(?P<blank>\s++|\#[^\n]*+|//[^\n]*+|/\*.*?(?:\*/|\Z))
@@ -58,7 +58,7 @@ class Origins(Record):
     config_format: str = ""
 
     def located(self, text: str) -> str:
-        """An error's text with the places of what it speaks of, line by line."""
+        """Return the error message with the locations of the keys it mentions added to each line."""
         if not self.files or text.startswith("failed to parse "):
             return text
         found = [(name, _places(content)) for name, content in self.files]
@@ -67,7 +67,7 @@ class Origins(Record):
 
 @contextmanager
 def locating(origins: Origins) -> Iterator[None]:
-    """Add places to the ConfigError of a block."""
+    """Add locations to any ConfigError raised inside the `with` block."""
     try:
         yield
     except ConfigError as error:
@@ -88,7 +88,7 @@ def _keys_of(line: str) -> list[str]:
 
 
 def _last(key: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
-    """Where a key was set last; what a later file says wins."""
+    """Return the location where a key was last set, since later files take precedence."""
     for name, places in reversed(found):
         if lines := places.get(key):
             return f"{name}:{lines[-1]}"
@@ -96,7 +96,7 @@ def _last(key: str, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str
 
 
 def _element(wanted: str, number: int, found: Sequence[tuple[str, Mapping[str, list[int]]]]) -> list[str]:
-    """Where an element of a merged list stands; in each file single blocks come after the list."""
+    """Return the location of an element of a merged list. Within each file, single blocks come after the list."""
     for name, places in found:
         lines = [*places.get(f"{wanted}[]", ()), *places.get(f"{_SINGULAR.get(wanted, '')}[]", ())]
         if number < len(lines):
@@ -108,7 +108,7 @@ def _element(wanted: str, number: int, found: Sequence[tuple[str, Mapping[str, l
 # --- reading -------------------------------------------------------------------------------------------------------
 
 Token = tuple[str, str, int]
-"""Kind, text, line."""
+"""A token's kind, text and line number."""
 
 
 def _tokens(text: str) -> Iterator[Token]:
@@ -126,15 +126,15 @@ def _tokens(text: str) -> Iterator[Token]:
 
 
 def _places(text: str) -> dict[str, list[int]]:
-    """Lines of each dotted key of JSON or HCL that was understood before; `services[]` has those of the elements."""
+    """Return the lines of each dotted key in already parsed JSON or HCL. `services[]` has the lines of the elements."""
     reader = _Reader(list(_tokens(text)))
-    with suppress(RecursionError):  # a place less
+    with suppress(RecursionError):  # at worst, a location is missing
         reader.block("")
     return reader.places
 
 
 class _Reader:
-    """Follows blocks and lists; what it does not expect it passes over."""
+    """Walks blocks and lists, skipping unexpected tokens."""
 
     def __init__(self, tokens: Sequence[Token]) -> None:
         self._tokens = tokens
@@ -148,7 +148,7 @@ class _Reader:
         self.places.setdefault(path, []).append(self._tokens[self._at][2])
 
     def block(self, prefix: str) -> None:
-        """Keys with their values, up to the end of the block."""
+        """Read keys and their values up to the end of the block."""
         while kind := self._kind():
             if kind == "name":
                 path = prefix + self._tokens[self._at][1].lower()

@@ -22,13 +22,13 @@ from pyconsul_agent.wire.go.documents import read, text_of
 from pyconsul_agent.wire.go.gojson_reader import mismatch
 
 FILE_BYTES_MAX = 4 * 1024 * 1024
-"""Largest configuration file."""
+"""The maximum size of a configuration file."""
 
 FILES_MAX = 4096
-"""Most files of one folder."""
+"""The maximum number of files in a configuration directory."""
 
 SKIPPED = "skipping file"
-"""How a warning about a file begins that was not read."""
+"""The prefix of the warning about a file that was skipped."""
 
 LOG_FORMAT_VARIABLE = "PYCONSUL_LOG_FORMAT"
 VARIABLES = {LOG_FORMAT_VARIABLE: "log_format", PRESENT_VERSION_VARIABLE: "present_version"}
@@ -63,10 +63,10 @@ DEV_DEFAULTS: Mapping[str, Any] = {
 
 
 class Sources(Record):
-    """What the command line and the environment say, in the spelling of configuration keys.
+    """The settings from the command line and the environment, expressed as configuration keys.
 
-    `list_flags` come before the files and `flags` after them; `paths` are the -config-file and -config-dir values in
-    order; `fragments` are the -hcl values.
+    `list_flags` are applied before the files and `flags` after them. `paths` are the -config-file and -config-dir
+    values in order, and `fragments` are the -hcl values.
     """
 
     flags: Mapping[str, Any] = field(default_factory=dict)
@@ -142,7 +142,7 @@ def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:
 
 
 def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: Sources, files: Files) -> Options:
-    """The options once more, on the defaults of the machine's role."""
+    """Rebuild the options on top of the defaults for the machine's role."""
     from pyconsul_agent.config.enrolled import defaults, enrolled, refuse_conflicts, remembered_names
     from pyconsul_agent.config.trial import confined
 
@@ -186,17 +186,17 @@ def parse_file(name: str, text: str, format: str) -> tuple[dict[str, Any], list[
 
 
 def _files(sources: Sources, files: Files, warnings: list[str]) -> Iterable[tuple[str, str, str]]:
-    """(name, text, format) of every file, in order."""
+    """Yield the name, text and format of every file, in order."""
     for path in sources.paths:
         if files.is_dir(path):
             names = sorted(files.list_dir(path), key=lambda name: name.encode("utf-8", "surrogateescape"))
             if len(names) > FILES_MAX:
                 raise ConfigError(f"config: more than {FILES_MAX} files in {path}")
             paths = [f"{path.rstrip('/')}/{name}" for name in names]
-            # A folder that is missing is an error; what a folder holds besides files is not ours.
+            # A missing directory is an error. Entries that are not files are ignored.
             chosen = [inner for inner in paths if not files.is_dir(inner)]
             for odd in [inner for inner in chosen if files.exists(inner) and not files.is_file(inner)]:
-                warnings.append(f"{SKIPPED} {odd}, it is not a regular file")  # a pipe would be waited for
+                warnings.append(f"{SKIPPED} {odd}, it is not a regular file")  # reading a pipe would block
                 chosen.remove(odd)
         else:
             if not files.exists(path):  # a typing error in the name must not start an agent without its configuration

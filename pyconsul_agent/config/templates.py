@@ -19,7 +19,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
 _TEMPLATE = patterns.pattern(r"(?:\s*\{\{-\s|\{\{)(.*?)(?:\s-\}\}\s*|\}\})", re.DOTALL)
-"""`{{- ` and ` -}}` take the blanks beside them along."""
+"""Matches a template. `{{- ` and ` -}}` also consume the adjacent whitespace."""
 _WORD = patterns.pattern(r'\s*(?:"((?:[^"\\]|\\.)*)"|`([^`]*)`|([A-Za-z]\w*)|([+-]?\d+)|(\|))')
 TEMPLATE_CHARACTERS_MAX = 4096
 
@@ -45,11 +45,11 @@ NETWORKS = {
         "fe80::/10",
     ),
 }
-"""What `include "rfc"` knows, by the number of the RFC."""
+"""The networks that `include "rfc"` supports, by RFC number."""
 
 
 class Refused(Exception):
-    """A template that cannot be used; the text says why, in Go's words where it has them."""
+    """An unusable template. The message gives the reason, in Go's wording where there is one."""
 
 
 class Candidate:
@@ -61,17 +61,17 @@ class Candidate:
         self.ip: IPv4Interface | IPv6Interface = ip_interface(given.ip + length)
 
     def is_in(self, networks: Iterable[str]) -> bool:
-        """Whether it belongs to one of some networks."""
+        """Return True if the address is in any of the networks."""
         return any(self.ip in ip_network(network) for network in networks)
 
     @property
     def forwardable(self) -> bool:
-        """Whether others can reach it through a router. Routed hosts have such addresses on the loopback interface."""
+        """Return True if the address is routable. Routed hosts have such addresses on the loopback interface."""
         return not (self.ip.is_loopback or self.ip.is_link_local)
 
 
 def expand(text: str, addresses: Sequence[InterfaceAddress]) -> str:
-    """`text` with its templates replaced by what they find. Raises ConfigError for templates that are not known."""
+    """Return `text` with its templates replaced by their results. Raises ConfigError for unsupported templates."""
     if "{{" not in text:
         return text
     if len(text) > TEMPLATE_CHARACTERS_MAX:
@@ -88,7 +88,7 @@ def expand(text: str, addresses: Sequence[InterfaceAddress]) -> str:
 
 
 def _by_interface(addresses: Sequence[InterfaceAddress]) -> list[Candidate]:
-    """The addresses, those of one interface together."""
+    """Return the addresses grouped by interface."""
     names = [address.interface for address in addresses]
     return [Candidate(address) for address in sorted(addresses, key=lambda each: names.index(each.interface))]
 
@@ -138,7 +138,7 @@ def _first(found: list[Candidate]) -> list[Candidate]:
 
 
 def _usual(found: list[Candidate]) -> list[Candidate]:
-    """In the order in which go-sockaddr prefers them."""
+    """Sort the addresses in go-sockaddr's order of preference."""
     return _sort(found, "default,type,size")
 
 
@@ -230,7 +230,7 @@ _ORDERS: dict[str, Callable[[Candidate], tuple[object, ...]]] = {
     "size": lambda each: (-each.ip.network.num_addresses,),
     "type": lambda each: (each.ip.version,),
 }
-"""What `sort` goes by. The largest network has the smallest `size`."""
+"""The sort keys that `sort` supports. The largest network has the smallest `size`."""
 
 
 def _sort(addresses: list[Candidate], selectors: str) -> list[Candidate]:
@@ -245,13 +245,13 @@ def _sort(addresses: list[Candidate], selectors: str) -> list[Candidate]:
 
 
 def _within_families(before: list[Candidate], ordered: list[Candidate]) -> list[Candidate]:
-    """`ordered`, but IPv4 and IPv6 keep the places that they had: go-sockaddr does not compare their sizes."""
+    """Return `ordered`, but keep the IPv4 and IPv6 positions of `before`: go-sockaddr does not compare their sizes."""
     families = {version: iter([each for each in ordered if each.ip.version == version]) for version in (4, 6)}
     return [next(families[each.ip.version]) for each in before]
 
 
 def _unique(addresses: list[Candidate], name: str) -> list[Candidate]:
-    """The first address of each name or IP."""
+    """Return the first address for each interface name or IP."""
     return list({_text(each, name): each for each in reversed(addresses)}.values())[::-1]
 
 
@@ -287,7 +287,7 @@ def _number(text: str) -> int:
 
 
 def _math(addresses: list[Candidate], what: str, change: str) -> list[Candidate]:
-    """Other addresses beside those: so far from each, or so far into its network."""
+    """Return the addresses at an offset from each address, or from the boundary of its network."""
     if what not in ("address", "network"):
         raise Refused(f"unsupported math operation: {quote(what)}")
     steps = _number(change)
@@ -298,7 +298,7 @@ def _math(addresses: list[Candidate], what: str, change: str) -> list[Candidate]
 
 
 def _base(each: Candidate, what: str, steps: int) -> IPv4Address | IPv6Address:
-    """From where `math` counts: backwards from the end of a network."""
+    """Return the address that `math` counts from. Negative network offsets count back from the end."""
     network = each.ip.network
     return each.ip.ip if what == "address" else network[0] if steps >= 0 else network[-1] + 1
 

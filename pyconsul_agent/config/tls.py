@@ -17,13 +17,13 @@ from pyconsul_agent.record import fields, replace
 Port = TypeVar("Port", bound=PortTLS)
 
 NEW_NAMES = {f"TLSv1_{minor}": f"tls1{minor}" for minor in range(4)}
-"""Versions as the block `tls` spells them, and as keys at the top do."""
+"""Maps the version names used in the `tls` block to those used by the top-level keys."""
 TOGETHER = (("ca_file", "ca_path"), ("cert_file", "key_file"))
-"""Who sets one of two means both: a port's own folder of CAs must not lose to the file of all ports."""
+"""The pairs of keys that are inherited together, so that the default CA file cannot override a port's CA directory."""
 
 
 def settled(options: Options) -> Options:
-    """With `options.tls` complete. Raises ConfigError, in Consul's words where it has some."""
+    """Return the options with `tls` completed. Raises ConfigError, with Consul's message where there is one."""
     top = ServerTLS(
         ca_file=options.ca_file,
         ca_path=options.ca_path,
@@ -71,9 +71,10 @@ def settled(options: Options) -> Options:
 
 
 def grpc_follows_https(options: Options) -> bool:
-    """Before `ports.grpc_tls` existed, `ports.grpc` spoke TLS whenever HTTPS did.
+    """Return True if `ports.grpc` uses TLS whenever HTTPS does, as it did before `ports.grpc_tls` existed.
 
-    Not on the loopback of an enrolled agent: its proxies rely on that port, and would have to follow a CA that rotates.
+    This does not apply on an enrolled agent's loopback address: its proxies rely on that port, and would have to track
+    a rotating CA.
     """
     if options.enrolled and all((ip := parse_ip(each)) and ip.is_loopback for each in options.resolved.grpc):
         return False
@@ -81,7 +82,10 @@ def grpc_follows_https(options: Options) -> bool:
 
 
 def _grpc(options: Options, defaults: PortTLS, https: PortTLS) -> GRPCTLS:
-    """Only the block `tls` can ask proxies for a certificate, not `verify_incoming` at the top."""
+    """Return the gRPC settings.
+
+    Only the `tls` block, not top-level `verify_incoming`, can require proxy certificates.
+    """
     given, follows = options.tls, grpc_follows_https(options)
     general = replace(https if follows else defaults, verify_incoming=given.defaults.verify_incoming)
     port = _completed(given.grpc, general)
@@ -92,7 +96,7 @@ def _grpc(options: Options, defaults: PortTLS, https: PortTLS) -> GRPCTLS:
 
 
 def _completed(port: Port, more_general: PortTLS) -> Port:
-    """`port` with what only the more general settings say."""
+    """Return `port` with its unset values filled in from the more general settings."""
     taken = {}
     for field in fields(port):
         names = next((pair for pair in TOGETHER if field.name in pair), (field.name,))
@@ -115,7 +119,10 @@ def _judged(port: Port) -> Port:
 
 
 def _judge_first_contact(options: Options, rpc: PortTLS) -> None:
-    """Consul trusts whoever answers first when there is no CA, and asks for ever under a name that is refused."""
+    """Validate `auto_encrypt.tls`.
+
+    Without a CA, Consul trusts the first responder; with a rejected name, it retries forever.
+    """
     if not (rpc.ca_file or rpc.ca_path):
         raise ConfigError("auto_encrypt.tls needs ca_file: without it, any server that responds would be trusted")
     if "/" in options.node_name:
@@ -132,12 +139,12 @@ def _judge_authorities(port: PortTLS) -> None:
 
 
 def suites_of(port: PortTLS) -> tuple[str, ...]:
-    """The names in `tls_cipher_suites`."""
+    """Return the names listed in `tls_cipher_suites`."""
     return tuple(name.strip() for name in port.tls_cipher_suites.split(",") if name.strip())
 
 
 def _doubts(tls: TLS, options: Options) -> list[str]:
-    """What an operator would want to know of settings that do less than they seem to: the worst alone."""
+    """Return a warning for the most serious setting that protects less than it appears to, if any."""
     rpc, https = tls.internal_rpc, tls.https
     for given, missing in (("cert_file", "key_file"), ("key_file", "cert_file")):
         if any(getattr(port, given) and not getattr(port, missing) for port in (rpc, https)):

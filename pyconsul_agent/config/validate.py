@@ -32,7 +32,7 @@ LOG_FORMATS = ("classic", "modern", "json")
 ANY_ADDRESSES = ("0.0.0.0", "::", "[::]")  # noqa: S104
 
 RAFT_HEARTBEAT_S, RAFT_ELECTION_S, RAFT_LEASE_S = 1.0, 1.0, 0.5
-"""Raft's times before the multiplier."""
+"""The Raft timeouts before `raft_multiplier` is applied."""
 
 DEV_RAFT_S = (0.035, 0.052, 0.020)
 
@@ -42,7 +42,7 @@ BOOTSTRAP_EXPECT_1 = "BootstrapExpect is set to 1; this is the same as Bootstrap
 DOCUMENTATION = "See https://www.consul.io/docs/internals/consensus.html#deployment-table"
 
 NO_START = "an agent cannot start without it"
-"""The end of a warning about a file or folder that this machine lacks."""
+"""The suffix of a warning about a file or directory that is missing on this machine."""
 CHOICES = {
     "present_version": ("", *PRESENTABLE),
     "default_intention_policy": ("", "allow", "deny"),
@@ -55,11 +55,11 @@ TIMEOUTS_S_MIN = {
     "http_config.write_timeout": 1,
     "http_config.idle_timeout": 10,
 }
-"""Zero or less is no time-out at all."""
+"""The minimum value of each timeout. Zero or less disables the timeout."""
 
 
 def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname: str) -> Options:
-    """Checked and completed options. Raises ConfigError."""
+    """Validate and complete the options. Raises ConfigError."""
     check_choices(options)
     options = _identity(options, hostname)
     options = _addresses(options, interfaces)
@@ -74,9 +74,10 @@ def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname:
 
 
 def start_warnings(options: Options) -> list[str]:
-    """Every warning of a configuration, as `validate` prints them and 1.10 logs them, the bootstrap ones last.
+    """Return all warnings as `validate` prints them and Consul 1.10 logs them, the bootstrap ones after
+    `options.warnings`.
 
-    The agent logs the last kinds as events (`bootstrap_warning`, `expect_warning`), the rest are `options.warnings`.
+    The agent logs the bootstrap warnings as events (`bootstrap_warning`, `expect_warning`).
     """
     warnings = list(options.warnings)
     if options.bootstrap:
@@ -144,7 +145,7 @@ def _node_meta(options: Options) -> None:
 
 
 def _definitions(options: Options) -> None:
-    """Services and checks that the agent would not start with."""
+    """Raise ConfigError for service or check definitions that would prevent startup."""
     if options.old_scripts and not (options.enable_script_checks or options.enable_local_script_checks):
         paths = [f"invalid config key {path}: scripts are disabled on this agent" for path in options.old_scripts]
         raise ConfigError(multi_error(paths).rstrip("\n"))
@@ -159,26 +160,26 @@ def _definitions(options: Options) -> None:
 
 
 class _Expander:
-    """Reads the options that are addresses: their templates are replaced by what they find on this host."""
+    """Reads address options, expanding their templates against this host's interfaces."""
 
     def __init__(self, interfaces: Sequence[InterfaceAddress]) -> None:
         self._interfaces = interfaces
         self.warnings: list[str] = []
 
     def texts(self, key: str, text: str) -> tuple[str, ...]:
-        """The texts between blanks, none for a template that finds nothing. Raises ConfigError."""
+        """Expand `text` and split it at whitespace. A template with no match yields nothing. Raises ConfigError."""
         try:
             return tuple(expand(text, self._interfaces).split())
         except ConfigError as error:
             raise ConfigError(multi_error([f"{key}: {error}"])) from None
 
     def each(self, key: str, given: Sequence[str]) -> tuple[str, ...]:
-        """The texts of a list. What holds no template stays as it is, and so does a cloud auto-join string."""
+        """Expand each element of a list. Cloud auto-join strings and elements without templates are unchanged."""
         parts = (self.texts(key, text) if "{{" in text and not is_cloud(text) else (text,) for text in given)
         return tuple(part for each in parts for part in each)
 
     def listeners(self, key: str, text: str, fallback: tuple[str, ...], *, unix: bool = True) -> tuple[str, ...]:
-        """Addresses to listen on, and paths of sockets."""
+        """Return the addresses and socket paths to listen on."""
         found = tuple(part if part.startswith("unix://") else part.strip("[]") for part in self.texts(key, text))
         for part in found:
             if part.startswith("unix://"):
@@ -189,7 +190,7 @@ class _Expander:
         return found or fallback
 
     def single(self, key: str, text: str, fallback: str) -> str:
-        """One address, or `fallback` where none is given or found."""
+        """Return a single address, or `fallback` if none is given or found."""
         found = self.listeners(key, text, (), unix=True)
         if len(found) > 1:
             raise ConfigError(multi_error([f"{key}: multiple addresses found: {' '.join(found)}"]))
@@ -200,7 +201,7 @@ class _Expander:
         return found[0] if found else fallback
 
     def bind(self, text: str) -> str:
-        """`bind_addr`, which must be there. What is no address counts as empty, in Consul's words too (recorded)."""
+        """Return the required `bind_addr`. An invalid address is reported as empty, as recorded from Consul."""
         found = [part.strip("[]") for part in self.texts("bind_addr", text)]
         if "{{" in text and not found:
             raise ConfigError(f"bind_addr cannot be empty: {text} finds no address")
@@ -281,7 +282,7 @@ def _addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Opti
 
 
 def _unique_addresses(options: Options) -> None:
-    """No two listeners on one TCP address."""
+    """Raise ConfigError if two listeners share a TCP address."""
     taken: dict[str, str] = {}
     resolved, ports = options.resolved, options.ports
 
@@ -386,7 +387,7 @@ def _numbers(options: Options) -> None:
 
 
 def _gossip(options: Options) -> None:
-    """A pool that never probes, or probes all the time, must not start."""
+    """Reject gossip settings under which a pool would never probe, or would probe constantly."""
     for pool in ("gossip_lan", "gossip_wan"):
         given = getattr(options, pool)
         for name in ("gossip_interval", "probe_interval", "probe_timeout"):
@@ -418,7 +419,7 @@ def _security(options: Options) -> None:
 
 
 def _cidr(key: str, text: str) -> None:
-    """An entry that were ignored would let in, or keep out, the wrong members."""
+    """Reject an invalid CIDR. Ignoring it would admit or exclude the wrong members."""
     try:
         if "/" not in text:
             raise ValueError
@@ -428,7 +429,7 @@ def _cidr(key: str, text: str) -> None:
 
 
 def decode_key(text: str) -> bytes:
-    """The gossip key of a base64 text: 16, 24 or 32 octets. Raises ConfigError."""
+    """Decode a base64 gossip key of 16, 24 or 32 bytes. Raises ConfigError."""
     try:
         key = from_base64(text)
     except ValueError as error:
@@ -439,7 +440,7 @@ def decode_key(text: str) -> bytes:
 
 
 def _defaults(options: Options) -> Options:
-    """What depends on the mode, and the raft times after the multiplier."""
+    """Fill in the defaults that depend on the agent's mode, and apply the multiplier to the Raft timeouts."""
     leave, skip = options.leave_on_terminate, options.skip_leave_on_interrupt
     any_key, connect = options.disable_kv_key_validation, options.connect
     if connect.enabled is None and not options.presented.is_default:  # else the state decides: see `ConnectSwitch`
@@ -470,7 +471,7 @@ def _performance(options: Options) -> Performance:
 
 
 def check_choices(options: Options) -> None:
-    """Check keys that take one of a few words, and time-outs that have a minimum. Raises ConfigError."""
+    """Validate the keys that take one of a fixed set of values, and the minimums of timeouts. Raises ConfigError."""
     for key, words in CHOICES.items():
         if (given := attrgetter(key)(options)) not in words:
             raise ConfigError(f"{key} cannot be {given!r}. Must be one of {', '.join(filter(None, words))}")

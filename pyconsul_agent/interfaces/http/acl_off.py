@@ -1,4 +1,4 @@
-"""The routes of `/v1/acl/` and of other token management while ACLs are off: all answer that ACLs are disabled."""
+"""The `/v1/acl/` and other token management routes while ACLs are disabled. All of them report that fact."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ ROUTES = (
 
 
 class ACLsOff:
-    """Gives the same refusal on all these routes."""
+    """Returns the same "ACLs are disabled" error on all of these routes."""
 
     def routes(self) -> list[Route]:
         return [

@@ -22,18 +22,18 @@ from pyconsul_agent.wire.cloud_join import refusal_of_join
 from pyconsul_agent.wire.go.gojson import Ordered
 
 NO_BUILD_DATE = "1970-01-01T00:00:01Z"
-"""Clients parse the field, so it cannot be empty."""
+"""The placeholder build date. Clients parse this field, so it cannot be empty."""
 LOG_LEVELS = {"TRACE", "DEBUG", "INFO", "WARN", "ERR", "ERROR"}
 
 
 class OpenMonitor(Protocol):
-    """Subscribes to the log: lines from `level` on, as they are logged."""
+    """A callable that subscribes to the log and streams new lines at `level` or above."""
 
     def __call__(self, level: str, *, json_lines: bool) -> AsyncIterator[bytes]: ...
 
 
 class AgentActions(Record):
-    """What the agent can be asked to do."""
+    """The agent operations that HTTP handlers can invoke."""
 
     leave: Callable[[], Awaitable[None]]
     stats: Callable[[], Mapping[str, Mapping[str, str]]]
@@ -43,7 +43,7 @@ class AgentActions(Record):
 
 
 class Identity(Record):
-    """Who this agent is."""
+    """This agent's identity and configuration, as `/v1/agent/self` reports them."""
 
     node_name: str
     node_id: str
@@ -57,7 +57,7 @@ class Identity(Record):
 
 
 class AgentEndpoints(Handlers):
-    """Reports on this agent and its members, and has it join, leave and reload."""
+    """Reports on this agent and its members, and handles join, leave and reload requests."""
 
     def __init__(self, identity: Identity, delegate: Delegate, actions: AgentActions, defaults: Defaults) -> None:
         super().__init__(defaults)
@@ -66,7 +66,7 @@ class AgentEndpoints(Handlers):
         self._actions = actions
 
     def show(self, identity: Identity) -> None:
-        """Show this from now on (reload)."""
+        """Replace the reported identity after a configuration reload."""
         self._identity = identity
 
     def routes(self) -> list[Route]:

@@ -27,11 +27,11 @@ from pyconsul_agent.wire.go.gotypes import quote
 RowT = TypeVar("RowT")
 
 SERF_HEALTH = "serfhealth"
-"""The check of the node that servers keep in the catalog, folded."""
+"""The lowercase ID of the node health check that servers maintain in the catalog."""
 
 
 def on_node(permission: str, node: str) -> Access:
-    """A permission on this very node, as `agent:read`."""
+    """Return an access rule that requires a permission, such as `agent:read`, on this agent's node."""
     question = permission.replace(":", "_")
     return needs_what(
         f"{permission} on this node", lambda authorizer, request: bool(getattr(authorizer, question)(node))
@@ -39,13 +39,16 @@ def on_node(permission: str, node: str) -> Access:
 
 
 def require_service_write(rights: Authorizer, name: str) -> None:
-    """`name` comes from the request."""
+    """Require `service:write` on `name`, which comes from the request and may therefore appear in the error."""
     if not rights.service_write(name):
         raise PermissionDenied(f"Permission denied: Missing service:write on {name}", lacks="service:write", on=name)
 
 
 def _require_stored_write(rights: Authorizer, service: NodeService, asked_as: str = "") -> None:
-    """For a service that was found by an ID: a refusal names it only to callers who may read it, else `asked_as`."""
+    """Require write access to a service found by ID.
+
+    The error names the service only if the caller may read it, and uses `asked_as` otherwise.
+    """
     allow(rights.service_read(service.service), "service:write", asked_as)
     require_service_write(rights, service.service)
 
@@ -53,9 +56,10 @@ def _require_stored_write(rights: Authorizer, service: NodeService, asked_as: st
 def require_registration(
     rights: Authorizer, state: LocalState, service: NodeService, checks: Iterable[CheckType], *, parent: str = ""
 ) -> None:
-    """The service, what has its ID now, that for which it is a proxy, its checks, and JSON for Envoy.
+    """Authorize a service registration.
 
-    `parent` is the ID of the service that a sidecar comes with.
+    This covers the service, any service that currently has its ID, the service it proxies, its checks, and any JSON for
+    Envoy. For a sidecar, `parent` is the ID of the service it is registered with.
     """
     require_service_write(rights, service.service)
     identity = service.id or service.service
@@ -77,9 +81,9 @@ def require_registration(
 def require_check_definition(
     rights: Authorizer, state: LocalState, check: CheckType, *, coming: Container[str] = ()
 ) -> None:
-    """The checks that it would replace, and the service whose output a local alias repeats.
+    """Authorize access to the checks that this one would replace, and to the service whose output a local alias copies.
 
-    `coming` are IDs of services in the same request. An ID that is not here may become that of any service.
+    `coming` holds the IDs of services in the same request. An unregistered ID may later belong to any service.
     """
     node, identity = state.node.name, check.check_id or check.name
     folded = identity.lower()
@@ -98,15 +102,15 @@ def require_check_definition(
 
 
 def _with_id(rows: Mapping[str, RowT], identity: str) -> list[RowT]:
-    """In any letter case: the catalog takes such IDs for the same."""
+    """Return the rows with this ID, ignoring case as the catalog does."""
     folded = identity.lower()
     return [row for key, row in rows.items() if key.lower() == folded]
 
 
 def require_known_service(request: Request, state: LocalState, identity: str) -> None:
-    """The service of this ID.
+    """Require write access to the service with this ID.
 
-    compat: with ACLs on, one that is not here is an error that even a management token gets.
+    compat: with ACLs enabled, an unknown ID is an error even for a management token.
     """
     if request.who is UNRESTRICTED:
         return
@@ -117,7 +121,7 @@ def require_known_service(request: Request, state: LocalState, identity: str) ->
 
 
 def require_check(rights: Authorizer, state: LocalState, node: str, service_id: str) -> None:
-    """The service that is checked, else the node."""
+    """Require write access to a check's service, or to the node if there is no such service."""
     service = state.service(service_id) if service_id else None
     if service is not None:
         _require_stored_write(rights, service)
@@ -126,7 +130,7 @@ def require_check(rights: Authorizer, state: LocalState, node: str, service_id: 
 
 
 def require_known_check(request: Request, state: LocalState, node: str, identity: str) -> None:
-    """The check of this ID; one that is not here is an error, as for services."""
+    """Require write access to the check with this ID. As for services, an unknown ID is an error."""
     if request.who is UNRESTRICTED:
         return
     known = state.check(identity)
@@ -136,5 +140,5 @@ def require_known_check(request: Request, state: LocalState, node: str, identity
 
 
 def sees_local_check(rights: Authorizer, check: HealthCheck) -> bool:
-    """The service that is checked, else the node."""
+    """Return True if the caller may read the check's service or, for a node check, its node."""
     return rights.service_read(check.service_name) if check.service_name else rights.node_read(check.node)

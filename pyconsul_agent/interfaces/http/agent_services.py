@@ -68,14 +68,14 @@ FAULTS: Mapping[About, tuple[int, str]] = {
     "tagged address": (500, "{text}"),
     "check": (400, "Invalid check: {text}"),
 }
-"""What is answered to a fault in a service's definition. Faults that are not here are taken."""
+"""The status and message for each kind of fault in a service definition. Faults not listed here are accepted."""
 
 
 class AgentServices(Handlers):
-    """Manages this agent's services and checks. The handlers see only the registry, and who asks."""
+    """Manages this agent's services and checks. The handlers depend only on the registry and the caller's identity."""
 
     def __init__(self, registry: Registry, defaults: Defaults, tokens: TokenResolver | None = None) -> None:
-        """`tokens` None: ACLs are off."""
+        """Set up the handlers. `tokens` is None if ACLs are disabled."""
         super().__init__(defaults)
         self._registry = registry
         self._tokens = tokens or Unrestricted()
@@ -148,7 +148,7 @@ class AgentServices(Handlers):
         return self._json(shown, request, headers={"X-Consul-Contenthash": shown["ContentHash"]})
 
     async def _until_changed(self, identity: str, known: str, limit_s: float) -> None:
-        """Wait while the service has the hash that the caller knows, with the limits of every blocking query."""
+        """Wait until the service's hash differs from `known`, within the usual limits of a blocking query."""
         state = self._registry.state
         changes = Notifier()
 
@@ -192,7 +192,7 @@ class AgentServices(Handlers):
     async def _require_registration(
         self, rights: Authorizer, service: NodeService, checks: Sequence[CheckType], token: str
     ) -> None:
-        """The service, and the sidecar that comes with it, which may have a token of its own."""
+        """Authorize the service and its sidecar, which may have its own token."""
         state = self._registry.state
         try:
             service = complete_service(service)
@@ -385,7 +385,10 @@ class AgentServices(Handlers):
         return self._json(shown, request, status=HEALTH_STATUS[status], headers=headers)
 
     def _none_of(self, entries: Iterable[Any], request: Request, keep: Callable[[Request, Any], object]) -> Response:
-        """The list for a caller who may read no entry, without going through them. `keep` refuses a bad filter."""
+        """Return an empty list to a caller who may read no entries, without filtering them.
+
+        `keep` rejects an invalid filter.
+        """
         keep(request, [])
         has_any = any(not entry.deleted for entry in entries)
         return self._json({}, request, headers=filtered_headers(request, self._defaults, 0, int(has_any)))
@@ -401,7 +404,7 @@ class AgentServices(Handlers):
         require_known_check(request, self._registry.state, self._defaults.node_name, identity)
 
     async def _durably(self, work: Callable[[], object]) -> None:
-        """Do a change that is on the disk on return."""
+        """Apply a change and return once it is saved to disk."""
         try:
             await self._registry.durably(work)
         except OSError as error:
@@ -425,7 +428,7 @@ def _refuse_negative_failures(checks: Iterable[CheckType]) -> None:
 
 
 def _refused(error: ValueError, defaults: Defaults) -> HTTPError:
-    """The answer to what the registry does not take."""
+    """Return the HTTP error for a definition that the registry rejected."""
     if isinstance(error, NoSidecarPort) and not defaults.presented.plain_sidecar_port_error:
         return HTTPError(500, f"Invalid SidecarService: {error}", prefixed=True)
     text = str(error)
@@ -442,7 +445,7 @@ def _wants_text(request: Request) -> bool:
 
 
 def _flag(request: Request, name: str) -> bool:
-    """A parameter that is on when present, unless its value says otherwise."""
+    """Return True if the parameter is present and its value is not a form of "false"."""
     return name in request.query and request.query.get(name) not in ("false", "0", "f", "F", "FALSE", "False")
 
 

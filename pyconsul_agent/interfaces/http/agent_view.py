@@ -34,7 +34,7 @@ class AgentMember(GoStruct):
 
 
 def member_json(member: Member, *, with_release: bool = False) -> AgentMember:
-    """A member of a pool as it is shown: with the tag of our release only if that is asked for."""
+    """Return the JSON form of a gossip member. The pyconsul release tag is included only on request."""
     tags = member.tags
     hidden = (ABILITIES,) if with_release and release_of(member) else (ABILITIES, OURS)
     return AgentMember(
@@ -53,7 +53,7 @@ def member_json(member: Member, *, with_release: bool = False) -> AgentMember:
 
 
 def service_json(service: NodeService, datacenter: str, *, with_hash: bool = False) -> Ordered:
-    """A local service as the agent's endpoints show it."""
+    """Return the JSON form of a local service for the agent endpoints."""
     weights = service.weights or Weights(passing=1, warning=1)
     out = Ordered()
     if service.kind:
@@ -81,9 +81,10 @@ def service_json(service: NodeService, datacenter: str, *, with_hash: bool = Fal
 
 
 def proxy_json(proxy: ConnectProxyConfig) -> Ordered:
-    """A proxy's configuration. Unlike the catalog, the agent leaves an empty mode and empty datacenters out.
+    """Return the JSON form of a proxy's configuration.
 
-    It always tells whether an exposed path comes from a check.
+    Unlike the catalog, the agent omits an empty mode and empty datacenters, and always reports whether an exposed path
+    comes from a check.
     """
     shown = gojson.render(proxy)
     if not shown.get("Mode"):
@@ -97,7 +98,10 @@ def proxy_json(proxy: ConnectProxyConfig) -> Ordered:
 
 
 def _upstream_json(upstream: Upstream) -> Ordered:
-    """One that only central configuration names is shown as that has it: without a type, with its namespace."""
+    """Return the JSON form of an upstream.
+
+    One defined only centrally appears as it does there: with a namespace and no type.
+    """
     if upstream.centrally_configured:
         gateway = {"mesh_gateway": upstream.mesh_gateway} if upstream.mesh_gateway.mode else {}
         upstream = replace(
@@ -114,18 +118,18 @@ def _upstream_json(upstream: Upstream) -> Ordered:
 
 
 def content_hash(service: NodeService) -> str:
-    """An opaque mark that changes when the service does."""
+    """Return an opaque hash that changes whenever the service does."""
     plain = replace(service, create_index=0, modify_index=0)
     return hashlib.blake2b(gojson.encode(plain), digest_size=8).hexdigest().lstrip("0") or "0"
 
 
 def check_json(check: HealthCheck) -> HealthCheck:
-    """A check as it is shown; its lists are never null."""
+    """Return a check ready for display, with empty lists instead of null."""
     return check if check.service_tags is not None else replace(check, service_tags=())
 
 
 def health_check_json(check: HealthCheck, *, extended: bool = False) -> Ordered:
-    """A check inside local health, which has a form of its own: no type, no timing, the definition in full."""
+    """Return a check in the format of the local health endpoints: no type or timing, but the full definition."""
     definition = check.definition
     return Ordered(
         Node=check.node,
@@ -161,7 +165,7 @@ def health_check_json(check: HealthCheck, *, extended: bool = False) -> Ordered:
 
 
 def aggregate(checks: Sequence[HealthCheck]) -> str:
-    """The worst of some checks, maintenance before all."""
+    """Return the worst status of the checks. Maintenance takes precedence over all others."""
     worst = "passing"
     for check in checks:
         if check.check_id == NODE_MAINTENANCE or check.check_id.startswith(SERVICE_MAINTENANCE):

@@ -23,7 +23,7 @@ MATCHES = Kind("intention-match", INTENTION_MATCH)
 
 
 class ConnectAuthorizeRequest(GoStruct):
-    """Consul's struct of this name. The serial number is unused there too."""
+    """Consul's struct of the same name. As in Consul, the serial number is unused."""
 
     target: str = wire("Target", default="")
     client_cert_uri: str = wire("ClientCertURI", default="")
@@ -31,7 +31,7 @@ class ConnectAuthorizeRequest(GoStruct):
 
 
 class Authorization:
-    """The handler."""
+    """Handles `/v1/agent/connect/authorize`."""
 
     def __init__(self, defaults: Defaults, cache: Cache) -> None:
         self._defaults = defaults
@@ -70,7 +70,10 @@ class Authorization:
 
 
 def _service_of(uri: str) -> str:
-    """Trust domain and datacenter are left to the TLS handshake. Raises HTTPError."""
+    """Return the service name in a certificate URI. Raises HTTPError.
+
+    The trust domain and datacenter are left for the TLS handshake to verify.
+    """
     try:
         identity = parse_identity(uri)
     except ValueError:
@@ -82,7 +85,10 @@ def _service_of(uri: str) -> str:
 
 
 def _by_intention(row: Intention) -> tuple[bool, str]:
-    """Permissions are about HTTP requests, so they deny a whole connection."""
+    """Return an intention's decision and the reason.
+
+    L7 permissions apply to HTTP requests, so they deny a connection.
+    """
     known_as = f"ID: {row.id}, " if row.id else ""
     start = f"default/{row.source_name} => default/{row.destination_name} ({known_as}Precedence: {row.precedence}"
     if row.permissions:

@@ -60,7 +60,7 @@ NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 
 
 def service_json(service: NodeService) -> NodeService:
-    """A service row with its lists as users expect them: `[]`, not null."""
+    """Return a service row ready for display, with `[]` instead of null."""
     return service if service.tags is not None else replace(service, tags=())
 
 
@@ -70,7 +70,7 @@ ENTERPRISE = " - Namespaces are a Consul Enterprise feature"
 def service_request(
     request: Request, defaults: Defaults, prefix: str, *, with_tags: bool = True, connect: bool = False
 ) -> ServiceSpecificRequest:
-    """A read of the service that the path names behind `prefix`. Raises HTTPError."""
+    """Build a read request for the service named in the path after `prefix`. Raises HTTPError."""
     fields = read_fields(request, defaults, discovery=True)
     refuse_namespaces(request)
     tags = request.query.all("tag") if with_tags else []

@@ -26,7 +26,7 @@ class Style(NamedTuple):
     presented: Presented
 
 
-@lru_cache(maxsize=1)  # the rows of a commit have one
+@lru_cache(maxsize=1)  # all rows of a commit share one timestamp
 def _time(time_ns: int) -> str:
     return format_time(instant(time_ns))
 

@@ -50,7 +50,7 @@ from pyconsul_agent.wire.go.gotypes import parse_uint, quote
 EVENT_STREAM = "text/event-stream"
 HEARTBEAT = duration(15.0)
 REST_ROWS = 1000
-"""How many rows of a large commit are in memory for one reader."""
+"""The maximum number of rows of a large commit held in memory for one reader."""
 FEW_ROWS = 16
 """Up to this many rows are rendered without yielding to the event loop."""
 NO_JOURNAL = "the server that responded keeps no journal: it runs Consul or an older pyconsul"
@@ -379,7 +379,7 @@ def _needs_actors(asked: ChangesRequest) -> bool:
 
 def _time_ns(text: str, name: str) -> int:
     try:
-        time = parse_time(text.replace(" ", "+"))  # the plus of a zone that was not escaped
+        time = parse_time(text.replace(" ", "+"))  # an unescaped "+" in the time zone arrives as a space
     except ValueError:
         raise bad_request(f"{name} must be a time such as 2026-01-31T03:10:00Z, not {quote(text)}") from None
     return max(min(time.unix_seconds, SECONDS_MAX) * NANOSECONDS_PER_SECOND + time.nanoseconds, 1)

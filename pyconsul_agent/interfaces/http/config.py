@@ -47,17 +47,20 @@ PREFIX = "/v1/config/"
 BODY_BYTES_MAX = 1024 * 1024
 INDEXES = ("createindex", "modifyindex")
 WITHOUT_KIND = tuple(kind for kind, row in KINDS.items() if not row.has_kind_field)
-"""Kinds whose struct has no field for the kind."""
+"""The entry kinds whose struct has no `Kind` field."""
 UNSET_GATEWAY_KEYS: dict[str, Any] = {
     **dict.fromkeys(("ExtAuthz", "ExtProc", "JWT", "RetryFilter", "TimeoutFilter")),
     "ResponseFilters": {"Headers": None},
     "TLS": {"Enabled": False},
 }
-"""What today's Go client sends in API gateways and HTTP routes for fields after 1.16 that are not set."""
+"""The values that the current Go client sends for unset post-1.16 fields of API gateways and HTTP routes."""
 
 
 def _form(kind: str, presented: Presented) -> type[ConfigEntry] | None:
-    """A kind after 1.16 is decoded under 1.16 too, so that its refusal can name the version that it needs."""
+    """Return the struct for a kind.
+
+    Newer kinds are decoded under 1.16 too, so the error can name the version they need.
+    """
     return form_of(kind) if presented.later_entries or kind in REFERENCE_KINDS else None
 
 
@@ -68,9 +71,9 @@ def _is_hidden(kind: str, presented: Presented) -> bool:
 
 
 def entry_of(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
-    """A config entry from plain JSON values. Raises ValueError with Consul's texts."""
+    """Decode a config entry from plain JSON values. Raises ValueError with Consul's messages."""
     if not isinstance(value, dict):
-        mapstructure.decode(MeshConfigEntry, value)  # says what it should be
+        mapstructure.decode(MeshConfigEntry, value)  # raises an error that names the expected type
     kind = value.get("Kind", value.get("kind"))
     if kind is None:
         raise ValueError("Payload does not contain a kind/Kind key at the top level")
@@ -122,7 +125,7 @@ def _has_null(value: Any) -> bool:
 
 
 def entry_json(entry: ConfigEntry, presented: Presented = DEFAULT) -> Any:
-    """An entry as users see it. Consul 1.16 shows two of its later fields even when they are empty."""
+    """Return the JSON form of an entry. Consul 1.16 shows two of its newer fields even when they are empty."""
     if kind_of(entry) in WITHOUT_KIND:
         return Ordered({"Kind": kind_of(entry), **_ordered(render(entry))})
     if not presented.empty_entry_fields or not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
@@ -139,7 +142,7 @@ def entry_json(entry: ConfigEntry, presented: Presented = DEFAULT) -> Any:
 
 
 def _ordered(rendered: Any) -> Any:
-    """Rendered values keep the order of their members when they are rendered again."""
+    """Wrap a rendered value so that its members keep their order when it is rendered again."""
     if isinstance(rendered, dict):
         return Ordered({name: _ordered(item) for name, item in rendered.items()})
     return [_ordered(item) for item in rendered] if isinstance(rendered, list) else rendered
@@ -180,7 +183,7 @@ class ConfigEntries(ServerHandlers):
         return self._json(done, request)
 
     def _require_stored(self, entry: ConfigEntry) -> None:
-        """Raises HTTPError for a kind or field that a server would refuse less clearly, or drop."""
+        """Raise HTTPError for a kind or field that a server would drop, or reject with a less helpful error."""
         from pyconsul_agent.structs.config_effect import needed_row
 
         if needed := needed_row(entry):
@@ -205,7 +208,10 @@ class ConfigEntries(ServerHandlers):
         return self._json(entry_json(reply.entry, presented), request, meta_headers(reply))
 
     async def _list(self, asked: ConfigEntryQuery) -> IndexedConfigEntries | IndexedGenericConfigEntries:
-        """The reply of `ConfigEntry.List` names one kind for all entries, so several kinds cannot travel in it."""
+        """List the entries.
+
+        All kinds at once need another RPC, because a `ConfigEntry.List` reply has only one kind.
+        """
         if asked.filter and self._defaults.presented.entry_filter:
             require_of_servers("entry_filter", "filter", self._defaults)
         if asked.kind or (asked.filter and self._defaults.presented.entry_filter):

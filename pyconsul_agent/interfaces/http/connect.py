@@ -88,7 +88,7 @@ class Connect(ServerHandlers):
         reply = await read(self._caller, FEDERATION_STATE_GET, asked)
         if reply.state is None:
             raise HTTPError(404, f"Federation state not found: {name}", headers=meta_headers(reply))
-        # The state comes before what is said of the answer.
+        # `State` comes before the query metadata.
         shown = Ordered(State=reply.state)
         shown.update((name, value) for name, value in render(reply).items() if name != "State")
         if self._defaults.presented.filtered_by_acls_field:
@@ -97,7 +97,7 @@ class Connect(ServerHandlers):
 
 
 def _chain_json(chain: CompiledDiscoveryChain | None) -> object:
-    """A chain in the form of Consul 1.16 always shows its two lists of virtual IPs."""
+    """Return the JSON form of a chain. In the Consul 1.16 format, both lists of virtual IPs are always present."""
     if chain is None or not chain.partition:
         return chain
     members = {each.metadata["wire"]: getattr(chain, each.name) for each in fields_of(chain)}

@@ -31,7 +31,7 @@ LEAF = "/v1/agent/connect/ca/leaf/"
 
 
 class LeafSource(Protocol):
-    """Gives the leaf certificate of a service."""
+    """A callable that returns a service's leaf certificate."""
 
     def __call__(
         self, service: str, asked: DCSpecificRequest, dns_names: tuple[str, ...] = ()
@@ -73,7 +73,7 @@ class CAEndpoints(CachingHandlers):
         """List the CA roots, from the agent's cache."""
         found = await self._cache.get(
             CA_ROOTS, replace(datacenter_read(request, self._defaults), token="")
-        )  # the same for everybody
+        )  # the roots are the same for every token
         return self._json(_roots_json(found.value), request, meta_headers(found.value) | found.headers)
 
     async def configuration(self, request: Request) -> Response:
@@ -96,7 +96,7 @@ class CAEndpoints(CachingHandlers):
         if not name:
             raise HTTPError(500, "URI must be either service or agent")
         try:
-            # As in Consul, the roots are cached from now on whoever asks. A refusal counts before their errors.
+            # As in Consul, any request starts caching the roots. An ACL denial takes precedence over their errors.
             await self._cache.get(CA_ROOTS, DCSpecificRequest(datacenter=asked.datacenter))
         finally:
             allow(request.rights.service_write(name), "service:write", name)

@@ -24,7 +24,7 @@ NODE_READ = by_servers("node:read")
 
 
 class Coordinates(ServerHandlers):
-    """Reads and updates network coordinates. While they are disabled, each handler says so."""
+    """Reads and updates network coordinates. If they are disabled, every handler returns an error."""
 
     def __init__(self, caller: Caller, defaults: Defaults, *, enabled: bool = True) -> None:
         super().__init__(caller, defaults)

@@ -22,7 +22,7 @@ REMOVAL_REPEATS_MAX = 3
 
 
 class EnrollmentEndpoints:
-    """Manages the cluster's machines and their credentials. Each handler is one call of the leader."""
+    """Manages the cluster's machines and their credentials. Each handler makes one RPC to the leader."""
 
     def __init__(self, delegate: Delegate, defaults: Defaults) -> None:
         self._delegate = delegate
@@ -60,7 +60,8 @@ class EnrollmentEndpoints:
     async def remove(self, request: Request) -> Response:
         """On an enrolled agent: begin the removal of the machine that `Subject` names."""
         asked = self._of_another_machine(request)
-        # The answer may be on its way through the server that is cut off. Asked again, the leader tells the progress.
+        # The response may be routed through the server that is being disconnected. On a retry, the leader reports the
+        # progress.
         for _ in range(REMOVAL_REPEATS_MAX):
             with suppress(Disconnected):
                 return await self._answer(request, enrollment.REMOVE, asked)

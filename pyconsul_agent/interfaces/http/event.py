@@ -1,4 +1,4 @@
-"""`/v1/event/`: firing user events, and the list of those that this agent has taken in."""
+"""`/v1/event/`: fires user events, and lists those that this agent has received."""
 
 from __future__ import annotations
 
@@ -76,7 +76,8 @@ class EventEndpoints(ServerHandlers):
             deadline = asyncio.get_running_loop().time() + limit_s
             await self._events.arrivals.until(lambda: _index(self._visible(name, request.rights)) != known, deadline)
         shown = self._visible(name, request.rights)
-        is_anonymous = request.who is None or request.who.is_anonymous  # it is not told that events were left out
+        # anonymous callers must not learn of hidden events
+        is_anonymous = request.who is None or request.who.is_anonymous
         total = len(shown) if is_anonymous else len(self._events.list(name))
         headers = filtered_headers(request, self._defaults, len(shown), total)
         headers["X-Consul-Index"] = str(_index(shown))
@@ -94,7 +95,7 @@ def _index(events: Sequence[Event]) -> int:
 
 
 def event_json(event: Event) -> Ordered:
-    """An event as users see it."""
+    """Return the JSON form of an event."""
     return Ordered(
         ID=event.id,
         Name=event.name,

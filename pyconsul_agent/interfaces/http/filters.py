@@ -1,4 +1,4 @@
-"""Applies `?filter=` expressions on the routes that the agent answers itself. Elsewhere servers filter."""
+"""Applies `?filter=` expressions on the routes that the agent serves itself. On other routes, servers filter."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ RowT = TypeVar("RowT")
 
 PREFIX = "Failed to create boolean expression evaluator: "
 DEFAULT_WEIGHTS = Weights(passing=1, warning=1)
-"""What a service without weights is shown with."""
+"""The weights shown for a service that has none."""
 
 
 def filtered_services(request: Request, services: Collection[NodeService]) -> Collection[NodeService]:
-    """The local services that are asked for. Raises HTTPError."""
+    """Return the local services that match the request's filter. Raises HTTPError."""
     if not request.query.get("filter"):
         return services
     weighted = [each if each.weights else replace(each, weights=DEFAULT_WEIGHTS) for each in services]
@@ -26,7 +26,7 @@ def filtered_services(request: Request, services: Collection[NodeService]) -> Co
 
 
 def filtered(request: Request, form: type, rows: list[RowT]) -> Collection[RowT]:
-    """The rows that are asked for. Raises HTTPError."""
+    """Return the rows that match the request's filter. Raises HTTPError."""
     text = request.query.get("filter")
     if not text:
         return rows
@@ -43,9 +43,9 @@ def filtered(request: Request, form: type, rows: list[RowT]) -> Collection[RowT]
 
 
 def filtered_checks(request: Request, checks: Collection[HealthCheck]) -> Collection[HealthCheck]:
-    """The local checks that are asked for. Raises HTTPError.
+    """Return the local checks that match the request's filter. Raises HTTPError.
 
-    compat: 1.10 judges what is selected only when there is a check to look at, and says so without the prefix.
+    compat: 1.10 validates selectors only if there is a check to evaluate, and reports errors without the prefix.
     """
     text = request.query.get("filter")
     if not text:

@@ -25,7 +25,7 @@ UNDECODED = "Request decode failed"
 
 
 class Handlers:
-    """A family of routes that the agent answers itself."""
+    """A family of routes that the agent serves itself."""
 
     def __init__(self, defaults: Defaults) -> None:
         self._defaults = defaults
@@ -44,7 +44,7 @@ class ServerHandlers(Handlers):
         self._caller = caller
 
     def _read_fields(self, request: Request, *, discovery: bool = False) -> ReadFields:
-        """`read_fields` of a route that also refuses namespaces. Raises HTTPError."""
+        """Return `read_fields` for the request, and reject namespaces. Raises HTTPError."""
         fields = read_fields(request, self._defaults, discovery=discovery)
         refuse_namespaces(request)
         return fields
@@ -54,7 +54,7 @@ class ServerHandlers(Handlers):
 
 
 class CachingHandlers(ServerHandlers):
-    """A family of routes that can also answer from the agent's cache."""
+    """A family of routes that can also respond from the agent's cache."""
 
     def __init__(self, caller: Caller, defaults: Defaults, cache: Cache) -> None:
         super().__init__(caller, defaults)
@@ -62,14 +62,14 @@ class CachingHandlers(ServerHandlers):
 
 
 def name_in_path(request: Request, prefix: str, missing: str, status: int = 400, *, prefixed: bool = False) -> str:
-    """The path behind `prefix`. Raises HTTPError with the text `missing` if that is empty."""
+    """Return the part of the path after `prefix`. Raises HTTPError with the message `missing` if it is empty."""
     if name := request.path.removeprefix(prefix):
         return name
     raise HTTPError(status, missing, prefixed=prefixed)
 
 
 def decoded(request: Request, form: type[T], failed: str = UNDECODED, *, prefixed: bool = False) -> T:
-    """The JSON body as a struct. Raises HTTPError 400, with `failed` before the reason."""
+    """Decode the JSON body into a struct. Raises HTTPError 400, with `failed` before the reason."""
     try:
         return decode(form, parse(request.body))
     except ValueError as error:
@@ -77,7 +77,7 @@ def decoded(request: Request, form: type[T], failed: str = UNDECODED, *, prefixe
 
 
 def parsed(read: Callable[[str], T], text: str, status: int, failed: str = "", *, prefixed: bool = False) -> T:
-    """A parameter's value. Raises HTTPError, with `failed` before the reason."""
+    """Parse a parameter's value with `read`. Raises HTTPError, with `failed` before the reason."""
     try:
         return read(text)
     except ValueError as error:

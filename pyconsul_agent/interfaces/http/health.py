@@ -43,7 +43,7 @@ NO_EXTERNAL_CHECKS = (
     "the server that responded does not know which agents run checks: it runs Consul or an older pyconsul"
 )
 STREAMING = 1
-"""Of `QueryMeta.backend`."""
+"""The value of `QueryMeta.backend` for the streaming backend."""
 
 
 class Health(CachingHandlers):
@@ -113,7 +113,7 @@ class Health(CachingHandlers):
 
     async def _instances(self, request: Request, asked: ServiceSpecificRequest) -> Response:
         streamed = self._streamed(asked)
-        # What must be consistent is asked of the leader, though 1.10 gives the subscription's answer.
+        # Consistent reads go to the leader, although Consul 1.10 serves them from the subscription.
         if asked.use_cache or (streamed and self._cache.streams and not asked.require_consistent):
             found = await self._cache.get(cache.HEALTH_NODES, asked)
             reply, rendering, more = found.value, found.rendering, found.headers if asked.use_cache else {}
@@ -136,9 +136,9 @@ class Health(CachingHandlers):
         return Response(200, body, JSON, headers, is_current=is_current)
 
     def _streamed(self, asked: ServiceSpecificRequest) -> bool:
-        """Whether Consul would answer this from a subscription, which knows nothing of a leader.
+        """Return True if Consul would serve this read from a subscription, which has no leader information.
 
-        compat: a client agent does the same; on a server a blocking query answers, and what is shown is equal.
+        compat: a client agent does the same. A server uses a blocking query, with an identical response.
         """
         waits = asked.use_cache or asked.min_query_index > 0
         return self._defaults.use_streaming and waits and cache.can_be_followed(asked)
@@ -176,7 +176,7 @@ def _passing(request: Request, headers: dict[str, str]) -> bool:
 
 
 def only_passing(nodes: Sequence[CheckServiceNode]) -> Steps[list[CheckServiceNode]]:
-    """Instances with no check other than passing. A dropped one is replaced by the last, as Consul does it."""
+    """Return the instances whose checks all pass. As in Consul, the last instance takes the place of a dropped one."""
     passes = yield from mapped(nodes, lambda node: all(check.status == "passing" for check in node.checks or ()))
     kept = list(range(len(nodes)))
     position = 0

@@ -201,7 +201,7 @@ def _body(request: Request) -> Intention:
 
 
 def _plain_names(row: Intention) -> Intention:
-    """The intention in the only namespace there is. Raises HTTPError for another."""
+    """Return the intention with both sides in the default namespace. Raises HTTPError for any other namespace."""
     for side, namespace in (("SourceNS", row.source_ns), ("DestinationNS", row.destination_ns)):
         if namespace not in ("", NAMESPACE):
             raise bad_request(f"Invalid {side}({namespace}): Namespaces is a Consul Enterprise feature")
@@ -216,7 +216,7 @@ def _required(request: Request, name: str) -> str:
 
 
 def _pair(request: Request, defaults: Defaults, *, is_check: bool = False) -> tuple[str, str]:
-    """The names that `source` and `destination` give."""
+    """Return the names in the `source` and `destination` parameters."""
     source, destination = (
         _name_of(side, _required(request, side), defaults, side if is_check else "")
         for side in ("source", "destination")
@@ -225,9 +225,9 @@ def _pair(request: Request, defaults: Defaults, *, is_check: bool = False) -> tu
 
 
 def _name_of(parameter: str, text: str, defaults: Defaults, subject: str) -> str:
-    """A name, perhaps behind its namespace, and in later versions behind a partition before that. Raises HTTPError.
+    """Parse a name, optionally prefixed with a namespace and, in later versions, a partition. Raises HTTPError.
 
-    An error calls the name `subject`; without one, it names the field of the intention.
+    Errors refer to the name as `subject` or, if that is empty, by the intention's field name.
     """
     if defaults.presented.three_part_intention_names and text.count("/") > 1:
         if text.count("/") > 2:

@@ -22,7 +22,7 @@ RELAY_FACTOR_MAX = 5
 
 
 class _Body(GoStruct):
-    """What changes send."""
+    """The body of a request that changes the keyring."""
 
     key: str = wire("Key", default="")
 
@@ -103,7 +103,7 @@ def _local_only(request: Request, operation: str) -> bool:
 
 
 def _problems(answers: Sequence[KeyringResponse]) -> str:
-    """Every failure of every pool in one text, empty if there is none."""
+    """Return the failures of all pools as one message, or "" if there are none."""
     lines = []
     for each in answers:
         if each.error:

@@ -121,7 +121,7 @@ class KV:
         if method is KVS_GET and not key:
             raise HTTPError(400, "Missing key name")
         asked = KeyRequest(key=key, **fields)
-        del fields  # thousands may wait here
+        del fields  # saves memory, since thousands of requests may block here
         reply = await read(self._caller, method, asked, error_headers=False)
         headers = meta_headers(reply)
         if not reply.entries:
@@ -179,7 +179,7 @@ class KV:
                 and not UUID.fullmatch(session)
             ):
                 raise HTTPError(500, f"raft apply failed: invalid session {quote(session)}")
-        # The original's buffer stays nil if there is nothing to read.
+        # Consul's buffer stays nil if the body is empty.
         value = request.body or None
         entry = DirEntry(key=key, flags=flags, value=value, session=session, modify_index=index)
         if query.pairs and "expire-after" in query:
@@ -274,7 +274,7 @@ def _key(request: Request, defaults: Defaults) -> bytes:
 
 
 def validate_key(key: bytes) -> None:
-    """Raises HTTPError for a key that programs which make paths of keys would take for another one."""
+    """Raise HTTPError for a key that programs which treat keys as paths would confuse with another key."""
     if key != key.strip():
         raise HTTPError(400, "Invalid key name: it begins or ends with white space (see disable_kv_key_validation)")
     if b".." in unquote_to_bytes(key).split(b"/"):
@@ -287,7 +287,10 @@ def _refuse_conflicts(request: Request, *names: str) -> None:
 
 
 async def read_page(caller: Caller, asked: KeyPageRequest) -> KeyPage:
-    """One page of a listing. Servers that know no pages send the whole tree, which is cut here. Raises ConsulError."""
+    """Read one page of a listing. Raises ConsulError.
+
+    Servers without paging support send the whole tree, and the page is extracted here.
+    """
     with suppress(UnknownMethod):
         return await read(caller, KVS_PAGE, asked, error_headers=False)
     if asked.names_only:

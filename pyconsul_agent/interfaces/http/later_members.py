@@ -9,12 +9,12 @@ from pyconsul_agent.wire.go.gojson import Rendered, render
 
 
 def later_service(service: NodeService) -> Rendered:
-    """A service of the catalog."""
+    """Render a catalog service with its empty fields."""
     return Rendered(render(service), PeerName=service.peer_name)
 
 
 def later_instance(instance: CheckServiceNode) -> Rendered:
-    """A service with its node and checks."""
+    """Render a service, its node and its checks with their empty fields."""
     shown = Rendered(render(instance))
     if instance.service is not None:
         shown["Service"]["PeerName"] = instance.service.peer_name
@@ -22,14 +22,14 @@ def later_instance(instance: CheckServiceNode) -> Rendered:
 
 
 def later_service_node(row: ServiceNode) -> Rendered:
-    """A row of `/v1/catalog/service`."""
+    """Render a row of `/v1/catalog/service` with its empty fields."""
     shown = Rendered(render(row))
     shown.setdefault("ServiceLocality", None)
     return shown
 
 
 def later_node_info(node: NodeInfo) -> Rendered:
-    """A node with its services and checks."""
+    """Render a node, its services and its checks with their empty fields."""
     shown = Rendered(render(node))
     for service in shown["Services"] or ():
         service["PeerName"] = node.peer_name
@@ -37,7 +37,7 @@ def later_node_info(node: NodeInfo) -> Rendered:
 
 
 def later_query(query: PreparedQuery) -> Rendered:
-    """A prepared query."""
+    """Render a prepared query with its empty fields."""
     shown = Rendered(render(query))
     for name in ("SamenessGroup", "Peer"):
         shown["Service"].setdefault(name, "")

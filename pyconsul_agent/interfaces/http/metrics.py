@@ -1,4 +1,4 @@
-"""`/v1/agent/metrics` and `/v1/agent/metrics/stream`: numbers about this agent."""
+"""`/v1/agent/metrics` and `/v1/agent/metrics/stream`: this agent's metrics."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ class Metrics(Protocol):
     def registry(self) -> Registry: ...
 
     def history(self) -> MetricsHistory:
-        """The last hour of what the web interface plots."""
+        """Return the last hour of the metrics that the web interface plots."""
 
     def stream(self) -> AsyncIterator[Interval]:
-        """Each interval when it is complete."""
+        """Yield each interval as it completes."""
 
 
 def wants_prometheus(request: Request) -> bool:
-    """Whether a scraper asks, by parameter or by what it accepts."""
+    """Return True if the `format` parameter or the `Accept` header asks for the Prometheus format."""
     if request.query.get("format") == "prometheus":
         return True
     accept = request.headers.get("accept", "")
@@ -42,7 +42,7 @@ def wants_prometheus(request: Request) -> bool:
 
 
 def in_order(value: Any) -> Any:
-    """Plain dictionaries as structs, whose fields keep their order; `Labels` is a map."""
+    """Convert dictionaries to `Ordered`, so that fields keep their order. `Labels` remains a map."""
     if isinstance(value, dict):
         return Ordered({key: item if key == "Labels" else in_order(item) for key, item in value.items()})
     return [in_order(item) for item in value] if isinstance(value, list) else value

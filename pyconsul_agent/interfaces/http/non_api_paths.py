@@ -1,6 +1,6 @@
 """The HTTP paths outside `/v1/`: the root, the web interface and `/debug/pprof/`.
 
-No answer here holds anything of the request.
+No response from this module echoes any part of the request.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ LATER_ROOT = "Consul Agent: UI disabled. To enable, set ui_config.enabled=true i
 UNKNOWN_ROUTE = "Invalid URL path: not a recognized HTTP API endpoint\n"
 UNKNOWN_PATH = "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'\n"
 PROFILES = needs("operator:read")
-"""What is asked of those who want profiles. With ACLs on they need no `enable_debug`."""
+"""The permission required for profiles. With ACLs enabled, `enable_debug` is not needed."""
 
 
 class NonAPIPaths:
-    """Answers paths that no route has; None where there is nothing either."""
+    """Serves the paths that match no route. Returns None if it has nothing for the path either."""
 
     def __init__(
         self,
@@ -37,14 +37,14 @@ class NonAPIPaths:
         *,
         presented: Presented = REFERENCE,
     ) -> None:
-        """`gate` None: ACLs are off, and whoever can connect may have profiles if there are any."""
+        """Set up the paths. If `gate` is None, ACLs are disabled and any client may fetch the profiles, if enabled."""
         self._presented = presented
         self._ui = ui
         self._profiles = profiles
         self._gate = gate
 
     def show(self, ui: UIFiles | None) -> None:
-        """Offer the web interface, or offer it no more, from now on (reload)."""
+        """Enable, replace or disable the web interface after a configuration reload."""
         self._ui = ui
 
     async def __call__(self, request: Request) -> Response | None:

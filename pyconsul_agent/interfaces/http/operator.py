@@ -133,7 +133,7 @@ class Operator(ServerHandlers):
 
 
 def health_json(reply: AutopilotHealthReply) -> Ordered:
-    """The reply with the words and times that this endpoint shows: whole seconds."""
+    """Return the JSON form of the server health reply, with statuses as words and timestamps in whole seconds."""
     servers = [
         Ordered(
             ID=server.id,
@@ -155,7 +155,7 @@ def health_json(reply: AutopilotHealthReply) -> Ordered:
 
 
 def state_json(reply: AutopilotState) -> Ordered:
-    """The reply as this endpoint shows it."""
+    """Return the JSON form of autopilot's state."""
     servers = {
         server_id: Ordered(
             ID=one.server.id,
@@ -186,7 +186,7 @@ def state_json(reply: AutopilotState) -> Ordered:
 
 
 def autopilot_json(config: AutopilotConfig) -> Ordered:
-    """The configuration with its durations as text."""
+    """Return the JSON form of autopilot's configuration, with durations as strings."""
     return Ordered(
         CleanupDeadServers=config.cleanup_dead_servers,
         LastContactThreshold=format_duration(config.last_contact_threshold),

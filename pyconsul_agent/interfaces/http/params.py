@@ -28,14 +28,14 @@ FILTERED = "X-Consul-Results-Filtered-By-Acls"
 
 
 class WriteFields(TypedDict):
-    """Where a request goes and for whom, ready to be passed on as keywords."""
+    """A request's datacenter and token, ready to pass as keyword arguments."""
 
     datacenter: str
     token: str
 
 
 class ReadFields(WriteFields):
-    """The same with the QueryOptions part of a read request."""
+    """The `WriteFields` plus the `QueryOptions` fields of a read request."""
 
     min_query_index: int
     max_query_time: Duration
@@ -50,26 +50,26 @@ class ReadFields(WriteFields):
 
 
 class Defaults(Record):
-    """What this agent fills in where a request leaves it out."""
+    """The values that this agent uses when a request does not specify them."""
 
     datacenter: str
     node_name: str
     tokens: OwnTokens = field(default_factory=OwnTokens)
-    """The default one is for requests without a secret."""
+    """The agent's own tokens. The default token applies to requests that have none."""
     pretty: bool = False
     discovery_max_stale: Duration = Duration(0)
     wait_default: Duration = WAIT_DEFAULT
     wait_max: Duration = WAIT_MAX
-    """`default_query_time` and `max_query_time`."""
+    """The values of `default_query_time` and `max_query_time`."""
     use_cache: bool = True
     use_streaming: bool = True
     translates_addresses: bool = False
     presented: Presented = REFERENCE
     validates_keys: bool = False
     intention_policy: str = ""
-    """`default_intention_policy`."""
+    """The value of `default_intention_policy`."""
     servers: Callable[[], Iterable[Server]] = tuple
-    """Those of this datacenter that have not left."""
+    """A callable that returns this datacenter's servers that have not left."""
 
     @property
     def gate(self) -> VersionGate:
@@ -77,12 +77,12 @@ class Defaults(Record):
 
 
 def token_of(request: Request, defaults: Defaults) -> str:
-    """The caller's secret, else the agent's."""
+    """Return the caller's token, or else the agent's default token."""
     return secret_of(request.query, request.headers) or defaults.tokens.default
 
 
 def datacenter_of(request: Request, defaults: Defaults) -> str:
-    """`?datacenter=` in later versions, else `?dc=`, else this agent's."""
+    """Return the datacenter from `?datacenter=` (in later versions), then `?dc=`, or else this agent's own."""
     query = request.query
     if not query.pairs:
         return defaults.datacenter
@@ -97,7 +97,7 @@ def peer_of(request: Request, defaults: Defaults) -> str:
 
 
 def refuse_later_fields(body: object, defaults: Defaults) -> None:
-    """Raises HTTPError for a registration with a field that cannot be stored."""
+    """Raise HTTPError if a registration has a field that cannot be stored."""
     if problem := unavailable(
         body, defaults.gate, THRESHOLDS if defaults.presented.is_default else THRESHOLDS + IGNORED
     ):
@@ -105,24 +105,24 @@ def refuse_later_fields(body: object, defaults: Defaults) -> None:
 
 
 def refuse_bad_expectations(checks: Iterable[HealthCheck | None], datacenter: str, defaults: Defaults) -> None:
-    """Raises HTTPError for checks for the catalog of `datacenter` whose `Expect` is wrong, or might be dropped."""
+    """Raise HTTPError if a check bound for `datacenter` has an `Expect` that is invalid or might be dropped."""
     for check in checks:
         if check is None or check.definition.expect is None:
             continue
         if problem := catalog_expectation_problem(check) or cost_problem(check.definition.expect):
             raise HTTPError(400, problem)
-        if datacenter != defaults.datacenter:  # its servers may be Consul's, which pass over the field
+        if datacenter != defaults.datacenter:  # it may have Consul servers, which ignore the field
             raise HTTPError(400, f"Expect is not sent to another datacenter: ask an agent of {datacenter}")
 
 
 def require_of_servers(row: str, what: str, defaults: Defaults) -> None:
-    """Raises HTTPError if a server of this datacenter would ignore the parameter `what`."""
+    """Raise HTTPError if a server in this datacenter would ignore the parameter `what`."""
     if problem := defaults.gate.refusal(row, what):
         raise bad_request(problem)
 
 
 def refuse_namespaces(request: Request) -> None:
-    """Namespaces are an Enterprise feature: naming one is an error."""
+    """Raise HTTPError if the request names a namespace, which is an Enterprise feature."""
     if request.query.get("ns"):
         raise bad_request('Invalid query parameter: "ns" - Namespaces are a Consul Enterprise feature')
     if request.headers.get("x-consul-namespace"):
@@ -152,7 +152,7 @@ def read_fields(request: Request, defaults: Defaults, *, discovery: bool = False
 
 
 def datacenter_read(request: Request, defaults: Defaults) -> DCSpecificRequest:
-    """A read that names nothing but its datacenter."""
+    """Build a read request that has no arguments other than the datacenter and query options."""
     return DCSpecificRequest(**read_fields(request, defaults))
 
 
@@ -224,12 +224,12 @@ def _wait(request: Request, defaults: Defaults, fields: ReadFields) -> None:
     if fields["min_query_index"] or "hash" in request.query:
         asked = fields["max_query_time"]
         limited = min(asked if asked > 0 else defaults.wait_default, defaults.wait_max)
-        if asked > 0 or limited != WAIT_DEFAULT:  # else the default of those who answer counts
+        if asked > 0 or limited != WAIT_DEFAULT:  # otherwise the server's default applies
             fields["max_query_time"] = limited
 
 
 def limit_of(request: Request, most: int) -> int:
-    """`?limit=` of a page, 0 without one. Raises HTTPError."""
+    """Return the page size from `?limit=`, or 0 if it is absent. Raises HTTPError."""
     if "limit" not in request.query:
         return 0
     text = request.query.get("limit")
@@ -239,7 +239,7 @@ def limit_of(request: Request, most: int) -> int:
 
 
 def source_of(request: Request, defaults: Defaults) -> QuerySource:
-    """`?near=`: the node whose distance sorts the answer, `_agent` being this one."""
+    """Return the node from `?near=`, by whose distance the results are sorted. `_agent` means this node."""
     near = request.query.get("near")
     if not near:
         return QuerySource()
@@ -247,7 +247,7 @@ def source_of(request: Request, defaults: Defaults) -> QuerySource:
 
 
 def node_meta_of(request: Request) -> dict[str, str] | None:
-    """`?node-meta=key:value`, repeated; None when absent."""
+    """Return the filters from all `?node-meta=key:value` parameters, or None if there are none."""
     values = request.query.all("node-meta")
     if not values:
         return None
@@ -255,7 +255,7 @@ def node_meta_of(request: Request) -> dict[str, str] | None:
 
 
 def meta_headers(meta: QueryMeta, options: QueryOptions | None = None) -> dict[str, str]:
-    """The `X-Consul-*` headers of a read; with `options` also the effective consistency."""
+    """Return the `X-Consul-*` headers of a read, including the effective consistency if `options` is given."""
     headers = {
         "X-Consul-Index": str(max(meta.index, 1)),
         "X-Consul-Knownleader": "true" if meta.known_leader else "false",
@@ -270,12 +270,12 @@ def meta_headers(meta: QueryMeta, options: QueryOptions | None = None) -> dict[s
 
 
 def filtered_headers(request: Request, defaults: Defaults, shown: int, total: int) -> dict[str, str]:
-    """For lists that the agent itself filters: whether it tells the caller that not all rows are shown."""
+    """Return the header that reports rows hidden by ACLs, if it applies, for lists that the agent filters itself."""
     if shown == total or not defaults.presented.filtered_header or request.who is None or request.who.is_anonymous:
         return {}
     return {FILTERED: "true"}
 
 
 def effective_consistency(options: QueryOptions) -> str:
-    """The name of the consistency that a read asks for."""
+    """Return the name of the consistency mode that a read requests."""
     return "consistent" if options.require_consistent else "stale" if options.allow_stale else "leader"

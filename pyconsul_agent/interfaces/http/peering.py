@@ -48,7 +48,7 @@ class PeeringArguments(GoStruct):
 
 
 class PeeringEndpoints(ServerHandlers):
-    """Makes, lists and deletes peerings, through servers of either kind."""
+    """Creates, lists and deletes peerings, through Consul or pyconsul servers."""
 
     def __init__(self, delegate: Delegate, defaults: Defaults) -> None:
         super().__init__(delegate, defaults)
@@ -128,7 +128,7 @@ class PeeringEndpoints(ServerHandlers):
         try:
             return await self._delegate.call_peering(methods.PEERING_STATES, asked)
         except UnknownMethod:  # servers that cannot peer have no peerings
-            if asked.min_query_index:  # answered at once, a watcher would ask in a tight loop
+            if asked.min_query_index:  # an immediate response would make a watcher poll in a tight loop
                 await sleep(seconds(asked.max_query_time or WAIT_DEFAULT))
             return IndexedPeerings(index=1)
 

@@ -30,13 +30,13 @@ NOT_HERE = "no such profile: this agent runs on Python and has no Go runtime\n"
 
 
 class Profiles:
-    """Answers below `/debug/pprof/`."""
+    """Serves the paths under `/debug/pprof/`."""
 
     def __init__(self) -> None:
         self._running = False
 
     def answer(self, request: Request) -> Response:
-        """The profile that the path names."""
+        """Return the profile that the path names."""
         name = request.path.removeprefix("/debug/pprof/")
         if name == "profile":
             return self._timed(request.query.get("seconds"), SECONDS_DEFAULT, self._measured)
@@ -67,8 +67,8 @@ class Profiles:
         return Response(200, content_type=TEXT, stream=record(seconds))
 
     async def _measured(self, seconds: float) -> AsyncIterator[bytes]:
-        """What the event loop's thread does for some time."""
-        if self._running:  # between the question and the first byte, another one began
+        """Profile the event loop's thread for `seconds`, and yield the report."""
+        if self._running:  # another profile started between the request and the first byte
             yield BUSY.encode()
             return
         self._running = True
@@ -90,7 +90,7 @@ class Profiles:
 
 
 async def _delays(seconds: float) -> AsyncIterator[bytes]:
-    """A line for each step of time: by how much the loop woke a timer late, so for how long something held it."""
+    """Yield one line per time step with how late a timer fired, which shows how long the event loop was blocked."""
     now = asyncio.get_running_loop().time
     began = now()
     yield b"seconds late_ms\n"
@@ -110,7 +110,7 @@ def _heap() -> str:
 
 
 def _tasks() -> str:
-    """Tasks and waiting requests, those with equal stacks together, as in Go's `debug=1`."""
+    """Return the stacks of tasks and waiting requests, grouping identical stacks as Go's `debug=1` does."""
     out = io.StringIO()
     tasks = sorted(asyncio.all_tasks(), key=lambda task: task.get_name())
     print(f"{len(tasks)} tasks", file=out)
@@ -124,7 +124,10 @@ def _tasks() -> str:
 
 
 def _awaiting(work: object) -> Iterator[tuple[str, int, str]]:
-    """File, line and function of a coroutine and of all that it awaits. `Task.print_stack` shows only the first."""
+    """Yield the file, line and function of a coroutine and of everything it awaits.
+
+    `Task.print_stack` shows only the first.
+    """
     while (frame := getattr(work, "cr_frame", None) or getattr(work, "gi_frame", None)) is not None:
         yield frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name
         work = getattr(work, "cr_await", None) or getattr(work, "gi_yieldfrom", None)

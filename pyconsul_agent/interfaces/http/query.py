@@ -1,4 +1,4 @@
-"""`/v1/query`: prepared queries, stored under an id and perhaps a name, and run by either."""
+"""`/v1/query`: prepared queries, which are stored under an ID and an optional name, and executed by either."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class PreparedQueries(CachingHandlers):
         return self._json(Ordered(ID=reply), request)
 
     async def specific(self, request: Request) -> Response:
-        """Everything below the prefix: which methods a path takes depends on how it ends."""
+        """Dispatch a request under the prefix. The allowed methods depend on the path's suffix."""
         action = next((end for end in (EXECUTE, EXPLAIN) if request.path.endswith(end)), "")
         handlers = {
             "": {"GET": self.get, "PUT": self.update, "DELETE": self.delete},
@@ -105,7 +105,7 @@ class PreparedQueries(CachingHandlers):
         return Response()
 
     async def execute(self, request: Request) -> Response:
-        """The instances that a query finds."""
+        """Execute a query and return the instances it finds."""
         asked = self._execution(request, EXECUTE)
         if connect := request.query.get("connect"):
             asked = replace(asked, connect=parsed(parse_bool, connect, 500, "Error parsing 'connect' value: "))
@@ -128,7 +128,7 @@ class PreparedQueries(CachingHandlers):
         return response
 
     async def explain(self, request: Request) -> Response:
-        """The query that would run for a name."""
+        """Return the query that would run for a name."""
         asked = self._execution(request, EXPLAIN)
         reply = await self._found(PREPARED_QUERY_EXPLAIN, asked)
         return self._shown(
@@ -155,7 +155,7 @@ class PreparedQueries(CachingHandlers):
             raise self._not_found(error) from None
 
     def _not_found(self, error: HTTPError) -> HTTPError:
-        """The error as a 404 if it says that there is no such query."""
+        """Convert the error to a 404 if it reports an unknown query."""
         headers = error.headers if self._defaults.presented.unknown_query_has_headers else None
         return HTTPError(404, error.text, headers=headers) if isinstance(error.__cause__, UnknownQuery) else error
 
@@ -171,7 +171,7 @@ class PreparedQueries(CachingHandlers):
 
 
 def client_address(request: Request) -> str:
-    """Who asks, for `Near: _ip`: the first address of `X-Forwarded-For`, else the other end of the connection."""
+    """Return the client's IP for `Near: _ip`: the first `X-Forwarded-For` address, or else the remote address."""
     forwarded = request.headers.get("x-forwarded-for", "").split(",")[0].strip()
     for text in (forwarded, request.remote):
         try:
@@ -186,7 +186,7 @@ def _identity(request: Request) -> str:
 
 
 def _meta(reply: QueryMeta, asked: QueryOptions, defaults: Defaults) -> dict[str, object]:
-    """Meta data that these answers, unlike others, have in their body too."""
+    """Return the query metadata that these responses, unlike others, also include in their body."""
     return {
         "Index": reply.index,
         "LastContact": reply.last_contact,

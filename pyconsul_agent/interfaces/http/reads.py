@@ -27,9 +27,10 @@ ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 async def read(
     caller: Caller, method: Method[RequestT, ReplyT], asked: RequestT, *, error_headers: bool = True
 ) -> ReplyT:
-    """Call. An error becomes an HTTPError with zero meta headers, unless `error_headers` is off.
+    """Perform a read RPC. An error becomes an HTTPError with zeroed meta headers, unless `error_headers` is False.
 
-    An answer staler than the request allows (`max_stale`, `discovery_max_stale`) is asked for again at the leader.
+    If the reply is staler than the request allows (`max_stale`, `discovery_max_stale`), the read is retried on the
+    leader.
     """
     try:
         reply = await caller.call(method, asked)
@@ -59,7 +60,7 @@ async def read_cached(
 
 
 def translated(reply: ReplyT, datacenter: str, defaults: Defaults) -> ReplyT:
-    """A reply about `datacenter` with the addresses that this agent's callers can reach (`translate_wan_addrs`)."""
+    """Return a reply from `datacenter` with addresses that this agent's clients can reach (`translate_wan_addrs`)."""
     return with_wan_addresses(reply) if defaults.translates_addresses and datacenter != defaults.datacenter else reply
 
 

@@ -104,7 +104,7 @@ class Sessions(ServerHandlers):
         return self._listed(request, await read(self._caller, SESSION_NODE_SESSIONS, asked))
 
     def _looked_up(self, identity: str) -> str:
-        """In later versions an ID that is no UUID is not an error: it stands for a session that does not exist."""
+        """Return the session ID to look up. Later versions treat a malformed ID as an unknown session, not an error."""
         return (
             NO_SESSION
             if self._defaults.presented.malformed_session_id_is_unknown and not UUID.fullmatch(identity)
@@ -123,7 +123,7 @@ class Sessions(ServerHandlers):
 
 
 def _decode(value: Any, default: Session) -> Session:
-    """The body of create over its defaults; unknown fields are ignored. Raises ValueError with Go's text."""
+    """Decode a create request on top of its defaults, ignoring unknown fields. Raises ValueError with Go's message."""
     if value is None:
         return default
     if not isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""`/v1/status/`: the leader, the raft peers, and (ours) the diagnosis."""
+"""`/v1/status/`: the leader, the Raft peers, and the diagnosis (a pyconsul addition)."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PEERS
 from pyconsul_agent.version import VERSION
 
 CurrentFindings = Callable[[Callable[[str], bool]], Awaitable[tuple[Finding, ...]]]
-"""The findings for somebody who may read such nodes."""
+"""A callable that returns the current findings, given a test for which nodes the caller may read."""
 
 
 class DiagnosingCaller(Caller, Protocol):
-    """An agent's cluster side."""
+    """An RPC caller that can also diagnose the agent's cluster state."""
 
     def diagnosis(self) -> Diagnosis: ...
 

@@ -35,16 +35,16 @@ from pyconsul_agent.wire.go.gotypes import quote
 OPERATIONS_MAX = 64
 LONG_OPERATIONS_MAX = 128
 OPERATION_BYTES = 4096
-"""Of JSON around a value: its verb, key and session."""
+"""The allowance for the JSON around a value: the operation's verb, key and session."""
 KV_CREATES = frozenset({"set", "cas", "lock"})
 KV_WRITES = frozenset({*KV_CREATES, "unlock", "delete", "delete-cas", "delete-tree"})
 UNREAD = ("Must provide key", "Permission denied")
-"""Errors found before the state is read. Later versions then say nothing of index and leader."""
+"""The errors detected before any state is read. For these, later versions omit the index and leader metadata."""
 BODY_SETTING = "txn_max_req_len"
 
 
 class KVBody(GoStruct):
-    """A key-value operation as it is sent."""
+    """A key-value operation as it appears in the request body."""
 
     verb: str = wire("Verb", default="")
     key: bytes = wire("Key", default=b"")
@@ -56,7 +56,7 @@ class KVBody(GoStruct):
 
 
 class OpBody(GoStruct):
-    """One element of the list; the first of KV, Node, Service, Check counts."""
+    """One operation in the request. Only the first of KV, Node, Service and Check that is set is used."""
 
     kv: KVBody | None = wire("KV", default=None)
     node: TxnNodeOp | None = wire("Node", default=None)
@@ -65,7 +65,7 @@ class OpBody(GoStruct):
 
 
 class Transactions:
-    """The handler. `value_bytes_max` bounds a value, `body_bytes_max` the request."""
+    """Handles `/v1/txn`. `value_bytes_max` limits each value, and `body_bytes_max` the whole request."""
 
     def __init__(self, caller: Caller, defaults: Defaults, *, value_bytes_max: int, body_bytes_max: int) -> None:
         self._caller = caller
@@ -118,7 +118,7 @@ class Transactions:
         return self._answer(request, shown, headers)
 
     async def _results(self, reply: TxnResponse | TxnReadResponse) -> list[TxnResult] | None:
-        """Each result under the name of its kind; null when the transaction failed."""
+        """Return each result under the name of its kind, or None if the transaction failed."""
         shown = partial(_result, self._defaults.presented.empty_peer_fields)
         return None if reply.errors else await paced(mapped(reply.results or (), shown))
 
@@ -127,7 +127,7 @@ class Transactions:
         return json_response(shown, request, status=status, headers=headers, pretty=self._defaults.pretty)
 
     def _operations(self, request: Request) -> tuple[tuple[TxnOp, ...], bool]:
-        """The operations, and whether one of them writes. Raises HTTPError."""
+        """Parse the operations, and return them with whether any of them writes. Raises HTTPError."""
         most = LONG_OPERATIONS_MAX if self._defaults.presented.long_transactions else OPERATIONS_MAX
         try:
             bodies = _bodies(parse(request.body), most)
@@ -165,7 +165,7 @@ def _bodies(value: Any, most: int) -> list[OpBody]:
 
 
 def _kv(body: KVBody) -> TxnKVOp:
-    """Raises HTTPError for a number that a server of Consul could not read from the log."""
+    """Convert a KV operation. Raises HTTPError for a number that a Consul server could not read from the log."""
     for name, number in (("Flags", body.flags), ("Index", body.index)):
         if number < 0:
             raise HTTPError(400, f"Failed to parse body: {name} cannot be negative: {number}")
@@ -185,10 +185,10 @@ def _one(body: OpBody, datacenter: str) -> TxnOp:
 
 
 def _result(empty_peer_fields: bool, result: TxnResult) -> TxnResult:
-    """The result as it is shown."""
+    """Return a result ready for display."""
     if result.kv is not None and result.kv.value == b"":
         return TxnResult(kv=replace(result.kv, value=None))
     if not empty_peer_fields or result.service is None:
         return result
-    shown: Any = later_service(result.service)  # JSON that is ready, in the place of the struct
+    shown: Any = later_service(result.service)  # already rendered JSON replaces the struct
     return replace(result, service=shown)

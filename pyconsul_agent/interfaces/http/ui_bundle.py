@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pyconsul_agent import patterns
 
 Read = Callable[[str], str]
-"""The text of a file, by its path below the interface's folder."""
+"""A callable that returns a file's text, given its path in the web interface's directory."""
 
 _IMPORT = patterns.pattern(r'^import (?:\{([^}]*)\} from )?"(\.[^"]+)";$', re.MULTILINE)
 _EXPORT = patterns.pattern(r"^export (?=(?:async )?(?:function|class|const) (\w+))", re.MULTILINE)
@@ -26,7 +26,7 @@ _LINE_COMMENT = patterns.pattern(r"^[ \t]*//.*\n", re.MULTILINE)
 _BLOCK_COMMENT = patterns.pattern(r"^[ \t]*/\*.*?\*/[ \t]*\n", re.MULTILINE | re.DOTALL)
 _ANNOTATION = patterns.pattern(r"/\*\* @type \{.*?\} \*/ ?")
 _INDENTATION = patterns.pattern(r"^\s+", re.MULTILINE)
-"""With empty lines."""
+"""Matches indentation and blank lines."""
 _STYLE_IMPORT = patterns.pattern(r'^@import "([^"]+)";$', re.MULTILINE)
 
 
@@ -52,7 +52,7 @@ def script(entry: str, read: Read) -> str:
 
 
 def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: tuple[str, ...]) -> str:
-    """The name that holds the exports of the module at `path`, added to `parts` if it is new."""
+    """Add the module at `path` to `parts` if it is new, and return the name of the variable with its exports."""
     if path in names:
         return names[path]
     if path in above:
@@ -76,12 +76,12 @@ def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: 
 
 
 def _renamed(imports: str) -> str:
-    """`a, b as c` of an import, as a pattern: `a,b:c`."""
+    """Convert the import list `a, b as c` to the destructuring pattern `a,b:c`."""
     return ",".join(" ".join(each.split()).replace(" as ", ":") for each in imports.split(",") if each.strip())
 
 
 def _without_needless_break(line: str) -> str:
-    """A line that ends inside a list needs no line break, unless a comment may end there."""
+    """Remove the line break from a line that ends inside a list, unless it might terminate a comment."""
     return line[:-1] if line.endswith((",\n", "(\n", "[\n")) and "//" not in line else line
 
 

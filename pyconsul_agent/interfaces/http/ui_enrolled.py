@@ -35,7 +35,7 @@ LOGIN_TOKEN = ACLToken(
 class EnrolledUI(ServerHandlers):
     """Issues and redeems login codes, and lists the machines' certificates.
 
-    A code is in this agent's memory alone, and is worth no more than the token that asked for it.
+    A code exists only in this agent's memory, and grants no more than the token that requested it.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class EnrolledUI(ServerHandlers):
         self._monotonic = monotonic
         self._certificate_ends = certificate_ends
         self._codes: BoundedCache[bytes, tuple[float, str, str]] = BoundedCache(CODES_MAX)
-        """By the hash of a code: when it expires, the secret of its maker, and the name of the person."""
+        """For each code's hash: its expiry time, the token that created it, and the user's name."""
 
     def routes(self) -> list[Route]:
         return [

@@ -29,16 +29,16 @@ if TYPE_CHECKING:
 HTML = "text/html; charset=utf-8"
 PAGE = "index.html"
 TYPES = {".js": "text/javascript", ".mjs": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
-"""What the system's table of types may lack or have wrong."""
+"""The content types that the system's MIME table may lack or get wrong."""
 SAFE = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'"}
-"""For a file that somebody opens by itself; `style-src` is for drawings."""
+"""The security headers for a file that is opened directly. `style-src` is needed for SVG images."""
 FOR_EVER = "public, max-age=31536000, immutable"
 
 _PLACE = patterns.pattern(r"\{\{base\}\}([\w.-]*)")
 
 
 class File(Record):
-    """A built-in file, and what its address ends with."""
+    """A built-in file, with the version hash that ends its URL."""
 
     body: bytes
     packed: bytes
@@ -47,9 +47,9 @@ class File(Record):
 
 
 class UIFiles:
-    """Answers every path below `content_path`; one that names no file is the page, which finds its way itself.
+    """Serves every path under `content_path`. A path that names no file gets the page, which does its own routing.
 
-    `settings` is what the page is told. `since` is the built-in files' `Last-Modified`; empty for none.
+    `settings` is passed to the page. `since` is the `Last-Modified` value of the built-in files, or empty for none.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class UIFiles:
         self._page = b""
 
     def answer(self, request: Request) -> Response | None:
-        """None where `folder` has not even a page."""
+        """Return the requested file or the page, or None if `folder` does not contain the page either."""
         name = request.path.removeprefix(self.content_path)
         if self._folder is not None:
             return self._of_folder(self._folder, name)
@@ -81,13 +81,13 @@ class UIFiles:
         return response
 
     def _of_folder(self, folder: Path, name: str) -> Response | None:
-        """Read anew each time, so that changes are seen at once. Nothing outside the folder is read."""
+        """Read a file on every request, so that changes show immediately. Nothing outside the directory is read."""
         for wanted in (name, PAGE):
             try:
                 path = (folder / wanted).resolve()
                 body = path.read_bytes() if path.is_relative_to(folder) and path != folder else None
                 changed = format_date_time(path.stat().st_mtime)
-            except (OSError, ValueError):  # no such file, a folder, or no possible name of one
+            except (OSError, ValueError):  # a missing file, a directory, or an invalid file name
                 continue
             if body is None:
                 continue
@@ -116,7 +116,7 @@ class UIFiles:
 
 @cache
 def built_in() -> dict[str, File]:
-    """The built-in files but for the page. The first call takes some 40 ms."""
+    """Return the built-in files other than the page. The first call takes about 40 ms."""
     from pyconsul_agent.interfaces.http import ui_bundle
 
     texts = {
@@ -144,7 +144,7 @@ def _source(name: str) -> str:
 
 
 def _type_of(name: str) -> str:
-    """By the ending; text is UTF-8."""
+    """Return the content type for a file's extension. Text is declared as UTF-8."""
     import mimetypes
 
     found = TYPES.get(os.path.splitext(name)[1].lower()) or mimetypes.guess_type(name)[0] or "application/octet-stream"

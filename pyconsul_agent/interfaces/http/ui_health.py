@@ -17,16 +17,16 @@ from pyconsul_agent.structs.slices import Steps, mapped
 from pyconsul_agent.wire.go.gojson import Ordered
 
 OUTPUT_CHARS_MAX = 1000
-"""Of each failing check; the pages of a service and a node have the whole."""
+"""The maximum output shown for each failing check. The service and node pages show all of it."""
 
 Place = tuple[str, str, str]
 """Node, service name and instance ID. An empty ID stands for every instance of that name on the node."""
 Instance = tuple[str, NodeService, tuple[HealthCheck, ...]]
-"""The node's name, the service, and the checks of both that do not pass."""
+"""The node's name, the service, and the non-passing checks of both."""
 
 
 class _Service:
-    """What is gathered of one service name."""
+    """The data collected for one service name."""
 
     __slots__ = ("alone", "count", "destination", "kind", "nodes", "tags", "upstreams")
 
@@ -38,11 +38,11 @@ class _Service:
         self.upstreams: set[tuple[str, str, str]] = set()
         self.destination = ""
         self.alone = False
-        """Of proxies: whether one of them has no instance beside it."""
+        """For a proxy service, True if one of its proxies has no service instance on the same node."""
 
 
 class _Catalog:
-    """The services by name. Its methods are passes over the instances, in this order."""
+    """The services by name. Each method is one pass over the instances, and they run in the order defined."""
 
     def __init__(self) -> None:
         self.services: dict[str, _Service] = {}
@@ -90,7 +90,7 @@ class _Catalog:
 
 
 def service_health(rows: Sequence[CheckServiceNode]) -> Steps[Ordered]:
-    """`Services` in the order of names, and the `Failing` instances, which lack the checks of their nodes."""
+    """Return `Services`, sorted by name, and the `Failing` instances without their node checks."""
     catalog = _Catalog()
     yield from mapped(rows, catalog.gather)
     yield from mapped(catalog.proxies, catalog.attach)
@@ -100,12 +100,12 @@ def service_health(rows: Sequence[CheckServiceNode]) -> Steps[Ordered]:
 
 
 def _type_of(upstream: Upstream) -> str:
-    """A service of a peer is not in this catalog, whatever its name."""
+    """Return an upstream's type. A peer's service has its own type, because it is not in this catalog."""
     return "peer" if upstream.destination_peer else upstream.destination_type or "service"
 
 
 def rights_json(rights: Authorizer, intention_policy: str) -> Ordered:
-    """The members of the summary that follow from the caller's rights."""
+    """Return the summary fields that depend on the caller's permissions."""
     return Ordered(
         SeesAllServices=rights.service_read_all(),
         SeesAllNodes=rights.node_read_all(),
@@ -115,12 +115,12 @@ def rights_json(rights: Authorizer, intention_policy: str) -> Ordered:
 
 
 def rights_hash(shown: Ordered) -> str:
-    """A short text that changes with `rights_json`."""
+    """Return a short hash that changes when the result of `rights_json` does."""
     return f"{zlib.crc32(repr(list(shown.values())).encode()):08x}"
 
 
 def _writable(rights: Authorizer) -> list[str]:
-    """The resources of which a token may write at least one name."""
+    """Return the resource types in which the token may write at least one name."""
     highest = {
         "intention": rights.intentions.highest,
         "key": rights.keys.highest,
@@ -132,7 +132,7 @@ def _writable(rights: Authorizer) -> list[str]:
 
 
 def _row(name: str, service: _Service) -> Ordered:
-    """Members without a value are left out."""
+    """Return a service's summary row, omitting empty fields."""
     row: dict[str, Any] = {
         "Kind": service.kind,
         "Tags": sorted(service.tags),
@@ -145,7 +145,7 @@ def _row(name: str, service: _Service) -> Ordered:
 
 
 def check_json(check: HealthCheck) -> Ordered:
-    """What lists show of a check."""
+    """Return the fields of a check that list views show."""
     return Ordered(
         Node=check.node,
         CheckID=check.check_id,

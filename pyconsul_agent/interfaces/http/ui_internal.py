@@ -49,7 +49,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 PREFIX = "/v1/internal/ui/"
 EXTERNAL_SOURCE = "external-source"
 LEADERLESS_S = 0.5
-"""How long a server without a leader may take for a stale answer; one that was never part of a cluster has none."""
+"""The timeout for a stale read on a server without a leader. A server that never joined a cluster cannot serve one."""
 
 RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
@@ -61,7 +61,7 @@ class InternalUI(ServerHandlers):
     def __init__(
         self, delegate: Delegate, defaults: Defaults, *, ui_enabled: bool = True, domains: Sequence[str] = ()
     ) -> None:
-        """`domains` are those of DNS, under which ingress gateways serve."""
+        """Set up the handlers. `domains` are the DNS domains under which ingress gateways are reachable."""
         super().__init__(delegate, defaults)
         self._ui_enabled = ui_enabled
         self._delegate = delegate
@@ -206,19 +206,18 @@ class InternalUI(ServerHandlers):
         return read_fields(request, self._defaults)
 
     async def _ask(self, method: Method[RequestT, ReplyT], asked: RequestT) -> ReplyT:
-        """The reply; without a leader a stale one, unless it must be consistent.
+        """Perform a read, falling back to a stale read if there is no leader and consistency is not required.
 
-        Errors carry the headers of an empty reply.
-
-        A server that knows of no leader answers so at once: whoever looks at a web interface then wants to see the
-        cluster, not to wait for an election. What it cannot answer is refused with the reason.
+        Errors carry the headers of an empty reply. A server that knows of no leader falls back immediately, because a
+        user of the web interface wants to see the cluster rather than wait for an election. If it cannot serve the
+        read, the error gives the reason.
         """
         if asked.require_consistent:
             return await read(self._delegate, method, asked)
         stale = replace(asked, allow_stale=True)
         if not asked.allow_stale and getattr(asked, "datacenter", "") == self._defaults.datacenter:
             known = self._delegate.diagnosis(brief=True)
-            if not known.leader and known.role != "Client":  # a client knows of no leader ever
+            if not known.leader and known.role != "Client":  # clients never track the leader
                 return await self._without_leader(method, stale, known.reason)
         try:
             return await read(self._delegate, method, asked)
@@ -229,7 +228,7 @@ class InternalUI(ServerHandlers):
 
     async def _without_leader(self, method: Method[RequestT, ReplyT], asked: RequestT, reason: str) -> ReplyT:
         try:
-            # A blocking query waits for a change; the first one of somebody must not wait at all.
+            # A blocking query waits for a change, but a client's first request must not wait.
             async with timeout(None if asked.min_query_index else LEADERLESS_S):
                 return await read(self._delegate, method, asked)
         except TimeoutError:
@@ -241,14 +240,17 @@ class InternalUI(ServerHandlers):
 
 
 def node_json(row: NodeInfo) -> NodeInfo:
-    """A node as it is shown: its lists of services and checks are never null."""
+    """Return a node ready for display, with empty lists of services and checks instead of null."""
     return replace(row, services=row.services or (), checks=row.checks or ())
 
 
 def summaries(
     rows: Sequence[CheckServiceNode], *, presented: Presented = REFERENCE, also: Iterable[str] = ()
 ) -> Steps[list[Ordered]]:
-    """Instances summed up by service, in the order of names. Those of proxies and in `also` need no instance."""
+    """Summarize instances by service, sorted by name.
+
+    Proxy destinations and names in `also` appear even without instances.
+    """
     by_name: dict[str, list[CheckServiceNode]] = {name: [] for name in also}
     proxies: dict[str, list[CheckServiceNode]] = {}
 
@@ -288,7 +290,7 @@ def _note_gateways(found: Sequence[Ordered], links: Sequence[GatewayService]) ->
 def _gateway_addresses(
     rows: Sequence[ServiceInfo], datacenter: str, domains: Sequence[str]
 ) -> dict[str, dict[str, None]]:
-    """By service, the distinct addresses at which an ingress gateway offers it."""
+    """Return, for each service, the distinct addresses at which an ingress gateway exposes it."""
     found: dict[str, dict[str, None]] = {}
     for row in rows:
         if (link := row.gateway_service) is not None and link.port:
@@ -303,7 +305,10 @@ def _neighbors(
     decisions: Mapping[str, IntentionDecisionSummary] | None,
     presented: Presented,
 ) -> list[Ordered]:
-    """One side of a topology: each service with why it is there and what intentions say. Proxies are not listed."""
+    """Return one side of a topology: each service, why it is listed, and the intention decision.
+
+    Proxies are omitted.
+    """
     found = [each for each in whole(summaries(rows or (), presented=presented)) if each.get("Kind") != "connect-proxy"]
     for each in found:
         del each["ConnectedWithProxy"], each["ConnectedWithGateway"]
@@ -315,7 +320,7 @@ def _neighbors(
 def _summary(
     name: str, rows: Sequence[CheckServiceNode], proxies: Sequence[CheckServiceNode], presented: Presented
 ) -> Ordered:
-    """List the checks of a service's proxies count for it, and a node's only once."""
+    """Summarize one service. The checks of its proxies count toward it, and each node check counts only once."""
     services = [row.service for row in rows if row.service is not None]
     nodes = [row.node for row in rows if row.node is not None]
     names = [node.node for node in nodes]

@@ -1,4 +1,4 @@
-"""`/v1/internal/service-virtual-ip`: further addresses for a service that has a virtual IP."""
+"""`/v1/internal/service-virtual-ip`: additional addresses for a service that has a virtual IP."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pyconsul_agent.structs.virtual_ip import ManualIPsRequest
 
 
 class VirtualIPs(ServerHandlers):
-    """The handler."""
+    """Handles `/v1/internal/service-virtual-ip`."""
 
     def routes(self) -> list[Route]:
         return [Route("/v1/internal/service-virtual-ip", (("PUT", self.assign),), by_servers("mesh:write"))]
