@@ -297,7 +297,7 @@ def contents(files: Files, *settings: TLSSettings) -> list[tuple[str, bytes]]:
 
 
 def unreadable(files: Files, *settings: TLSSettings) -> list[str]:
-    """Why files or folders of these settings cannot be read on this machine, by this user."""
+    """Return an error message for each configured file or directory that this user cannot read."""
     problems = []
     for each in settings:
         try:
@@ -326,7 +326,7 @@ def _material(files: Files, settings: TLSSettings) -> TLSMaterial:
 
 
 def usable(material: TLSMaterial) -> TLSMaterial:
-    """`material`, if its key fits its certificate. Raises ValueError."""
+    """Return `material` if its key matches its certificate. Raises ValueError otherwise."""
     if material.chain:
         load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), material.chain, material.key)
     return material
@@ -366,7 +366,7 @@ def _authorities_of(files: Files, path: str) -> list[bytes]:
 
 
 def bounded_reader(files: Files) -> Read:
-    """Reads regular files of a size that certificates and keys can have."""
+    """Return a reader that accepts only regular files of up to `FILE_BYTES_MAX` bytes."""
 
     def read(path: str) -> bytes:
         if files.exists(path) and not files.is_file(path):
@@ -391,5 +391,5 @@ def _files_below(files: Files, folder: str) -> list[str]:
 
 
 def for_calls(files: Files, settings: TLSSettings, name: str) -> AgentTLS:
-    """For HTTP requests with files of their own; `name` is expected instead of the host. Raises ConfigError."""
+    """Load TLS for HTTP requests with their own files, verifying `name` instead of the host. Raises ConfigError."""
     return AgentTLS(Contexts(checks=CheckTLS(_material(files, settings), name)))

@@ -10,16 +10,16 @@ from pyconsul_agent.env.tls_names import ClientContext
 
 
 def verify_as_go(context: ssl.SSLContext) -> None:
-    """Make `context` accept what Go does, on every Python: checks and commands must see what Consul's see.
+    """Make `context` accept the same certificates as Go on every Python version, so checks and commands match Consul's.
 
-    From 3.13 on Python refuses certificates that lack what RFC 5280 wants of them, such as an identifier of the
-    authority's key; earlier ones accept no intermediate authority as an anchor. Go does neither.
+    Python 3.13 and later reject certificates that lack fields required by RFC 5280, such as the authority key
+    identifier. Earlier versions do not accept an intermediate CA as a trust anchor. Go has neither restriction.
     """
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
 
 
 def client_context(authorities: Sequence[bytes] = ()) -> ssl.SSLContext:
-    """Trusts these authorities (DER), or the system's without any."""
+    """Return a client context that trusts these CAs (DER), or the system's CAs if there are none."""
     context = ClientContext()
     if authorities:
         context.load_verify_locations(cadata=b"".join(authorities))
@@ -31,7 +31,7 @@ def client_context(authorities: Sequence[bytes] = ()) -> ssl.SSLContext:
 
 @functools.cache
 def outside_context(protocol: str, *, verify: bool = True) -> ssl.SSLContext:
-    """Trusts the system's authorities; `protocol` is ALPN's name. The same each time: authorities fill a megabyte."""
+    """Return a context that trusts the system's CAs and offers `protocol` by ALPN. Cached, since the CAs take 1 MB."""
     context = client_context() if verify else ClientContext()
     speak(context, protocol, verify=verify)
     return context

@@ -15,18 +15,18 @@ from typing import Any, Self, cast
 from pyconsul_agent import patterns
 
 HOSTNAME_MISMATCH = 62
-"""OpenSSL's code for it."""
+"""OpenSSL's verification code for a host name mismatch."""
 _LABELS = r"[a-z0-9_][a-z0-9_-]*(?:\.[a-z0-9_][a-z0-9_-]*)*"
 _HOST = patterns.pattern(rf"{_LABELS}\.?")
 _PATTERN = patterns.pattern(rf"\*|(?:\*\.)?{_LABELS}")
 
 Connection = ssl.SSLObject | ssl.SSLSocket
 Check = Callable[[Connection], None]
-"""Judges the peer of a finished handshake. Raises ssl.SSLError."""
+"""Validates the peer after the handshake. Raises ssl.SSLError."""
 
 
 def covers(pattern: str, name: str) -> bool:
-    """Whether a DNS name of a certificate, whose first label may be `*`, stands for the host `name`."""
+    """Return whether a certificate's DNS name, whose first label may be `*`, matches the host `name`."""
     if not (pattern.isascii() and name.isascii()):
         return False
     pattern, name = pattern.lower(), name.lower()
@@ -37,12 +37,12 @@ def covers(pattern: str, name: str) -> bool:
 
 
 def alternative_names(certificate: Mapping[str, Any] | None, kind: str) -> list[str]:
-    """The names of a kind (`DNS`, `URI`, `IP Address`) in a result of `getpeercert`."""
+    """Return the alternative names of one kind (`DNS`, `URI`, `IP Address`) from a `getpeercert` result."""
     return [value for each, value in (certificate or {}).get("subjectAltName", ()) if each == kind]
 
 
 def verify_name(certificate: Mapping[str, Any] | None, host: str) -> None:
-    """Raises ssl.SSLCertVerificationError unless a result of `getpeercert` is for `host`, a name or an address."""
+    """Raise ssl.SSLCertVerificationError unless a `getpeercert` result is valid for the name or address `host`."""
     if (address := _address(host)) is not None:
         if address in map(_address, alternative_names(certificate, "IP Address")):
             return
@@ -90,7 +90,7 @@ class CheckedObject(ssl.SSLObject):
 
 
 class CheckedSocket(ssl.SSLSocket):
-    """The same for sockets."""
+    """A socket that carries no data until `check` has passed, even if the handshake is implicit."""
 
     check: Check | None = None
     do_handshake_on_connect: bool
@@ -161,7 +161,7 @@ class ClientContext(ssl.SSLContext):
         return connection
 
     def _expecting(self, name: str | bytes | None) -> tuple[str | None, Check | None]:
-        """The name to send, which has no final dot (RFC 6066), and the check of the peer. Raises ssl.SSLError."""
+        """Return the SNI name, without a trailing dot (RFC 6066), and the peer check. Raises ssl.SSLError."""
         try:
             host = name.decode("ascii") if isinstance(name, bytes) else (name or "").encode("idna").decode("ascii")
         except UnicodeError:
@@ -175,7 +175,7 @@ class ClientContext(ssl.SSLContext):
 
 
 def handshake_if_connected(connection: ssl.SSLSocket) -> None:
-    """The handshake that `wrap_socket` makes by itself. A failure closes the socket."""
+    """Perform the automatic handshake of `wrap_socket` if the socket is connected. Close it on failure."""
     try:
         connection.getpeername()
     except OSError:

@@ -20,18 +20,18 @@ from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, StreamProtocol, Writer
 from pyconsul_agent.env.net_errors import tls_reason
 
 READ_BYTES = 16 * 1024
-"""The most that a record holds: no read gives more, and room for more costs ten times what deciphering does."""
+"""The maximum record size. No read returns more, and a larger buffer costs ten times as much as decryption."""
 HANDSHAKE_RECORD = 0x16
 UNRECOGNIZED_NAME = bytes.fromhex("15 0303 0002 02 70")
-"""The alert of a server that has no certificate, for which there is no TLS of its own yet."""
+"""The alert sent by a server that has no certificate, and therefore no TLS context yet."""
 CUT_IN_HANDSHAKE = "closed by the peer during the TLS handshake"
 
 Finished = Callable[["TLSLayer", Exception | None], None]
-"""Told once how the handshake ended: None is well, and only then is the protocol above told of a connection."""
+"""Called once with the handshake's error, or None on success. Only on success is the protocol above connected."""
 
 
 class NotTLS(ConnectionError):
-    """A client spoke something else. `data` is what came."""
+    """The client sent something other than TLS. `data` holds the bytes received."""
 
     def __init__(self, data: bytes) -> None:
         super().__init__("first record does not look like a TLS handshake")
@@ -77,10 +77,10 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._above = above
         self._below: asyncio.Transport | None = None
         self.lost = False
-        """The connection below has ended."""
+        """Whether the underlying connection has closed."""
         self._finished: Finished | None = finished
         self._open = False
-        """The handshake is over and the connection not."""
+        """Whether the handshake has completed and the connection is still open."""
         self._closing = False
         self._server_side = server_side
         self._greeted = False
@@ -88,7 +88,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._told_end = False
         self._paused = False
         self._unread: list[bytes] = []
-        """Deciphered while the protocol above wanted nothing."""
+        """Data decrypted while the protocol above had paused reading."""
 
     # --- the protocol of the connection below -----------------------------------------------------------------
 
@@ -110,7 +110,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             self._shake()
 
     def eof_received(self) -> bool:
-        """The peer's end of TLS has its own sign; a connection that ends without it was cut."""
+        """Handle EOF. Unless the peer sent TLS close_notify first, treat the connection as cut."""
         if self._finished is not None:
             self._fail(ConnectionResetError(CUT_IN_HANDSHAKE))
         elif self._open and not self._peer_ended:
@@ -159,7 +159,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             self._below.close()
 
     def answer_in_clear(self, data: bytes) -> None:
-        """For a client that does not speak TLS; the connection is closed afterwards."""
+        """Send unencrypted data to a client that does not speak TLS. The connection is closed afterwards."""
         if self._below is not None:
             self._below.write(data)
 
@@ -173,7 +173,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             self._below.write(self._out.read())
 
     def _read(self) -> None:
-        """Hand on what can be deciphered, as one piece. Nearly always that is one record, and then it is not copied."""
+        """Decrypt the available data and deliver it in one piece. A single record, the usual case, is not copied."""
         last, before = b"", self._unread
         try:
             while self._in.pending and not self._peer_ended:
@@ -207,7 +207,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
                 self.close()
 
     def _break(self, reason: str) -> None:
-        """The connection was cut, or what came is not TLS any more."""
+        """Abort a connection that was cut or sent invalid TLS data, and notify the protocol above."""
         self._open, self._closing = False, True
         if self._below is not None:
             self._below.abort()
@@ -216,7 +216,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
     # --- the transport of the protocol above ------------------------------------------------------------------
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """As the connection below, and `ssl_object`."""
+        """Return `ssl_object`, or the underlying transport's information for any other name."""
         if name == "ssl_object":
             return self.tls
         return default if self._below is None else self._below.get_extra_info(name, default)
@@ -307,9 +307,10 @@ async def secure(
     reader: asyncio.StreamReader | None = None,
     kind: type[asyncio.StreamReaderProtocol] = StreamProtocol,
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Go on with TLS on a connection; `received` has been read of it already. The old streams are of no use any more.
+    """Upgrade a connection to TLS and return new streams. `received` holds bytes that were already read from it.
 
-    Raises OSError (ssl.SSLError is one); the connection is closed then, and the old streams hear of it.
+    The old streams must no longer be used. Raises OSError (including ssl.SSLError), in which case the connection is
+    closed and the old streams are notified.
     """
     loop = asyncio.get_running_loop()
     transport = streams[1].transport

@@ -8,12 +8,12 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.msgpack import TEXT_ERRORS
 
 FIELDS_MAX = 256
-"""No request has that many."""
+"""The maximum number of fields accepted. No valid request has this many."""
 _RAW = frozenset((*range(0xA0, 0xC0), 0xC4, 0xC5, 0xC6, 0xD9, 0xDA, 0xDB))
 
 
 def token_and_datacenter(body: bytes) -> tuple[str, str]:
-    """Each is empty if the request has none. Raises DecodeError."""
+    """Return the request's token and datacenter, each empty if absent. Raises DecodeError."""
     try:
         values = _Values(body)
         if body[0] in _RAW:  # as `wire.config_entry` has it: in one string a kind, then the map
@@ -42,7 +42,7 @@ class _Values:
         self.unpacker.feed(data)
 
     def raw(self) -> bytes:
-        """The next value if it is a string; any other is skipped and counts as empty."""
+        """Return the next value if it is a string. Otherwise skip it and return empty bytes."""
         if self._data[self.unpacker.tell()] in _RAW:
             return bytes(self.unpacker.unpack())
         self.unpacker.skip()

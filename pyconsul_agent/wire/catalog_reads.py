@@ -24,7 +24,7 @@ _UNUSUAL = (DecodeError, UnicodeDecodeError, TypeError, KeyError, AttributeError
 
 
 def split_node_call(body: bytes) -> tuple[Options, bytes] | None:
-    """The options of a call of `Catalog.NodeServices` and the name of its node."""
+    """Split a `Catalog.NodeServices` request into its options and its node name."""
     before, _, rest = body.partition(_NODE)
     if not rest:
         return None
@@ -51,7 +51,7 @@ def _empty_reply() -> dict[str, Any]:
 
 
 def encode_node_reply(index: int, node: Node | None, services: Sequence[NodeService], last_contact: int) -> bytes:
-    """The reply of a server that knows a leader."""
+    """Encode the reply of a server that knows the leader."""
     reply = _empty_reply().copy()
     reply["Index"], reply["LastContact"] = index, last_contact
     if node is not None:
@@ -60,7 +60,7 @@ def encode_node_reply(index: int, node: Node | None, services: Sequence[NodeServ
 
 
 def decode_node_reply(data: bytes) -> tuple[Node | None, int] | None:
-    """The node, with only what records are made of, and `LastContact`; None for a reply in an unusual form."""
+    """Return the node (only the fields that DNS records need) and `LastContact`, or None for an unusual reply."""
     try:
         reply = msgpack.unpack(data)
         found, last_contact = reply[b"NodeServices"], reply[b"LastContact"]

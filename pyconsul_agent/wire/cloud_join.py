@@ -26,7 +26,7 @@ SECRET = {
     "gce": (),
     "k8s": (),
 }
-"""The keys of each provider."""
+"""The secret keys of each provider. `PUBLIC` lists the others."""
 EXEC = "exec="
 """The start of a string whose rest is a command line."""
 NOT_FOR_JOIN_EXEC = "join does not accept exec=: it is for retry_join"
@@ -36,7 +36,10 @@ _WORD = patterns.pattern(r'(?s)=|"(?:[^"\\]|\\.)*+(?:"|\\?\Z)|[^ =]+')
 
 
 def is_cloud(address: str) -> bool:
-    """Whether an address to join is such a string, or is meant as one: a misspelled one has secrets too."""
+    """Return whether a join address is, or looks like, a cloud auto-join string.
+
+    Misspelled ones contain secrets too.
+    """
     return (
         address.startswith(EXEC)
         or "provider=" in address
@@ -52,7 +55,7 @@ def refusal_of_join(address: str) -> str | None:
 
 
 def words(text: str) -> list[str]:
-    """Keys, equals signs and values, with their quotes. Only a blank parts them, as in go-discover."""
+    """Split the text into keys, equals signs and values, keeping quotes. As in go-discover, only spaces separate."""
     return [word for word in map(str.strip, _WORD.findall(text)) if word]
 
 

@@ -51,7 +51,7 @@ def _pairs(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
 
 
 def _values(data: Any) -> Iterator[Any]:
-    """The values of a raw string, raw strings in them as bytes."""
+    """Yield the msgpack values inside a raw string. Nested raw strings remain bytes."""
     if type(data) is not bytes:
         raise DecodeError(f"cannot decode {type(data).__name__} as an encoded value")
     unpacker = msgpack.Unpacker(
@@ -85,7 +85,7 @@ def _count(values: Iterator[Any]) -> int:
 
 
 def entry_of(kind: str, value: Any) -> ConfigEntry | None:
-    """An entry of a kind from its unpacked value. Raises DecodeError."""
+    """Build a config entry of the given kind from its unpacked value. Raises DecodeError."""
     if value is None:
         return None
     if form := form_of(kind):
@@ -174,7 +174,7 @@ def _request(data: Any) -> ConfigEntryRequest:
 
 
 def open_request(data: Any) -> tuple[str, dict[bytes, Any]]:
-    """Kind and unpacked entry of a `ConfigEntryRequest`. Raises DecodeError."""
+    """Return the kind and the unpacked entry of a `ConfigEntryRequest`. Raises DecodeError."""
     values = _values(data)
     kind = build(str, _next(values))
     entry = _map(values).get(b"Entry") or {}
@@ -242,4 +242,4 @@ FORMS: dict[str, tuple[Convert, Convert]] = {
     "IndexedConfigEntries": (_plain_indexed, _indexed),
     "IndexedGenericConfigEntries": (_plain_generic, _generic),
 }
-"""By the name of the struct, which may not be loaded yet."""
+"""The encoder and decoder of each struct, keyed by name because the class may not be loaded yet."""

@@ -87,7 +87,7 @@ _USUAL_QUERY = patterns.pattern(
     re.DOTALL,
 )
 _USUAL_LABEL_MAX = 0x2C
-"""Lengths up to this are no letter, digit, hyphen or underscore."""
+"""The largest label length whose byte cannot be mistaken for a letter, digit, hyphen or underscore."""
 _LENGTHS_TO_DOTS = b"." * (_USUAL_LABEL_MAX + 1) + bytes(range(_USUAL_LABEL_MAX + 1, 256))
 _TO_QUESTION = _SHORT.pack(0xC000 | HEADER_BYTES)
 
@@ -107,7 +107,7 @@ class Record(NamedTuple):
 
 
 class Edns(MutableRecord):
-    """What a query's OPT record says that matters here. `ecs` is (family, source length, address octets)."""
+    """The relevant fields of a query's OPT record. `ecs` is (family, source length, address octets)."""
 
     udp_size: int
     ecs: tuple[int, int, bytes] | None = None
@@ -145,7 +145,7 @@ class Message(MutableRecord):
 
 
 def parse_query(data: bytes) -> Query | bytes | None:
-    """A query; or the rejection to send as it is; or None for what must be dropped in silence."""
+    """Parse a query. Return the query, an encoded rejection to send, or None if it must be dropped silently."""
     if len(data) < HEADER_BYTES:
         return None
     id_, flags, questions, answers, authority, additional = _HEADER.unpack_from(data)
@@ -174,7 +174,7 @@ def parse_query(data: bytes) -> Query | bytes | None:
 
 
 def parse_usual_query(data: bytes) -> Query | None:
-    """As `parse_query` in a few steps, for one question with a plain name and at most an OPT record; else None."""
+    """Parse a query on the fast path: one question with a plain name, and at most an OPT record. Else return None."""
     found = _USUAL_QUERY.fullmatch(data)
     if found is None:
         return None
@@ -212,12 +212,12 @@ def _rejection(data: bytes, id_: int, flags: int) -> bytes:
 
 
 def _rejected(flags: int, rcode: int) -> int:
-    """The request's flags made those of a rejection."""
+    """Convert a request's flags to those of a rejection with `rcode`."""
     return (flags | QR) & ~(AA | Z | 15) | rcode
 
 
 def parse_message(data: bytes) -> Message:
-    """A whole message with at most one question, such as a recursor's reply. Raises DecodeError."""
+    """Parse a message with at most one question, such as a recursor's reply. Raises DecodeError."""
     if len(data) < HEADER_BYTES:
         raise DecodeError("short DNS header")
     id_, flags, questions, answers, authority, additional = _HEADER.unpack_from(data)
@@ -234,7 +234,7 @@ def parse_message(data: bytes) -> Message:
 
 
 def _read_question(data: bytes, at: int) -> tuple[str, int, int, int]:
-    """(name, type, class, next offset); a type or class that the message ends before reads as 0."""
+    """Return (name, type, class, next offset). A type or class missing at the end of the message reads as 0."""
     name, at = read_name(data, at)
     left = len(data) - at
     if left >= 4:
@@ -248,7 +248,7 @@ def _read_question(data: bytes, at: int) -> tuple[str, int, int, int]:
 
 
 def read_name(data: bytes, at: int) -> tuple[str, int]:
-    """(name, offset after it). Pointers must go back, before the name that they continue. Raises DecodeError."""
+    """Return (name, next offset). Pointers must point before the name that they continue. Raises DecodeError."""
     labels: list[str] = []
     end: int | None = None
     octets, pointers, floor = 1, 0, at
@@ -284,7 +284,7 @@ def read_name(data: bytes, at: int) -> tuple[str, int]:
 
 
 def _read_records(data: bytes, at: int, count: int) -> tuple[list[Record], int]:
-    """Up to `count` records: a message may end early, but not within a record."""
+    """Read up to `count` records. A message may end early, but not inside a record."""
     records: list[Record] = []
     while len(records) < count and at < len(data):
         name, at = read_name(data, at)
@@ -301,7 +301,7 @@ def _read_records(data: bytes, at: int, count: int) -> tuple[list[Record], int]:
 
 
 def _read_data(data: bytes, at: int, size: int, type_: int) -> tuple[bytes | str, ...]:
-    """The content in parts; empty content is allowed for every type."""
+    """Split a record's data into parts. Empty data is allowed for every type."""
     end = at + size
     layout = _LAYOUTS.get(type_)
     if size == 0:
@@ -332,7 +332,7 @@ def _check_strings(data: bytes, at: int, end: int) -> None:
 
 
 def _edns(records: list[Record]) -> Edns | None:
-    """The last OPT record's content. Raises DecodeError when its options do not fit."""
+    """Parse the last OPT record. Raises DecodeError if its options are malformed."""
     found: Edns | None = None
     for record in records:
         if record.type != OPT:
@@ -344,7 +344,7 @@ def _edns(records: list[Record]) -> Edns | None:
 
 
 def _ecs(raw: bytes) -> tuple[int, int, bytes] | None:
-    """The client subnet option among the options, if any, with host bits cleared."""
+    """Return the client subnet option with its host bits cleared, or None."""
     found: tuple[int, int, bytes] | None = None
     at = 0
     while at < len(raw):
@@ -378,7 +378,7 @@ def _subnet(body: bytes) -> tuple[int, int, bytes]:
 
 
 def opt_record(edns: Edns, *, scope: int = 0) -> Record:
-    """The OPT record of a reply: the size and the subnet of the query, nothing else."""
+    """Return the OPT record of a reply, which echoes only the query's UDP size and subnet."""
     data = b""
     if edns.ecs is not None:
         family, source, address = edns.ecs
@@ -387,7 +387,7 @@ def opt_record(edns: Edns, *, scope: int = 0) -> Record:
 
 
 def text_data(text: str) -> tuple[bytes]:
-    """A TXT record's content of one character-string. Raises CannotPack when it is over 255 octets."""
+    """Encode text as the single character-string of a TXT record. Raises CannotPack above 255 octets."""
     raw = text.encode("utf-8", "surrogateescape")
     if len(raw) > STRING_BYTES_MAX:
         raise CannotPack("character-string over 255 octets")
@@ -395,7 +395,7 @@ def text_data(text: str) -> tuple[bytes]:
 
 
 def pack(message: Message, *, compress: bool = True) -> bytes:
-    """The message on the wire. Raises CannotPack."""
+    """Encode a message in wire format. Raises CannotPack."""
     out = bytearray(
         _HEADER.pack(
             message.id,
@@ -420,7 +420,7 @@ def pack(message: Message, *, compress: bool = True) -> bytes:
 def pack_reply(
     query: Query, flags: int, answers: Sequence[Record], authority: Sequence[Record], additional: Sequence[Record]
 ) -> bytes:
-    """As `pack` with compression, for a query of the usual form: its question is copied. Raises CannotPack."""
+    """Encode a compressed reply to a fast-path query, copying its question section. Raises CannotPack."""
     out = bytearray(_HEADER.pack(query.id, flags, 1, len(answers), len(authority), len(additional)) + query.question)
     known = None
     for record in (*answers, *authority, *additional):
@@ -435,12 +435,12 @@ def pack_reply(
 
 
 def owned_record(type_: int, ttl: int, content: bytes, cls: int = IN) -> bytes:
-    """A record whose owner is a pointer to the question's name."""
+    """Encode a record whose owner is a pointer to the question's name."""
     return _TO_QUESTION + _FIXED.pack(type_, cls, ttl & 0xFFFFFFFF, len(content)) + content
 
 
 def _suffixes(query: Query) -> dict[str, int]:
-    """What `_write_name` would know after a question of the usual form."""
+    """Return the compression table that `_write_name` would have built for a fast-path question."""
     known, name, at = {}, query.name or ".", 0
     while length := query.question[at]:
         known[name[at:]] = HEADER_BYTES + at

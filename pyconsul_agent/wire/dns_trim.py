@@ -25,14 +25,14 @@ SEARCH_ABOVE = 100
 CLOSE_ENOUGH = 10
 
 NAME_EXTRA = 2
-"""Octets of a name beyond its characters: its first length, and its end when the final dot is not written."""
+"""The octets of a name in addition to its characters: the first length, and the terminator if there is no final dot."""
 
 QUESTION_EXTRA = NAME_EXTRA + 4
 RECORD_EXTRA = NAME_EXTRA + 10
 
 
 class _Trimmer:
-    """One reply while it is cut."""
+    """The state of a reply that is being truncated."""
 
     def __init__(self, message: Message, *, compress: bool) -> None:
         self.message = message
@@ -47,13 +47,16 @@ class _Trimmer:
         return size
 
     def keep(self, answers: list[Record]) -> None:
-        """Take these answers and the additional records that they need."""
+        """Keep only these answers and the additional records that they need."""
         self.message.answers = answers
         if self._glue:
             self.message.additional = _glue_of(answers, self._glue)
 
     def cut(self, limit: int, aim: int) -> Steps[None]:
-        """Cut until the message has at most `limit` octets or one answer; the search aims at `aim`."""
+        """Truncate until the message has at most `limit` octets or one answer.
+
+        The binary search targets `aim` octets.
+        """
         if _at_most(self.message, limit):
             return
         while len(self.message.answers) > 1 and (yield from self.size()) > limit:
@@ -88,7 +91,7 @@ class _Trimmer:
 
 
 def trim_udp_in_steps(message: Message, edns: Edns | None, *, answer_limit: int, compress: bool) -> Steps[bool]:
-    """Cut `message` in place for UDP; returns whether answers were cut."""
+    """Truncate `message` in place for UDP. Return whether answers were removed."""
     before = len(message.answers)
     largest = max(UDP_BYTES, edns.udp_size if edns is not None else 0)
     limit = min(UDP_ANSWERS_MAX, answer_limit)
@@ -105,12 +108,12 @@ def trim_udp_in_steps(message: Message, edns: Edns | None, *, answer_limit: int,
 
 
 def fits_udp(answers: int, size: int, answer_limit: int) -> bool:
-    """Whether cutting for UDP leaves a message of so many answers and octets as it is, whatever the client takes."""
+    """Return whether a message with this answer count and size needs no UDP truncation for any client."""
     return answers <= answer_limit and answers <= UDP_ANSWERS_MAX and size <= UDP_BYTES - UDP_HEADROOM
 
 
 def trim_tcp_in_steps(message: Message, *, compress: bool) -> Steps[bool]:
-    """Cut `message` in place for TCP; returns whether answers were cut."""
+    """Truncate `message` in place for TCP. Return whether answers were removed."""
     before = len(message.answers)
     if before <= 1:
         return False
@@ -123,7 +126,7 @@ def trim_tcp_in_steps(message: Message, *, compress: bool) -> Steps[bool]:
 
 
 def _at_most(message: Message, limit: int) -> bool:
-    """Whether the message surely fits, by its length without compression: most do, and packing them is not cheap."""
+    """Return whether the message certainly fits, based on its uncompressed size. Most do, and packing is expensive."""
     size = HEADER_BYTES
     if message.question is not None:
         size += len(message.question[0]) + QUESTION_EXTRA
@@ -147,7 +150,7 @@ def _first_by_owner(records: list[Record]) -> dict[str, Record]:
 
 
 def _glue_of(answers: list[Record], glue: Mapping[str, Record]) -> list[Record]:
-    """One record per target of the SRV answers, and along CNAMEs found on the way."""
+    """Return one record for each target of the SRV answers, following CNAMEs."""
     out: list[Record] = []
     seen: set[str] = set()
     for answer in answers:

@@ -14,11 +14,11 @@ from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.wire.go.regexp import STEPS_PER_SEARCH, BadRegexp, Budget, compile_regexp
 
 BODY_BYTES_MAX = 256 * 1024
-"""So much of a body is searched; a longer one is not read as JSON."""
+"""The number of body bytes searched. A longer body is not parsed as JSON."""
 WIDTH_MAX = 256
-"""Of `Expect.Body`: the steps that a search may take for each byte."""
+"""The maximum search steps per byte for `Expect.Body`."""
 STEPS_MAX = STEPS_PER_SEARCH + WIDTH_MAX * 3 * (BODY_BYTES_MAX + 1)
-"""Enough for any body: a byte of it becomes at most three of UTF-8."""
+"""A step budget sufficient for any body, since each byte decodes to at most three UTF-8 bytes."""
 REDIRECTS = (301, 302, 303, 307, 308)
 STATUSES_MAX = 64
 PATHS_MAX = 32
@@ -40,12 +40,12 @@ def expectation_problem(check: CheckType) -> str | None:
 
 
 def new_expectation_problem(check: CheckType) -> str | None:
-    """The same for a check that is not a stored one."""
+    """Like `expectation_problem`, but for a newly registered check, whose search cost is also limited."""
     return expectation_problem(check) or cost_problem(check.expect)
 
 
 def catalog_expectation_problem(check: HealthCheck) -> str | None:
-    """The same for a check in the catalog."""
+    """Return why the expectations of a catalog check cannot be used, or None if they can."""
     definition = check.definition
     if definition.expect is None:
         return None
@@ -54,9 +54,9 @@ def catalog_expectation_problem(check: HealthCheck) -> str | None:
 
 
 def cost_problem(expect: Expectation | None) -> str | None:
-    """Return why a valid expectation is not taken anew: a large body would fail it for the cost of the search.
+    """Return why a valid expectation is too expensive to accept: searching a large body would exceed the budget.
 
-    One that an earlier release has stored still runs, since without it its service would have no check.
+    One stored by an earlier release still runs, because its service would otherwise have no check.
     """
     if expect is None or not expect.body or (width := compile_regexp(expect.body).width) <= WIDTH_MAX:
         return None
@@ -100,7 +100,7 @@ def _is_scalar(value: Any) -> bool:
 
 
 def status_failure(wanted: Sequence[int], status: int, *, follows: bool = False) -> str:
-    """One line for a status code that is not wanted, else nothing. `follows`: the check follows redirects."""
+    """Return a failure line for an unexpected status code, or "". `follows` says whether redirects are followed."""
     if status in wanted:
         return ""
     is_hidden = follows and any(code in REDIRECTS for code in wanted)
@@ -109,7 +109,7 @@ def status_failure(wanted: Sequence[int], status: int, *, follows: bool = False)
 
 
 def body_failures(expect: Expectation, start: bytes, total: int, content_type: str) -> list[str]:
-    """One line for each failed expectation of a body of `total` bytes, of which `start` are the first."""
+    """Return a line for each failed body expectation. `start` is the beginning of a body of `total` bytes."""
     text, is_cut = _text(start, content_type), total > len(start)
     failures = []
     if expect.body:
@@ -130,7 +130,7 @@ def body_failures(expect: Expectation, start: bytes, total: int, content_type: s
 
 
 def _text(data: bytes, content_type: str) -> str:
-    """By its byte order mark, else by a declared character set of the web's usual ones, else as UTF-8."""
+    """Decode a body by its byte order mark, or else by a common declared charset, or else as UTF-8."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return data.decode("utf-16", "replace")
     declared = None if data.startswith(codecs.BOM_UTF8) else _CHARSET.search(content_type)
@@ -150,7 +150,7 @@ def _json_failures(wanted: Mapping[str, Any], text: str) -> Iterator[str]:
 
 
 def _at(value: Any, path: str) -> Any:
-    """The value at a path of member names and array indexes. Names may have dots: the longest one counts."""
+    """Return the value at a path of member names and array indexes. Names may contain dots; the longest match wins."""
     steps = path.split(".")
     while steps:
         if isinstance(value, list) and steps[0].isdecimal() and int(steps[0]) < len(value):

@@ -22,12 +22,12 @@ REPORTS = PREFIX + b"reports/"
 NODE_CHECK = "externalNodeHealth"
 """The ID that consul-esm gives the check of a probed node."""
 NOT_RUN = "Not run: "
-"""Begins the output of a check that is critical for want of a result."""
+"""The output prefix of a check that is critical because it has no result."""
 DIGEST_BYTES = 9
 UNIX_S_MAX = 1 << 37
 
 REFUSED, HELD, NOT_RUNNABLE = "refused", "held", "kind"
-"""Why an agent has a check in its share and yet gives no results."""
+"""The reasons why an agent produces no results for a check assigned to it."""
 PROBLEMS = {
     REFUSED: "the servers refuse its results; the token of external_checks needs write for the node and the service",
     HELD: "a server is Consul, and would drop a field of its definition, such as Expect",
@@ -36,30 +36,30 @@ PROBLEMS = {
 
 
 class Report(Record):
-    """What one agent says of its share. Checks are named by `digest`."""
+    """An agent's report on its assigned checks, which are identified by `digest`."""
 
     session: str
-    """With which the agent held its key then."""
+    """The session with which the agent held its key when it wrote the report."""
     last_runs: Mapping[str, int]
-    """Of each check the end of its last run in Unix seconds, 0 before the first."""
+    """The time at which each check last finished, in Unix seconds, or 0 if it has not run yet."""
     problems: Mapping[str, str]
-    """Keys of `PROBLEMS`."""
+    """The problem of each affected check, as a key of `PROBLEMS`."""
     expecting: Sequence[str]
     """The checks that have `Expect`, by `row_digest`. A leader of Consul lists them without it."""
 
 
 def is_external(node: Node) -> bool:
-    """Whether the node has the mark."""
+    """Return whether the node is marked as external."""
     return (node.meta or {}).get(EXTERNAL_NODE) == "true"
 
 
 def is_probed(node: Node) -> bool:
-    """Whether the node asks for `NODE_CHECK`."""
+    """Return whether the node is external and requests `NODE_CHECK`."""
     return is_external(node) and (node.meta or {}).get(EXTERNAL_PROBE) == "true"
 
 
 def needs_runner(check: HealthCheck) -> bool:
-    """Whether its definition names something to run. Other checks are set by whoever registers them."""
+    """Return whether the check defines something to run. Other checks are updated by the client that registers them."""
     asked = check.definition
     return bool(
         asked.http
@@ -77,24 +77,27 @@ def needs_runner(check: HealthCheck) -> bool:
 
 
 def owner(node: str, agents: Sequence[str]) -> str:
-    """The agent of a node, by rendezvous hashing: an agent that comes or goes moves no node between the others."""
+    """Return the agent responsible for a node.
+
+    With rendezvous hashing, adding or removing an agent moves no nodes between the other agents.
+    """
     name = node.lower()
     return max(agents, key=lambda agent: hashlib.sha256(f"{agent}\0{name}".encode(errors="replace")).digest())
 
 
 def digest(node: str, check_id: str) -> str:
-    """The name of a check in reports."""
+    """Return the identifier of a check in reports."""
     name = f"{node.lower()}\0{check_id}".encode(errors="replace")
     return base64.urlsafe_b64encode(hashlib.blake2s(name, digest_size=DIGEST_BYTES).digest()).decode()
 
 
 def row_digest(check: HealthCheck) -> str:
-    """As `digest`, but another one once the check was deregistered and registered anew."""
+    """Like `digest`, but the result changes when the check is deregistered and registered again."""
     return digest(check.node, f"{check.check_id}\0{check.create_index}")
 
 
 def encode_report(report: Report) -> bytes:
-    """The value of an agent's key below `REPORTS`."""
+    """Encode a report as the value of an agent's key under `REPORTS`."""
     document = {
         "Session": report.session,
         "LastRuns": report.last_runs,
@@ -105,7 +108,7 @@ def encode_report(report: Report) -> bytes:
 
 
 def decode_report(value: bytes) -> Report:
-    """Raises DecodeError."""
+    """Decode an agent's report. Raises DecodeError."""
     try:
         document = json.loads(value)
     except (ValueError, RecursionError) as error:

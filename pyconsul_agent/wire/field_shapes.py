@@ -10,14 +10,14 @@ from typing import Any
 from pyconsul_agent.record import fields, fill, is_record
 
 DERIVED = frozenset({b"Hash", b"TemplateID"})
-"""Fields that only repeat what others say."""
+"""Fields whose values are derived from other fields."""
 TENANCY = (b"Partition", b"Namespace")
-"""Fields whose names end so may say `default`, the only one there is."""
+"""Suffixes of field names whose value may be `default`, the only partition and namespace."""
 ZERO_TIME = b"\x01" + bytes(12) + b"\xff\xff"
 
 
 def keeping_unknown(form: type, builder: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """The builder of an `Open` struct, given the one for its known fields."""
+    """Wrap the builder of an `Open` struct so that it also keeps unknown fields."""
 
     def build(value: Any) -> Any:
         made = builder(value)
@@ -31,7 +31,7 @@ def keeping_unknown(form: type, builder: Callable[[Any], Any]) -> Callable[[Any]
 
 
 def is_set(key: object, item: Any) -> bool:
-    """Whether an unpacked field says more than its absence would."""
+    """Return whether an unpacked field carries information that its absence would not."""
     if type(item) is dict:
         return any(is_set(*pair) for pair in item.items())
     if item == b"default" and type(key) is bytes and key.endswith(TENANCY):
@@ -41,7 +41,7 @@ def is_set(key: object, item: Any) -> bool:
 
 @cache
 def shape(form: Any) -> tuple[frozenset[bytes], list[tuple[bytes, Any, bool]]]:
-    """The names of a struct's fields; and of those that hold structs the name, the struct, and whether in a map."""
+    """Return a struct's wire field names, and (name, struct type, is in a map) for each field that holds structs."""
     hints = typing.get_type_hints(form)
     named = {each.metadata["wire"].encode(): hints[each.name] for each in fields(form)}
     nested = [(key, *inner) for key, hint in named.items() if (inner := _struct_in(hint))]

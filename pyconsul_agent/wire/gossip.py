@@ -32,11 +32,11 @@ IPV4_LENGTH, IPV6_LENGTH = 4, 16
 IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 VERSIONS_LENGTH = 6
 MAP_KEYS_MAX = 64
-"""No memberlist map has more than eight keys; a longer header is not believed."""
+"""The maximum size of a map. No memberlist map has more than eight keys, so larger ones are rejected."""
 
 
 ADDRESSES_REMEMBERED = 4096
-"""Address texts whose bytes are kept: every packet carries a few of them, and they are always the same."""
+"""The cache size for packed addresses. Every packet carries a few addresses, and they repeat."""
 UINT16_MAX, UINT32_MAX = (1 << 16) - 1, (1 << 32) - 1
 
 
@@ -70,7 +70,7 @@ class NodeState(enum.IntEnum):
 
 
 class Ping(Record):
-    """Are you there? `source_*` say where to answer; absent ones mean the sender of the datagram."""
+    """A direct probe. `source_*` give the reply address, which defaults to the datagram's sender."""
 
     sequence_number: int = wire("SeqNo", default=0, bits=32)
     node: str = wire("Node", default="")
@@ -80,7 +80,7 @@ class Ping(Record):
 
 
 class IndirectPing(Record):
-    """Ask it for me. With `nack` the asked one says when it got no answer either."""
+    """A request to probe `target` on the sender's behalf. With `nack`, the receiver also reports a failed probe."""
 
     sequence_number: int = wire("SeqNo", default=0, bits=32)
     target: bytes = wire("Target", default=b"")
@@ -93,26 +93,26 @@ class IndirectPing(Record):
 
 
 class Ack(Record):
-    """I am here; the payload is serf's coordinate."""
+    """The response to a ping. The payload is serf's coordinate."""
 
     sequence_number: int = wire("SeqNo", default=0, bits=32)
     payload: bytes | None = wire("Payload", default=None)
 
 
 class Nack(Record):
-    """It did not answer me either (but I am here)."""
+    """A report that an indirect probe failed. It also shows that the relaying node is reachable."""
 
     sequence_number: int = wire("SeqNo", default=0, bits=32)
 
 
 class ErrorReply(Record):
-    """Answer on a stream to something that cannot be read."""
+    """The response on a stream to a message that cannot be read."""
 
     error: str = wire("Error", default="")
 
 
 class Suspect(Record):
-    """`sender` got no answer from `node`."""
+    """An announcement that `sender` got no response from `node`."""
 
     incarnation: int = wire("Incarnation", default=0, bits=32)
     node: str = wire("Node", default="")
@@ -120,7 +120,10 @@ class Suspect(Record):
 
 
 class Alive(Record):
-    """`node` is alive there. `versions` is PMin PMax PCur DMin DMax DCur, one byte each."""
+    """An announcement that `node` is alive at this address.
+
+    `versions` is PMin PMax PCur DMin DMax DCur, a byte each.
+    """
 
     incarnation: int = wire("Incarnation", default=0, bits=32)
     node: str = wire("Node", default="")
@@ -184,7 +187,7 @@ _TYPE_BYTE = {form: bytes((number,)) for form, number in TYPE_OF.items()}
 
 
 def encode_message(message: PacketMessage) -> bytes:
-    """Type byte and body of one message."""
+    """Encode a message as its type byte and body."""
     encoder = _ENCODERS.get(type(message))
     if encoder is not None:
         return encoder(message)
@@ -192,7 +195,7 @@ def encode_message(message: PacketMessage) -> bytes:
 
 
 def decode_message(data: bytes) -> PacketMessage:
-    """One message without wrappers. Bytes after the map are ignored, as peers do. Raises DecodeError."""
+    """Decode an unwrapped message. Bytes after the map are ignored, as peers do. Raises DecodeError."""
     if not data:
         raise DecodeError("empty message")
     kind = data[0]
@@ -206,7 +209,7 @@ def decode_message(data: bytes) -> PacketMessage:
 
 
 def unpack_first(data: bytes, start: int = 0) -> Any:
-    """The msgpack value that begins at `start`. Raises DecodeError, also when cut short."""
+    """Unpack the msgpack value at `start`. Raises DecodeError if it is malformed or truncated."""
     try:
         return msgpack.unpackb(
             data[start:], raw=True, strict_map_key=False, max_array_len=MAP_KEYS_MAX, max_map_len=MAP_KEYS_MAX
@@ -221,7 +224,7 @@ UNPACK_ERRORS = (ValueError, msgpack.UnpackException, RecursionError, TypeError)
 
 
 def bounded_unpacker(bytes_max: int) -> Any:
-    """An unpacker that believes no length: nothing longer than `bytes_max`, no list or map beyond what we send."""
+    """Return an unpacker that rejects values over `bytes_max`, and lists or maps over `MAP_KEYS_MAX` items."""
     return msgpack.Unpacker(
         raw=True,
         strict_map_key=False,
@@ -235,9 +238,9 @@ def bounded_unpacker(bytes_max: int) -> Any:
 
 
 def checked(form: type[M], value: Any) -> M:
-    """`value` as `form`, its integers within their width. Raises DecodeError.
+    """Convert `value` to `form` and check that its integers fit their widths. Raises DecodeError.
 
-    Also taken, as the original does: a struct as the list of its fields in Go's order, and bytes as a list of integers.
+    Like memberlist, also accept a struct as a list of its fields in Go's order, and bytes as a list of integers.
     """
     quick = _DECODERS.get(form)
     if quick is not None and type(value) is dict:
@@ -270,7 +273,7 @@ def _bytes_of(items: list[Any]) -> bytes:
 
 @cache
 def _names(form: Any) -> tuple[tuple[bytes, bool], ...]:
-    """The fields of `form` in Go's order, by their name on the wire, and whether they are bytes."""
+    """Return (wire name, is bytes) for each field of `form`, in Go's order."""
     return tuple(
         (field.metadata["wire"].encode(), str(field.type) in ("bytes", "bytes | None")) for field in fields(form)
     )
@@ -287,7 +290,7 @@ def _widths(form: Any) -> tuple[tuple[str, int], ...]:
 # is not exactly what agents send; `build` then decides what it is, or why it is refused.
 
 _pack = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS).pack
-"""Only the event loop's thread makes gossip messages."""
+"""A shared packer. This is safe because only the event loop's thread encodes gossip messages."""
 
 Get = Callable[[bytes], Any]
 
@@ -313,7 +316,7 @@ def _encode_alive(message: Alive) -> bytes:
 
 
 def encode_state(state: PushNodeState) -> bytes:
-    """One node record of a push/pull."""
+    """Encode one node record of a push/pull."""
     body: bytes = _pack(
         {
             "Addr": state.address,
@@ -432,7 +435,7 @@ _DECODERS: dict[type[Any], Callable[[Get], Any]] = {
 
 
 def address_text(raw: bytes) -> str:
-    """4 or 16 bytes as address text; a mapped IPv4 address is shown as IPv4. Raises DecodeError on other lengths."""
+    """Format 4 or 16 bytes as an address, with IPv4-mapped addresses as IPv4. Raises DecodeError for other lengths."""
     if len(raw) == IPV6_LENGTH and raw.startswith(IPV4_MAPPED_PREFIX):
         raw = raw[12:]
     if len(raw) == IPV4_LENGTH:
@@ -444,5 +447,5 @@ def address_text(raw: bytes) -> str:
 
 @lru_cache(maxsize=ADDRESSES_REMEMBERED)
 def address_bytes(text: str) -> bytes:
-    """Address text as 4 or 16 bytes; ValueError if it is no address."""
+    """Convert an address to 4 or 16 bytes. Raises ValueError if it is invalid."""
     return ipaddress.ip_address(text).packed

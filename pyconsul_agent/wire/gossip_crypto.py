@@ -21,7 +21,7 @@ from pyconsul_agent.wire.gossip_packet import label_header, split_label
 
 NONCE_LENGTH, TAG_LENGTH, PADDING_BLOCK = 12, 16, 16
 OVERHEAD = {0: 1 + NONCE_LENGTH + TAG_LENGTH + PADDING_BLOCK, 1: 1 + NONCE_LENGTH + TAG_LENGTH}
-"""Bytes a block is longer than what is in it (version 0: at most), which is also its least length."""
+"""The bytes that encryption adds, by version (for version 0, the maximum). This is also a block's minimum length."""
 STREAM_HEADER_LENGTH = 5
 STREAM_BLOCK_MAX = 20 * 1024 * 1024
 
@@ -34,18 +34,18 @@ class Cipher(Protocol):
     """AES-GCM with one key."""
 
     def seal(self, nonce: bytes, plain: bytes, aad: bytes) -> bytes:
-        """Ciphertext and tag. `nonce` is 12 bytes, never used twice with this key."""
+        """Return the ciphertext and tag. `nonce` is 12 bytes and must never be reused with this key."""
 
     def open(self, nonce: bytes, sealed: bytes, aad: bytes) -> bytes | None:
-        """The plain bytes, or None if key, nonce, `aad` or the bytes do not fit each other."""
+        """Return the plaintext, or None if authentication fails."""
 
 
 class StreamRefused(DecodeError):
-    """A stream that is answered with an error message whose text is `reason`."""
+    """A rejected stream. The peer receives `reason` in an error message."""
 
 
 def seal_block(plain: bytes, cipher: Cipher, nonce: bytes, aad: bytes, version: int = 1) -> bytes:
-    """One sealed block."""
+    """Encrypt `plain` into a block."""
     assert len(nonce) == NONCE_LENGTH
     if version == 0:
         missing = PADDING_BLOCK - len(plain) % PADDING_BLOCK
@@ -54,7 +54,7 @@ def seal_block(plain: bytes, cipher: Cipher, nonce: bytes, aad: bytes, version: 
 
 
 def open_block(block: bytes, ciphers: Sequence[Cipher], aad: bytes) -> bytes:
-    """The plain bytes of a block, by the first key that fits. Raises DecodeError."""
+    """Decrypt a block with the first key that works. Raises DecodeError."""
     if not block:
         raise DecodeError("cannot decrypt an empty payload")
     version = block[0]
@@ -79,16 +79,16 @@ def _without_padding(plain: bytes) -> bytes:
 
 
 def seal_packet(plain: bytes, cipher: Cipher | None, nonce: bytes, label: bytes = b"", version: int = 1) -> bytes:
-    """A datagram ready to send: label header and, with a cipher, the sealed block (else `plain`)."""
+    """Return the datagram to send: the label header, then `plain`, which is encrypted if there is a cipher."""
     if cipher is not None:
         plain = seal_block(plain, cipher, nonce, label, version)
     return label_header(label) + plain if label else plain
 
 
 def open_packet(data: bytes, ciphers: Sequence[Cipher], *, label: bytes = b"", verify_incoming: bool = True) -> bytes:
-    """A datagram without label and encryption. Raises DecodeError: other label, no key fits, empty.
+    """Strip a datagram's label and decrypt it. Raises DecodeError if the label differs, no key works, or it is empty.
 
-    With keys, a datagram that does not decrypt is taken as plain only if `verify_incoming` is false.
+    If keys are configured, an undecryptable datagram is treated as plaintext only if `verify_incoming` is false.
     """
     theirs, rest = split_label(data)
     if theirs != label:
@@ -105,7 +105,7 @@ def open_packet(data: bytes, ciphers: Sequence[Cipher], *, label: bytes = b"", v
 
 
 def seal_stream(message: bytes, cipher: Cipher, nonce: bytes, label: bytes = b"", version: int = 1) -> bytes:
-    """A whole stream message sealed (no label header: that is sent once, in clear, by the side that opened it)."""
+    """Encrypt a stream message. The label header is not included: the stream's opener sends it once, unencrypted."""
     length = len(message) + OVERHEAD[1]
     if version == 0:
         length += PADDING_BLOCK - len(message) % PADDING_BLOCK
@@ -114,7 +114,7 @@ def seal_stream(message: bytes, cipher: Cipher, nonce: bytes, label: bytes = b""
 
 
 def stream_block_length(header: bytes) -> int:
-    """Length of the block announced by the 5 bytes before it. Raises DecodeError above 20 MiB."""
+    """Return the block length from its 5-byte header. Raises DecodeError above 20 MiB."""
     length = int.from_bytes(header[1:STREAM_HEADER_LENGTH], "big")
     if length > STREAM_BLOCK_MAX:
         raise DecodeError(f"Remote node state is larger than limit ({length})")
@@ -122,7 +122,7 @@ def stream_block_length(header: bytes) -> int:
 
 
 def open_stream_block(header: bytes, block: bytes, ciphers: Sequence[Cipher], label: bytes = b"") -> bytes:
-    """The message in a stream's sealed block. Raises StreamRefused or DecodeError."""
+    """Decrypt the message in a stream's block. Raises StreamRefused or DecodeError."""
     if not ciphers:
         raise StreamRefused(REMOTE_IS_SEALED)
     try:

@@ -32,7 +32,7 @@ LABEL_BYTES_MAX = 255
 PACKET_OUTPUT_MAX = 64 * 1024
 STREAM_OUTPUT_MAX = 40 * 1024 * 1024
 COMPRESSION_RATIO_MAX = 256
-"""Node lists and tags compress by 2 to 30; what grows by more, and beyond one datagram's bound, is a bomb."""
+"""The limit against decompression bombs, for output over `PACKET_OUTPUT_MAX`. Node lists and tags reach 2 to 30."""
 
 
 class Compressed(Record):
@@ -43,7 +43,7 @@ class Compressed(Record):
 
 
 class PacketParts(MutableRecord):
-    """What was inside a datagram: whole messages in order, and what had to be given up."""
+    """The contents of a datagram: the complete messages in order, and the parts that could not be read."""
 
     messages: list[bytes] = field(default_factory=list)
     truncated: int = 0
@@ -54,7 +54,7 @@ class PacketParts(MutableRecord):
 
 
 def pack_compounds(parts: Sequence[bytes]) -> list[bytes]:
-    """The parts as compound messages of at most 255 parts each."""
+    """Pack the parts into compound messages of at most 255 parts each."""
     return [_compound(parts[start : start + COMPOUND_PARTS_MAX]) for start in range(0, len(parts), COMPOUND_PARTS_MAX)]
 
 
@@ -64,17 +64,17 @@ def _compound(parts: Sequence[bytes]) -> bytes:
 
 
 def compress_message(message: bytes) -> bytes:
-    """A compress message around `message`, shorter or not."""
+    """Wrap `message` in a compress message, even if that makes it longer."""
     return b"\x09" + encode(Compressed(0, compress(message)))
 
 
 def add_crc(message: bytes) -> bytes:
-    """`message` behind its CRC."""
+    """Prefix `message` with its CRC."""
     return b"\x0c" + zlib.crc32(message).to_bytes(4, "big") + message
 
 
 def label_header(label: bytes) -> bytes:
-    """What goes before a packet, or once before a stream by the side that opened it; nothing without a label."""
+    """Return the header that precedes each packet, or that a stream's opener sends once. Empty without a label."""
     if not label:
         return b""
     if len(label) > LABEL_BYTES_MAX:
@@ -86,7 +86,7 @@ def label_header(label: bytes) -> bytes:
 
 
 def split_label(data: bytes) -> tuple[bytes, bytes]:
-    """(label or empty, rest) of a packet. Raises DecodeError on a label that is empty or cut short."""
+    """Split a packet into (label or empty bytes, rest). Raises DecodeError for an empty or truncated label."""
     if not data or data[0] != MessageType.HAS_LABEL:
         return b"", data
     if len(data) < 2 or data[1] == 0 or len(data) < 2 + data[1]:
@@ -96,7 +96,7 @@ def split_label(data: bytes) -> tuple[bytes, bytes]:
 
 
 def open_crc(data: bytes) -> bytes:
-    """`data` without its CRC if it has one. Raises DecodeError when it does not match."""
+    """Verify and strip the CRC, if there is one. Raises DecodeError on a mismatch."""
     if not data or data[0] != MessageType.HAS_CRC:
         return data
     if len(data) < CRC_OVERHEAD:
@@ -108,12 +108,12 @@ def open_crc(data: bytes) -> bytes:
 
 
 def open_compressed(data: bytes, output_max: int) -> bytes:
-    """What is inside a compress message (`data` has the type byte). Raises DecodeError; empty output is an error."""
+    """Decompress a compress message, given with its type byte. Raises DecodeError, including for empty output."""
     return decompress_buffer(unpack_first(data, 1), output_max)
 
 
 def decompress_buffer(value: object, output_max: int) -> bytes:
-    """What is inside an unpacked compress map, bounded by `output_max` and by the ratio guard. Raises DecodeError."""
+    """Decompress an unpacked compress map, limited by `output_max` and the maximum ratio. Raises DecodeError."""
     outer = checked(Compressed, value)
     if outer.algorithm != 0:
         raise DecodeError(f"unknown compression algorithm {outer.algorithm}")
@@ -125,7 +125,7 @@ def decompress_buffer(value: object, output_max: int) -> bytes:
 
 
 def unpack_compound(data: bytes) -> tuple[list[bytes], int]:
-    """(whole parts, number of parts lost to truncation). Raises DecodeError if the lengths themselves are cut short."""
+    """Return (complete parts, number of truncated parts). Raises DecodeError if the length table is truncated."""
     if len(data) < 2:
         raise DecodeError("compound without a count")
     count = data[1]
@@ -143,9 +143,9 @@ def unpack_compound(data: bytes) -> tuple[list[bytes], int]:
 
 
 def open_packet_body(data: bytes) -> PacketParts:
-    """The single messages of a datagram without label and encryption. Raises DecodeError if nothing can be read.
+    """Extract the messages from a decrypted datagram without its label. Raises DecodeError if nothing can be read.
 
-    An error inside one part of a compound costs that part only.
+    An error in one part of a compound discards only that part.
     """
     parts = PacketParts()
     _walk(open_crc(data), parts, PACKET_OUTPUT_MAX, may_compress=True, may_compound=True)

@@ -52,7 +52,7 @@ from pyconsul_agent.wire.msgpack import encode
 NODES_MAX = 1_048_576
 USER_STATE_MAX = 20 * 1024 * 1024
 STREAM_BYTES_MAX = STREAM_OUTPUT_MAX
-"""Bytes of one message, as sent and as decompressed."""
+"""The maximum size of one message, both as sent and decompressed."""
 COMPRESS_BELOW = 64 * 1024
 """Larger messages go out uncompressed: peers take both, and our LZW would hold the event loop."""
 
@@ -60,7 +60,7 @@ _SINGLE_TYPES = frozenset({MessageType.PING, MessageType.ACK, MessageType.ERROR}
 
 
 class PushPullHeader(Record):
-    """What a push/pull announces."""
+    """The header of a push/pull message."""
 
     nodes: int = wire("Nodes", 0)
     user_state_length: int = wire("UserStateLen", 0)
@@ -68,7 +68,7 @@ class PushPullHeader(Record):
 
 
 class UserStreamHeader(Record):
-    """What a user message on a stream announces."""
+    """The header of a user message on a stream."""
 
     length: int = wire("UserMsgLen", 0)
 
@@ -77,7 +77,7 @@ class UserStreamHeader(Record):
 
 
 def encode_stream(message: StreamMessage) -> bytes:
-    """A stream message without wrappers."""
+    """Encode a stream message without wrappers."""
     if isinstance(message, PushPull):
         header = PushPullHeader(len(message.states), len(message.user_state), message.join)
         return b"".join((b"\x06", encode(header), *map(encode_state, message.states), message.user_state))
@@ -90,7 +90,7 @@ def encode_stream(message: StreamMessage) -> bytes:
 def wrap_stream(
     message: bytes, cipher: Cipher | None, nonce: bytes, *, label: bytes = b"", opens: bool, compress: bool = True
 ) -> bytes:
-    """The bytes to write for an encoded stream message; `opens` when we opened the stream (label header goes first)."""
+    """Compress and encrypt an encoded stream message. `opens` adds the label header, for a stream that we opened."""
     if compress and len(message) < COMPRESS_BELOW:
         message = compress_message(message)
     if cipher is not None:
@@ -111,7 +111,7 @@ class StreamReader:
     def __init__(
         self, ciphers: Sequence[Cipher] = (), *, label: bytes = b"", verify_incoming: bool = True, opened: bool = False
     ) -> None:
-        """`opened`: we opened the stream, so the peer's answer has no label header."""
+        """Set `opened` if we opened the stream, in which case the peer's response has no label header."""
         self._ciphers = tuple(ciphers)
         self._label = label
         self._verify = verify_incoming
@@ -121,7 +121,7 @@ class StreamReader:
         self._size = 0
 
     def feed(self, data: bytes) -> StreamMessage | None:
-        """Take the next bytes."""
+        """Consume the next bytes. Return the message once it is complete, or else None."""
         self._size += len(data)
         if self._size > STREAM_BYTES_MAX:
             raise DecodeError(f"stream message is longer than {STREAM_BYTES_MAX} bytes")
@@ -175,7 +175,7 @@ class StreamReader:
 
 
 def decode_stream(data: bytes) -> StreamMessage:
-    """A whole stream message without encryption. Raises DecodeError, also when cut short."""
+    """Decode a complete, unencrypted stream message. Raises DecodeError if it is malformed or truncated."""
     message = _Body().feed(data) if data else None
     if message is None:
         raise DecodeError("stream message cut short")
@@ -272,7 +272,7 @@ class _Body:
 
 
 class _Value(Record):
-    """One unpacked value, so that nil is not taken for nothing."""
+    """A wrapper for an unpacked value, to distinguish nil from no value."""
 
     value: Any
 
@@ -283,5 +283,5 @@ def _check_raw_length(length: int) -> None:
 
 
 def error_reply(error: StreamRefused) -> bytes:
-    """The message (not wrapped yet) that answers a stream that was refused."""
+    """Encode the error message, without wrappers, for a rejected stream."""
     return encode_message(ErrorReply(error.reason))

@@ -9,7 +9,7 @@ from pyconsul_agent.errors import DecodeError, RPCError
 
 PREFIX_BYTES = 5
 MESSAGE_BYTES_MAX = 4 * 1024 * 1024
-"""What gRPC's clients take by default."""
+"""The default message size limit of gRPC clients."""
 STATUS_TEXT_MAX = 1024
 
 
@@ -62,7 +62,7 @@ class NotOffered(RPCError):
 
 
 def encode_message(data: bytes) -> bytes:
-    """A message with its prefix."""
+    """Add the gRPC length prefix to a message."""
     return b"\0" + len(data).to_bytes(4, "big") + data
 
 
@@ -75,11 +75,11 @@ class MessageCutter:
 
     @property
     def buffered(self) -> int:
-        """Bytes that are no whole message yet."""
+        """The number of buffered bytes that do not yet form a complete message."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The messages that are whole now. Raises GRPCError for a compressed one or one that is too large."""
+        """Consume bytes and return the completed messages. Raises GRPCError for a compressed or oversized message."""
         self._buffer += data
         whole = []
         while len(self._buffer) >= PREFIX_BYTES:
@@ -98,7 +98,7 @@ class MessageCutter:
 
 
 def encode_status_text(text: str) -> str:
-    """`grpc-message`: printable ASCII as it is, the rest as %XX."""
+    """Encode a `grpc-message` value: printable ASCII is kept, and other bytes become %XX."""
     return "".join(
         chr(byte) if 0x20 <= byte <= 0x7E and byte != 0x25 else f"%{byte:02X}"
         for byte in text.encode("utf-8", "surrogateescape")[:STATUS_TEXT_MAX]
@@ -106,7 +106,7 @@ def encode_status_text(text: str) -> str:
 
 
 def decode_status(headers: dict[str, str]) -> tuple[int, str]:
-    """Status and text of trailers. Raises DecodeError when there is none."""
+    """Return the status code and message from trailers. Raises DecodeError if there is no status."""
     number = headers.get("grpc-status", "")
     if not (number.isascii() and number.isdigit() and len(number) < 6):
         raise DecodeError("no grpc-status")

@@ -40,7 +40,7 @@ UINT64_MAX = 2**64 - 1
 
 
 class RequestHeader(Record, kw_only=True):
-    """What every request begins with. `token` since 0.6."""
+    """The header of every request. `token` exists since 0.6."""
 
     command: str = wire("Command", "")
     seq: int = wire("Seq", 0)
@@ -48,7 +48,7 @@ class RequestHeader(Record, kw_only=True):
 
 
 class ResponseHeader(Record, kw_only=True):
-    """What every answer begins with; no error is success."""
+    """The header of every response. An empty `error` means success."""
 
     seq: int = wire("Seq", 0)
     error: str = wire("Error", "")
@@ -74,7 +74,7 @@ class Join(Record, kw_only=True):
 
 
 class Joined(Record, kw_only=True):
-    """Answer to `join`: how many addresses answered."""
+    """The response to `join`: the number of addresses that responded."""
 
     num: int = wire("Num", 0)
 
@@ -121,7 +121,7 @@ class MemberRow(Record, kw_only=True):
 
 
 class Members(Record, kw_only=True):
-    """Answer to `members-lan` and `members-wan`."""
+    """The response to `members-lan` and `members-wan`."""
 
     members: tuple[MemberRow, ...] | None = wire("Members", None)
 
@@ -145,7 +145,7 @@ class KeyringEntry(Record, kw_only=True):
 
 
 class KeyringMessage(Record, kw_only=True):
-    """What one node said."""
+    """One node's message about a keyring operation."""
 
     datacenter: str = wire("Datacenter", "")
     pool: str = wire("Pool", "")
@@ -154,7 +154,7 @@ class KeyringMessage(Record, kw_only=True):
 
 
 class KeyringAnswer(Record, kw_only=True):
-    """Answer to the keyring commands; what is empty travels as nil."""
+    """The response to keyring commands. Empty fields are sent as nil."""
 
     keys: tuple[KeyringEntry, ...] | None = wire("Keys", None)
     messages: tuple[KeyringMessage, ...] | None = wire("Messages", None)
@@ -162,7 +162,7 @@ class KeyringAnswer(Record, kw_only=True):
 
 
 def member_row(member: Member) -> MemberRow:
-    """A member as this protocol shows it."""
+    """Convert a member to this protocol's representation."""
     try:
         address = ipaddress.ip_address(member.address).packed
     except ValueError:
@@ -186,14 +186,14 @@ def member_row(member: Member) -> MemberRow:
 
 
 def encode(*objects: object) -> bytes:
-    """Objects one after the other, as they go on the wire."""
+    """Encode objects back to back in wire format."""
     return b"".join(
         cast(bytes, msgpack.packb(plain(each), use_bin_type=True, unicode_errors=TEXT_ERRORS)) for each in objects
     )
 
 
 def decode_body(form: type[T], value: object) -> T:
-    """A body from `Messages`. Raises DecodeError."""
+    """Convert a value from `Messages` to a body of type `form`. Raises DecodeError."""
     body = build(form, _as_map(form, value))
     _check_ranges(body)
     return body
@@ -220,12 +220,12 @@ _HEADER_NAMES = tuple((field.metadata["wire"].encode(), field.name) for field in
 
 
 def is_header(value: object) -> bool:
-    """Whether a map names a command. The body that only newer clients send after `list-keys` does not."""
+    """Return False for a map without a command, such as the body that only newer clients send after `list-keys`."""
     return not isinstance(value, dict) or b"Command" in value
 
 
 def _as_map(form: type, value: object) -> object:
-    """An array of the fields in declared order as the map that it stands for; surplus items are skipped."""
+    """Convert an array of fields in declaration order to a map. Extra items are ignored."""
     if not isinstance(value, list):
         return value
     names = [field.metadata["wire"].encode() for field in fields(form)]
@@ -285,15 +285,15 @@ class Messages:
         self._open: list[int] = []
 
     def __len__(self) -> int:
-        """Bytes that wait for the rest of their message."""
+        """Return the number of buffered bytes."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> None:
-        """Bytes from the peer. The caller takes every value before it feeds more, which bounds the buffer."""
+        """Buffer bytes from the peer. To bound the buffer, the caller must take all values before feeding more."""
         self._buffer += data
 
     def next_value(self) -> tuple[object] | None:
-        """The next whole value, in a tuple as it may be nil; None when more bytes are needed. Raises DecodeError."""
+        """Return the next value in a 1-tuple (it may be nil), or None if more bytes are needed. Raises DecodeError."""
         if not self._walk():
             if len(self._buffer) > self._bytes_max:
                 raise DecodeError(f"a message is longer than {self._bytes_max} bytes")
@@ -304,7 +304,7 @@ class Messages:
         return (unpack(data),)
 
     def _walk(self) -> bool:
-        """Go on to the end of the message; True when it has been found."""
+        """Continue scanning. Return True once the end of the message is found."""
         buffer, size = self._buffer, len(self._buffer)
         while self._position < size:
             head = buffer[self._position]
@@ -337,7 +337,7 @@ class Messages:
             self._open.pop()
 
     def _step(self, head: int, size: int) -> tuple[int, int] | None:
-        """(bytes, children) of the value that begins here; None when its length has not arrived yet."""
+        """Return (size, child count) of the current value, or None if its length has not arrived yet."""
         if head < 0x80 or head >= 0xE0:
             return 1, 0
         if head < 0x90:

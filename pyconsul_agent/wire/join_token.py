@@ -14,7 +14,7 @@ FINGERPRINT_BYTES, SECRET_BYTES, CHECKSUM_BYTES = 32, 24, 4
 BODY_CHARACTERS = (FINGERPRINT_BYTES + SECRET_BYTES + CHECKSUM_BYTES) * 8 // 5
 ID_CHARACTERS = 12
 QUOTES = "\"'"
-"""Docker's --env-file, among others, passes the quotes around a value on."""
+"""Quotes to strip from a token. Docker's --env-file, among others, keeps the quotes around a value."""
 FORM = patterns.pattern(r"(?s)PYC1-(server|client)-(.*)")
 BODY = patterns.pattern(r"[a-z2-7]*")
 
@@ -27,14 +27,14 @@ class JoinToken(Record):
     secret: bytes = field(repr=False)
 
     def text(self) -> str:
-        """As operators copy it."""
+        """Return the token in the text form that operators copy."""
         content = bytes.fromhex(self.authority) + self.secret
         checksum = zlib.crc32(self.role.encode() + content).to_bytes(CHECKSUM_BYTES)
         return f"PYC1-{self.role}-{base64.b32encode(content + checksum).decode().lower()}"
 
 
 def parse_join_token(text: str) -> JoinToken:
-    """Raises DecodeError, which never quotes the text."""
+    """Parse a join token. Raises DecodeError, which never quotes the input."""
     text = text.strip().strip(QUOTES).strip()
     if (found := FORM.fullmatch(text)) is None:
         raise DecodeError("it does not begin with PYC1-server- or PYC1-client-")
@@ -50,5 +50,5 @@ def parse_join_token(text: str) -> JoinToken:
 
 
 def digest_of(secret: bytes) -> str:
-    """What servers keep of a secret. Its first ID_CHARACTERS are the token's ID."""
+    """Return the digest that servers store instead of the secret. Its first ID_CHARACTERS are the token's ID."""
     return hashlib.sha256(secret).hexdigest()

@@ -17,7 +17,7 @@ FILE_BYTES_MAX = 64 * 1024
 
 
 class KnownServer(Record):
-    """`address` is that of its LAN gossip, `ip:port`."""
+    """A server that the agent has seen. `address` is its LAN gossip address, `ip:port`."""
 
     id: str
     name: str
@@ -25,19 +25,19 @@ class KnownServer(Record):
 
 
 class KnownServers(Record):
-    """What the file says. `left`: the agent left on purpose, and is not to return by itself."""
+    """The file's contents. `left` means that the agent left deliberately and must not rejoin automatically."""
 
     servers: tuple[KnownServer, ...] = ()
     left: bool = False
 
 
 def encode(servers: Iterable[KnownServer], *, left: bool) -> bytes:
-    """The file's content."""
+    """Encode the contents of the file."""
     return json.dumps({"left": left, "servers": [asdict(server) for server in servers]}, indent=1).encode()
 
 
 def decode(data: bytes) -> KnownServers:
-    """Raises DecodeError for anything else."""
+    """Decode the contents of the file. Raises DecodeError if they are malformed."""
     try:
         document = json.loads(data)
         rows = [[row["id"], row["name"], row["address"]] for row in document["servers"]]

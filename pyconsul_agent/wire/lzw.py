@@ -21,7 +21,7 @@ LAST_CODE = (1 << LAST_WIDTH) - 1
 
 
 def compress(data: bytes) -> bytes:
-    """`data` compressed; the same bytes that Go's compress/lzw writes."""
+    """Compress `data` to the same bytes as Go's compress/lzw."""
     out = bytearray()
     bits, filled = CLEAR, FIRST_WIDTH
     width, high, overflow = FIRST_WIDTH, END, FIRST_OVERFLOW
@@ -71,7 +71,7 @@ def compress(data: bytes) -> bytes:
 
 
 def decompress(data: bytes, bytes_max: int) -> bytes:
-    """The bytes behind `data`, at most `bytes_max`. Raises DecodeError: bad codes, a missing end, too much output."""
+    """Decompress `data`. Raises DecodeError for an invalid code, a missing end code, or output over `bytes_max`."""
     out: list[bytes] = []
     size = 0
     table: dict[int, bytes] = {}

@@ -32,7 +32,7 @@ TEXT_ERRORS = "surrogateescape"
 
 
 def encode(value: object) -> bytes:
-    """One message. A struct, a list or tuple of them, a mapping, or a scalar."""
+    """Encode one message: a struct, a list or tuple of structs, a mapping, or a scalar."""
     try:
         # A packer of its own: one that is shared would be met again by other threads, and by what it calls itself.
         packer = msgpack.Packer(default=opened, strict_types=True, use_bin_type=False, unicode_errors=TEXT_ERRORS)
@@ -74,12 +74,12 @@ def _pack_slowly(value: object) -> bytes:
 
 
 def decode(form: type[T], data: bytes) -> T:
-    """The message `data` as `form` (a struct, `list[...]`, `str`, `bool`, ...). Raises DecodeError."""
+    """Decode `data` as `form` (a struct, `list[...]`, `str`, `bool`, ...). Raises DecodeError."""
     return build(form, unpack(data))
 
 
 def unpack(data: bytes) -> Any:
-    """The plain value in `data`, raw strings as bytes. No length is believed beyond the bytes that are there."""
+    """Unpack `data` to plain values, with raw strings as bytes. Declared lengths cannot exceed the data present."""
     try:
         return msgpack.unpackb(data, raw=True, strict_map_key=False)
     except msgpack.ExtraData as error:
@@ -107,7 +107,7 @@ def build_strictly(form: type[T], value: object) -> T:
 
 
 def plain(value: object) -> Any:
-    """A struct (or a container of structs) as plain values, map keys sorted as on the wire."""
+    """Convert a struct, or a container of structs, to plain values with keys in wire order."""
     kind = type(value)
     if kind in _SCALARS:
         return value
@@ -119,7 +119,7 @@ def plain(value: object) -> Any:
 
 
 def plain_fields(value: Any) -> dict[str, Any]:
-    """A struct as a plain map, sorted."""
+    """Convert a struct to a sorted plain map."""
     kind: Any = type(value)
     return {name: plain(item) for name, item in _fields_opener(kind)(value).items()}
 
@@ -131,14 +131,14 @@ _SCALARS = frozenset({str, bytes, int, float, bool, type(None), Single})
 
 
 def opened(value: Any) -> Any:
-    """What is neither scalar, list nor dict as one of these. What is in it stays as it is: the packer asks again."""
+    """Convert a value to a scalar, list or dict, one level deep. The packer calls this again for nested values."""
     kind: Any = type(value)
     return _opener(kind)(value)
 
 
 @cache
 def _opener(kind: type) -> Convert:
-    """What opens values of that very type."""
+    """Return the function that `opened` uses for exactly this type."""
     if kind is tuple:
         return list
     if kind is GoTime:
@@ -155,13 +155,13 @@ def _opener(kind: type) -> Convert:
 
 @cache
 def _own_form(kind: type) -> tuple[Convert, Convert]:
-    """To plain and back, of a struct with a form of its own. Few processes ever meet one."""
+    """Return the encoder and decoder of a struct with a custom format. Loaded lazily, since few processes need one."""
     return cast(tuple[Convert, Convert], import_module(OWN_FORMS_PLUGIN).FORMS[kind.__name__])
 
 
 @cache
 def _fields_opener(kind: type) -> Callable[[Any], dict[str, Any]]:
-    """What turns a struct into a map from wire names, in order, to the values of its fields."""
+    """Return a function that converts a struct to a map of its field values, sorted by wire name."""
     hints = typing.get_type_hints(kind)
     lines = ["result = {}"]
     for field in sorted(fields(kind), key=lambda field: str(field.metadata["wire"])):
@@ -256,7 +256,7 @@ def _time(value: Any) -> GoTime:
 
 
 def _anything(value: Any) -> Any:
-    """interface{}: raw strings become text, everything else keeps its dynamic type."""
+    """Decode an `interface{}`: raw strings become text, and everything else keeps its dynamic type."""
     if type(value) is bytes:
         return value.decode("utf-8", TEXT_ERRORS)
     if type(value) is list:
@@ -318,7 +318,7 @@ def _opaque(value: Any) -> Any:
 
 @cache
 def fields_builder(kind: type, strict: bool = False) -> Convert:
-    """A function that turns an unpacked map into a struct of `kind`."""
+    """Return a function that converts an unpacked map to a struct of `kind`."""
     builder = _compiled_builder(kind, strict)
     return keeping_unknown(kind, builder) if issubclass(kind, Open) else builder
 
@@ -331,11 +331,14 @@ _AS_IS: dict[Any, str] = {
     bool: "bool",
     float: "float",
 }
-"""Values of this very type need no conversion."""
+"""Maps a type hint to the exact type whose values need no conversion."""
 
 
 def _compiled_builder(kind: Any, strict: bool) -> Convert:
-    """One statement a field: twice as fast as a loop over them, and decoding is most of the time of a call."""
+    """Generate a builder with one statement per field.
+
+    It is twice as fast as a loop, and decoding dominates RPC time.
+    """
     hints, names = typing.get_type_hints(kind), {"kind": kind, "no_map": _no_map, "zero": kind()}
     lines = ["if type(value) is not dict: return no_map(kind, value)", "get = value.get"]
     if strict:
@@ -356,7 +359,10 @@ def _compiled_builder(kind: Any, strict: bool) -> Convert:
 
 
 def _resolve(names: dict[str, Any], name: str, hint: Any, strict: bool, value: Any) -> Any:
-    """Put a field's builder in this one's place, at its first value that is not nil: structs may contain themselves."""
+    """Replace this stub with the field's builder on the first non-nil value.
+
+    This is lazy because structs can nest recursively.
+    """
     if typing.get_origin(hint) in (types.UnionType, typing.Union) and typing.get_args(hint)[1:] == (type(None),):
         hint = typing.get_args(hint)[0]
     names[name] = _builder(hint, strict)

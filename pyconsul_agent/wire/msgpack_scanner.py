@@ -42,21 +42,24 @@ class ValueScanner:
         self.begin(0)
 
     def begin(self, position: int) -> None:
-        """The next value starts at `position` of the buffer."""
+        """Start scanning a new value at `position` in the buffer."""
         self._start = position
         self._position = position
         self._pending = [1]
         self._items = 0
 
     def end(self, buffer: bytearray | bytes) -> int | None:
-        """Where the value that began ends. Raises DecodeError when it breaks a limit or is not msgpack."""
+        """Return the end of the value, or None if it is incomplete.
+
+        Raises DecodeError if it is invalid or over a limit.
+        """
         if self._position == self._start < len(buffer) and (end := self._short_end(buffer)):
             self._pending, self._position = [], end
             return end
         return self._scan(buffer)
 
     def _short_end(self, buffer: bytearray | bytes) -> int:
-        """The end of a value that is all there and too short to break the limits of size; 0 for any other."""
+        """Return the end of a complete value that is too short to exceed the size limits, or 0 for any other value."""
         unpacker, self._unpacker = self._unpacker or msgpack.Unpacker(read_size=1024), None
         short, before = buffer[self._start : self._start + self._short_max], unpacker.tell()
         try:
@@ -131,7 +134,7 @@ class ValueScanner:
 
 
 def _long(buffer: bytearray | bytes, position: int, available: int) -> tuple[int, int] | None:
-    """(bytes of this value without its children, number of children), None if its head is not there yet."""
+    """Return (size without children, child count) of a value, or None if its header is incomplete."""
     lead = buffer[position]
     if lead == 0xDA and position + 3 <= available:  # by far the most: the data of log entries
         return 3 + (buffer[position + 1] << 8 | buffer[position + 2]), 0

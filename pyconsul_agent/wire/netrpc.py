@@ -30,7 +30,7 @@ HeaderT = TypeVar("HeaderT")
 
 BODY_BYTES_MAX = 64 * 1024 * 1024
 NAMES_MAX, NAME_MAX = 512, 64
-"""Names of methods that are kept encoded, and the length of one; both headers are written with every call."""
+"""The cache size and maximum length for encoded method names. Every call writes the name in both headers."""
 HEADER_BYTES_MAX = 256 * 1024
 """A response header carries an error text, which may quote a lot."""
 
@@ -44,7 +44,7 @@ SHORT_BYTES_MAX = 64 * 1024
 
 
 class FirstByte(enum.IntEnum):
-    """What a client says first on a new connection."""
+    """The first byte that a client sends on a new connection, which selects the protocol."""
 
     CONSUL = 0
     RAFT = 1
@@ -59,14 +59,14 @@ class FirstByte(enum.IntEnum):
 
 
 class RequestHeader(Record):
-    """`seq` is the caller's and echoed unchanged."""
+    """The header of a request. The caller chooses `seq`, and the response echoes it."""
 
     seq: int = wire("Seq", 0)
     method: str = wire("ServiceMethod", "")
 
 
 class ResponseHeader(Record):
-    """`error` is empty on success."""
+    """The header of a response. `error` is empty on success."""
 
     error: str = wire("Error", "")
     seq: int = wire("Seq", 0)
@@ -74,22 +74,22 @@ class ResponseHeader(Record):
 
 
 def encode_request(seq: int, method: str, body: bytes) -> bytes:
-    """A whole request; `body` is one msgpack value."""
+    """Encode a request. `body` is one encoded msgpack value."""
     return b"\x82\xa3Seq%b%b%b" % (_number(seq), _named(method), body)
 
 
 def encode_response(header: RequestHeader, body: bytes) -> bytes:
-    """A successful answer to `header`."""
+    """Encode a successful response to the request with `header`."""
     return b"\x83\xa5Error\xa0\xa3Seq%b%b%b" % (_number(header.seq), _named(header.method), body)
 
 
 def encode_error(header: RequestHeader, text: str) -> bytes:
-    """A failed answer. An empty text would read as success, so it is replaced."""
+    """Encode an error response. Empty text would mean success, so it is replaced with a default."""
     return encode(ResponseHeader(bounded(text) or "unknown error", header.seq, header.method)) + EMPTY_BODY
 
 
 def split_request(data: bytes) -> tuple[bytes, str, bytes] | None:
-    """The fields that an answer echoes, the method's name, and what follows; None for an unusual header."""
+    """Return (fields that the response echoes, method name, remaining bytes), or None for an unusual header."""
     found = _REQUEST.match(data)
     if found is None:
         return None
@@ -118,7 +118,7 @@ def _named(method: str) -> bytes:
 
 
 def _name(method: str) -> bytes:
-    """The last field of either header."""
+    """Encode the `ServiceMethod` field, which ends both headers."""
     return b"\xadServiceMethod" + encode(method)
 
 
@@ -126,13 +126,13 @@ _known_name = lru_cache(maxsize=NAMES_MAX)(_name)
 
 
 class WholeValueCheck:
-    """Tells whether short bytes are exactly one msgpack value, with one unpacker for all of them."""
+    """Checks whether short byte strings hold exactly one msgpack value, reusing one unpacker."""
 
     def __init__(self) -> None:
         self._unpacker: msgpack.Unpacker | None = None
 
     def is_whole(self, data: bytes) -> bool:
-        """False also above SHORT_BYTES_MAX."""
+        """Return whether `data` is exactly one msgpack value. Always False above SHORT_BYTES_MAX."""
         if len(data) > SHORT_BYTES_MAX:
             return False
         unpacker, self._unpacker = self._unpacker, None
@@ -161,7 +161,7 @@ class MessageReader(Generic[HeaderT]):
         self._unpacker: msgpack.Unpacker | None = None
         self._raw = bytearray()
         self._begun: BytesIO | None = None
-        """The beginning of a large value, before `_raw`: this gives its bytes without a copy of them all."""
+        """The start of a large value, preceding `_raw`. BytesIO can return its contents without copying them."""
         self._consumed = 0
         self._header: HeaderT | None = None
 
@@ -176,7 +176,7 @@ class MessageReader(Generic[HeaderT]):
         return bool(self._raw) or self._header is not None or self._begun is not None
 
     def feed(self, data: bytes) -> None:
-        """Take bytes, cut anywhere. Raises DecodeError when far more than one message waits."""
+        """Buffer bytes, which may be split anywhere. Raises DecodeError if far more than one message is buffered."""
         if self._unpacker is None:
             self._unpacker = msgpack.Unpacker(
                 raw=True, strict_map_key=False, max_buffer_size=self._body_bytes_max + HEADER_BYTES_MAX + 2**20
@@ -189,7 +189,7 @@ class MessageReader(Generic[HeaderT]):
         self._raw += data
 
     def next(self) -> tuple[HeaderT, bytes] | None:
-        """The next complete message, or None. Raises DecodeError."""
+        """Return the next complete message, or None. Raises DecodeError."""
         if self._header is None:
             raw = self._value(HEADER_BYTES_MAX)
             if raw is None:
@@ -209,7 +209,10 @@ class MessageReader(Generic[HeaderT]):
         return decode(self._form, raw)
 
     def _value(self, bytes_max: int) -> bytes | None:
-        """The bytes of the next value. `skip` keeps its place, so a value that trickles in is scanned once."""
+        """Return the next value's bytes.
+
+        `skip` resumes where it stopped, so a slowly arriving value is scanned once.
+        """
         if self._unpacker is None:
             return None
         try:
@@ -248,32 +251,32 @@ NOT_READY_FOR_CONSISTENT_READS = "Not ready to serve consistent reads"
 
 
 def call_failed(text: str) -> str:
-    """As a hop through the pool words an error of the far end."""
+    """Add the prefix that the connection pool puts on a remote error."""
     return CALL_PREFIX + text
 
 
 def without_wrapping(text: str) -> str:
-    """The cause in what `call_failed` or `dial_failed` have worded."""
+    """Strip the prefixes added by `call_failed` and `dial_failed`."""
     return text.replace(CALL_PREFIX, "").removeprefix(dial_failed(""))
 
 
 def dial_failed(text: str) -> str:
-    """As the pool words a connection that could not be made."""
+    """Return the connection pool's error message for a failed connection attempt."""
     return f"{UNSENT_PREFIX}failed to get conn: {text}"
 
 
 def stream_failed(text: str) -> str:
-    """As the pool words a stream that could not be opened."""
+    """Return the connection pool's error message for a stream that could not be opened."""
     return f"{UNSENT_PREFIX}failed to start stream: {text}"
 
 
 def decoder_failed(text: str) -> str:
-    """A body that does not fit its struct."""
+    """Return the error message for a body that does not match its struct."""
     return f"codec.decoder: {text}"
 
 
 def unknown_method(name: str, services: set[str] | frozenset[str]) -> str:
-    """Why `name` cannot be called, given the services that exist."""
+    """Return the error message for an unknown method `name`, given the registered services."""
     service, dot, _ = name.rpartition(".")
     if not dot:
         return f"rpc: service/method request ill-formed: {name}"

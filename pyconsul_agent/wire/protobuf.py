@@ -19,9 +19,9 @@ StructT = TypeVar("StructT")
 VARINT, FIXED64, BYTES, FIXED32 = 0, 1, 2, 5
 VARINT_BYTES_MAX = 10
 ELEMENTS_MAX = 200_000
-"""Fields read from one message with all that is in it; each may become an object larger than its bytes."""
+"""The maximum fields per message, including nested ones. Each may become an object larger than its encoding."""
 DEPTH_MAX = 32
-"""Of messages in messages; only a free-form `Struct` can be deep at all."""
+"""The maximum nesting of messages. Only a free-form `Struct` can be deeply nested."""
 
 _U64 = (1 << 64) - 1
 
@@ -30,7 +30,7 @@ _U64 = (1 << 64) - 1
 
 
 def varint(value: int) -> bytes:
-    """`value` as a varint; negative numbers take 10 bytes, as everywhere in proto3."""
+    """Encode a varint. Negative numbers take 10 bytes, as usual in proto3."""
     value &= _U64
     if value < 0x80:
         return bytes((value,))
@@ -43,17 +43,17 @@ def varint(value: int) -> bytes:
 
 
 def number_field(number: int, value: int) -> bytes:
-    """A whole varint field."""
+    """Encode a varint field, including its key."""
     return varint(number << 3 | VARINT) + varint(value)
 
 
 def bytes_field(number: int, data: bytes) -> bytes:
-    """A whole length-delimited field."""
+    """Encode a length-delimited field, including its key."""
     return varint(number << 3 | BYTES) + varint(len(data)) + data
 
 
 class Budget:
-    """What one `decode` may still make."""
+    """The number of elements that one `decode` call may still create."""
 
     __slots__ = ("elements",)
 
@@ -84,7 +84,10 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def _fields(data: bytes, budget: Budget, depth: int) -> Iterator[tuple[int, int, Any]]:
-    """(number, wire type, value) of each field; bytes for what has a length, else the number's 64 bits."""
+    """Yield (number, wire type, value) for each field.
+
+    Values are bytes if length-delimited, or else 64-bit integers.
+    """
     at = 0
     while at < len(data):
         budget.take(depth)
@@ -111,7 +114,7 @@ def _fields(data: bytes, budget: Budget, depth: int) -> Iterator[tuple[int, int,
 
 
 def fields_of(data: bytes) -> list[tuple[int, int, Any]]:
-    """(number, wire type, value) of each field of one message, without a schema. Raises DecodeError."""
+    """Return (number, wire type, value) for each field of a message, without a schema. Raises DecodeError."""
     return list(_fields(data, Budget(), 0))
 
 
@@ -119,7 +122,7 @@ def fields_of(data: bytes) -> list[tuple[int, int, Any]]:
 
 
 class Field:
-    """How one attribute lies in a message. `take` puts what was read into `into`, the arguments of the struct."""
+    """The encoding of one struct attribute. `take` adds decoded values to `into`, the constructor's arguments."""
 
     wire_type = BYTES
 
@@ -128,15 +131,15 @@ class Field:
         self.name = name
 
     def write(self, value: Any) -> bytes:
-        """The field with its key, or nothing."""
+        """Encode the field with its key. Return empty bytes if it is omitted."""
         raise NotImplementedError
 
     def write_of(self, source: Any) -> bytes:
-        """The field as `source` has it."""
+        """Encode this field's attribute of `source`."""
         return self.write(getattr(source, self.name))
 
     def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
-        """Add one occurrence."""
+        """Decode one occurrence of the field and add it to `into`."""
         raise NotImplementedError
 
 
@@ -151,7 +154,7 @@ class Text(Field):
 
 
 class Blob(Field):
-    """bytes."""
+    """A bytes field."""
 
     def write(self, value: Any) -> bytes:
         return bytes_field(self.number, value) if value else b""
@@ -193,7 +196,7 @@ class Numbers(Unsigned):
 
 
 class Signed(Unsigned):
-    """int32: only the low 32 bits of what comes count, as in every implementation."""
+    """An int32 field. As in all implementations, only the low 32 bits are used when decoding."""
 
     def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         value &= 0xFFFFFFFF
@@ -201,7 +204,7 @@ class Signed(Unsigned):
 
 
 class Flag(Unsigned):
-    """bool."""
+    """A bool field."""
 
     def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
         into[self.name] = value != 0
@@ -303,7 +306,7 @@ class Span(Field):
 
 
 class Message(Generic[StructT]):
-    """A struct as a message."""
+    """The mapping between a struct and a protobuf message."""
 
     def __init__(self, form: Callable[..., StructT], *fields: Field) -> None:
         self._form = form
@@ -311,15 +314,15 @@ class Message(Generic[StructT]):
         self._by_number = {field.number: field for field in fields}
 
     def encode(self, value: StructT) -> bytes:
-        """The message without a length."""
+        """Encode the message without a length prefix."""
         return b"".join([field.write_of(value) for field in self._fields])
 
     def decode(self, data: bytes) -> StructT:
-        """Raises DecodeError."""
+        """Decode a message. Raises DecodeError."""
         return self.read(data, Budget(), 0)
 
     def read(self, data: bytes, budget: Budget, depth: int) -> StructT:
-        """`decode` for a message inside another."""
+        """Decode a nested message, sharing the budget of the enclosing one."""
         found: dict[str, Any] = {}
         for number, kind, value in _fields(data, budget, depth):
             field = self._by_number.get(number)

@@ -56,7 +56,7 @@ REQUEST_TYPES: tuple[type[RaftRequest], ...] = (
     TimeoutNowRequest,
     RequestPreVoteRequest,
 )
-"""Position is the type byte."""
+"""The request classes, indexed by type byte."""
 
 RESPONSE_OF: dict[type[RaftRequest], type[RaftResponse]] = {
     AppendEntriesRequest: AppendEntriesResponse,
@@ -73,7 +73,7 @@ MessageT = TypeVar("MessageT")
 
 
 def encode_request(message: RaftRequest) -> bytes:
-    """Type byte and map."""
+    """Encode a request as its type byte and map."""
     return bytes((REQUEST_TYPES.index(type(message)),)) + msgpack.encode(message)
 
 
@@ -86,10 +86,10 @@ class RequestEncoder:
 
     def __init__(self) -> None:
         self._batches = BoundedCache[int, tuple[LogEntry, LogEntry, bytes]](BATCHES_MAX)
-        """By the index of the first entry."""
+        """The encoded batches, keyed by the index of their first entry."""
 
     def encode(self, message: RaftRequest) -> bytes:
-        """Type byte and map."""
+        """Encode a request as its type byte and map, reusing a cached batch if possible."""
         if type(message) is not AppendEntriesRequest or not message.entries or message.prev_log_digest:
             return encode_request(message)
         before = msgpack.pack({"Addr": message.addr})[1:] if message.addr else b""
@@ -121,16 +121,16 @@ class RequestEncoder:
 _ENTRIES_KEY = b"\xa7Entries"
 BATCHES_MAX = 8
 BATCH_BYTES_MAX = 256 * 1024
-"""Batches that are kept encoded. Peers at the same place get the same batch within one turn of the loop."""
+"""The largest batch that is cached. Peers at the same log position get the same batch within one loop iteration."""
 
 
 def encode_reply(error: str, message: RaftResponse | None) -> bytes:
-    """Error text and object; both are always there."""
+    """Encode a reply as its error text and response object. Both are always present."""
     return msgpack.pack(error) + (b"\xc0" if message is None else msgpack.encode(message))
 
 
 class RequestDecoder:
-    """Requests out of a byte stream: `feed`, then `next` until None."""
+    """Decodes requests from a byte stream: call `feed`, then `next` until it returns None."""
 
     def __init__(self, bytes_max: int = MESSAGE_BYTES_MAX) -> None:
         self._buffer = bytearray()
@@ -143,11 +143,11 @@ class RequestDecoder:
         return bool(self._buffer)
 
     def feed(self, data: bytes) -> None:
-        """Take bytes as they arrived."""
+        """Buffer received bytes."""
         self._buffer += data
 
     def next(self) -> RaftRequest | None:
-        """The next complete request, None until there is one. Raises DecodeError: the connection is lost."""
+        """Return the next complete request, or None. Raises DecodeError, after which the connection is unusable."""
         buffer = self._buffer
         if not buffer:
             return None
@@ -166,7 +166,7 @@ class RequestDecoder:
         return _checked(form, msgpack.decode(form, body))
 
     def take(self, count: int) -> bytes:
-        """Up to `count` raw bytes that came after the last request (a snapshot's stream)."""
+        """Return up to `count` raw bytes that follow the last request (snapshot data)."""
         assert not self._begun, "raw bytes taken in the middle of a message"
         data = bytes(memoryview(self._buffer)[:count])
         del self._buffer[:count]
@@ -174,7 +174,7 @@ class RequestDecoder:
 
 
 class ReplyDecoder:
-    """Replies out of a byte stream, in the order of the requests."""
+    """Decodes replies from a byte stream, in request order."""
 
     def __init__(self, bytes_max: int = REPLY_BYTES_MAX) -> None:
         self._buffer = bytearray()
@@ -188,11 +188,11 @@ class ReplyDecoder:
         return bool(self._buffer)
 
     def feed(self, data: bytes) -> None:
-        """Take bytes as they arrived."""
+        """Buffer received bytes."""
         self._buffer += data
 
     def next(self, request: type[RaftRequest]) -> tuple[str, RaftResponse | None] | None:
-        """(error text, object) answering a request of that type, None until complete. Raises DecodeError."""
+        """Return (error text, response) for a request of this type, or None if incomplete. Raises DecodeError."""
         if not self._begun:
             self._scanner.begin(0)
             self._begun = True
@@ -249,7 +249,7 @@ def _check_entry(entry: LogEntry) -> None:
 
 
 def encode_entries(entries: tuple[LogEntry, ...]) -> bytes:
-    """A batch, as an array. Written out, not by way of `msgpack.plain`: this is what a leader sends all the time."""
+    """Encode a batch of entries as an array. Bypasses `msgpack.plain` because this is the leader's hot path."""
     return msgpack.pack(
         [
             {
@@ -269,7 +269,7 @@ def encode_entries(entries: tuple[LogEntry, ...]) -> bytes:
 
 
 def decode_configuration(data: bytes) -> Configuration:
-    """The configuration in `data`. Raises DecodeError."""
+    """Decode a Raft configuration. Raises DecodeError."""
     configuration = msgpack.decode(Configuration, data)
     if len(configuration.servers or ()) > SERVERS_MAX:
         raise DecodeError(f"configuration of over {SERVERS_MAX} servers")
@@ -277,7 +277,7 @@ def decode_configuration(data: bytes) -> Configuration:
 
 
 def encode_peers(configuration: Configuration) -> bytes:
-    """The voters' addresses as an array: the form of raft protocol 0 and 1, still sent along with snapshots."""
+    """Encode the voters' addresses as an array. This format of Raft protocols 0 and 1 is still sent with snapshots."""
     return msgpack.pack(
         [
             server.address.encode("utf-8", msgpack.TEXT_ERRORS)
@@ -288,7 +288,7 @@ def encode_peers(configuration: Configuration) -> bytes:
 
 
 def decode_peers(data: bytes) -> Configuration:
-    """A configuration of an old peer list: all voters, ID equal to the address. Raises DecodeError."""
+    """Decode a legacy peer list: all servers are voters, with their address as ID. Raises DecodeError."""
     addresses = msgpack.decode(list[str], data)
     if len(addresses) > SERVERS_MAX:
         raise DecodeError(f"peer list of over {SERVERS_MAX} servers")
@@ -321,14 +321,14 @@ _NOTE_FIELD = 1000
 
 
 def encode_chunk_info(info: ChunkInfo) -> bytes:
-    """Zero fields are left out, as protobuf has it."""
+    """Encode a ChunkInfo as protobuf, omitting zero fields."""
     numbers = enumerate((info.op_num, info.sequence_num, info.num_chunks), start=1)
     rest = b"".join(bytes_field(*field) for field in ((4, info.next_extensions), (_NOTE_FIELD, info.note)) if field[1])
     return b"".join(number_field(number, value) for number, value in numbers if value) + rest
 
 
 def decode_chunk_info(data: bytes) -> ChunkInfo:
-    """The ChunkInfo in `data`; unknown fields are skipped. Raises DecodeError."""
+    """Decode a ChunkInfo, skipping unknown fields. Raises DecodeError."""
     found = {(number, kind): value for number, kind, value in fields_of(data)}
     op_num, sequence_num, num_chunks = (found.get((number, VARINT), 0) for number in (1, 2, 3))
     next_extensions, note = (found.get((number, BYTES), b"") for number in (4, _NOTE_FIELD))
@@ -350,7 +350,7 @@ def encode_note(actor: str, forgets: bytes = b"") -> bytes:
 
 
 def decode_note(data: bytes) -> tuple[str, bytes]:
-    """Actor and key; both empty for a note that is somebody else's or malformed."""
+    """Return the actor and key of a note. Both are empty if the note is foreign or malformed."""
     if not data.startswith(_NOTE):
         return "", b""
     try:
@@ -362,5 +362,5 @@ def decode_note(data: bytes) -> tuple[str, bytes]:
 
 @lru_cache(maxsize=NOTES_CACHED)
 def one_piece(actor: str) -> bytes:
-    """The extensions of an entry that holds a whole command of this actor."""
+    """Return the extensions for an entry that holds a complete command by this actor."""
     return encode_chunk_info(ChunkInfo(0, 0, 1, note=encode_note(actor)))

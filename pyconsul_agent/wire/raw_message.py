@@ -10,7 +10,7 @@ from pyconsul_agent.wire.protobuf import BYTES, FIXED64, VARINT, bytes_field, fi
 
 
 class RawMessage:
-    """Immutable. A missing field has its zero value. The constructor and every reader raise DecodeError."""
+    """An immutable message whose missing fields read as zero values. The constructor and getters raise DecodeError."""
 
     def __init__(self, data: bytes = b"") -> None:
         self.data = data
@@ -18,7 +18,7 @@ class RawMessage:
         self.numbers = frozenset(number for number, _, _ in self._fields)
 
     def only(self, *known: int) -> RawMessage:
-        """The message itself, which must have no other fields than these."""
+        """Return this message. Raises DecodeError if it has fields other than `known`."""
         if unknown := self.numbers.difference(known):
             raise DecodeError(f"unknown protobuf field {min(unknown)}")
         return self
@@ -29,23 +29,23 @@ class RawMessage:
         return [value for at, _, value in self._fields if at == number]
 
     def integer(self, number: int) -> int:
-        """A varint."""
+        """Return a varint field."""
         return int([0, *self._values(number, VARINT)][-1])
 
     def texts(self, number: int) -> list[str]:
-        """Repeated strings."""
+        """Return a repeated string field."""
         return [each.decode("utf-8", "surrogateescape") for each in self._values(number, BYTES)]
 
     def text(self, number: int) -> str:
-        """A string."""
+        """Return a string field."""
         return ["", *self.texts(number)][-1]
 
     def message(self, number: int) -> RawMessage:
-        """A message inside."""
+        """Return a nested message field."""
         return RawMessage(b"".join(self._values(number, BYTES)))
 
     def replace(self, changes: Mapping[int, int | str | list[str] | RawMessage | None]) -> RawMessage:
-        """A copy with these fields set, in order of their numbers. None or a zero value removes a field."""
+        """Return a copy with these fields set, sorted by number. None or a zero value removes a field."""
         parts = [(number, _field(number, kind, value)) for number, kind, value in self._fields if number not in changes]
         for number, value in changes.items():
             if not value:

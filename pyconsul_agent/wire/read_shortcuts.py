@@ -18,10 +18,10 @@ from pyconsul_agent.wire.msgpack import TEXT_ERRORS
 from pyconsul_agent.wire.netrpc import UNSIGNED
 
 Answered = Callable[[bytes | RPCError | None], None]
-"""Is told the encoded reply, the final error, or None: ask again by the general path."""
+"""A callback that receives the encoded reply, the final error, or None to retry on the general path."""
 
 NOT_BLOCKING = b"\xadMinQueryIndex\x00"
-"""In the body of every plain read."""
+"""Bytes that occur in the body of every plain read."""
 
 _KEY = b"\xa3Key"
 _LAST_CONTACT = b"\xabLastContact"
@@ -29,7 +29,7 @@ _DURATION = re.compile(UNSIGNED + rb"|\xd1[\x00-\x7f].|\xd2[\x00-\x7f].{3}|\xd3[
 
 
 def is_plain(method: Method[Any, Any], request: Any, datacenter: str) -> bool:
-    """Whether a call is a plain read."""
+    """Return whether a call is a plain read."""
     if not method.is_read or request.min_query_index or request.use_cache:
         return False
     if request.require_consistent and method is not KVS_GET:
@@ -38,7 +38,7 @@ def is_plain(method: Method[Any, Any], request: Any, datacenter: str) -> bool:
 
 
 class KeptReply:
-    """An encoded reply, apart from its `LastContact`, which at a follower is another one each time."""
+    """An encoded reply with a replaceable `LastContact`, which differs in every reply from a follower."""
 
     __slots__ = ("_after", "_before", "_last_contact", "data")
 
@@ -56,7 +56,7 @@ class KeptReply:
         return len(self.data) + len(self._before) + len(self._after)
 
     def last_contact_of(self, data: bytes) -> int | None:
-        """That of another reply; None if anything else differs."""
+        """Return the `LastContact` of another reply, or None if it differs from this one in anything else."""
         if data == self.data:
             return self._last_contact
         if not self._before or not data.startswith(self._before) or not data.endswith(self._after):
@@ -65,7 +65,7 @@ class KeptReply:
         return None if number is None else int.from_bytes(number[0][1:] or number[0], "big")
 
     def with_last_contact(self, last_contact: int) -> bytes | None:
-        """This reply with another value; None if its place is not known."""
+        """Return this reply with a different `LastContact`, or None if the field's position is unknown."""
         if last_contact == self._last_contact:
             return self.data
         return b"".join((self._before, msgpack.packb(last_contact), self._after)) if self._before else None
@@ -75,7 +75,7 @@ class KeptReply:
 
 
 def split_key_call(body: bytes) -> tuple[bytes, bytes, bytes] | None:
-    """What stands before the field `Key`, its value, and what follows."""
+    """Split a request into the bytes before the `Key` field, its value, and the bytes after it."""
     parts = body.split(_KEY)
     if len(parts) != 2 or not parts[1]:
         return None
@@ -98,13 +98,13 @@ def key_call(before: bytes, key: bytes, after: bytes) -> bytes:
 
 
 class KeyReplies:
-    """Encodes replies of a server that knows a leader. Of one thread."""
+    """Encodes the replies of a server that knows the leader. Not thread-safe."""
 
     def __init__(self) -> None:
         self._pack: Callable[[object], bytes] = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS).pack
 
     def encode(self, found: DirEntry | int, last_contact: int) -> bytes:
-        """`found` is the row, or the index at which there is none."""
+        """Encode a `KVS.Get` reply. `found` is the entry, or the query index if the key does not exist."""
         if isinstance(found, int):
             index, entries = found, None
         else:
@@ -131,7 +131,7 @@ class KeyReplies:
 
 
 def decode_key_reply(data: bytes) -> tuple[DirEntry | int, int] | None:
-    """What `KeyReplies.encode` takes; None for a reply that says more, or is malformed."""
+    """Return the arguments of `KeyReplies.encode`, or None if the reply is malformed or has more information."""
     try:
         reply = msgpack.unpackb(data, raw=True)
         index, last_contact, entries = reply[b"Index"], reply[b"LastContact"], reply[b"Entries"]

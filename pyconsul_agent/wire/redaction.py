@@ -20,18 +20,18 @@ _AUTHORITY = patterns.pattern(r"(?:[^/?#]*@)?(?:\[[^\]/]*\]|[^:/?#@]*)(?::[0-9]*
 
 
 def is_secret_name(name: str) -> bool:
-    """Whether a variable or parameter of this name is likely to hold a secret."""
+    """Return whether a variable or parameter with this name is likely to hold a secret."""
     return _SECRET_NAME.search(name) is not None
 
 
 def redacted(text: str) -> str:
-    """Any text, without the passwords of URLs in it and the values of `name=value` where the name is a secret's."""
+    """Redact URL passwords, and the values of `name=value` pairs whose name suggests a secret."""
     text = _USER.sub(lambda found: f"{_user(found[1])}@", text)
     return _SETTING.sub(lambda found: f"{found[1]}={MASK}" if is_secret_name(found[1]) else found[0], text)
 
 
 def redacted_arguments(words: Sequence[str]) -> list[str]:
-    """The same for a command line, where the word after an option such as `--password` is its value."""
+    """Redact a command line, including the word after an option such as `--password`."""
     return [
         MASK if _OPTION.fullmatch(before) and is_secret_name(before) and not word.startswith("-") else redacted(word)
         for before, word in zip(("", *words), words, strict=False)
@@ -39,7 +39,7 @@ def redacted_arguments(words: Sequence[str]) -> list[str]:
 
 
 def redacted_url(url: str) -> str:
-    """The same for a text that is meant as one URL, also where it is malformed or its password is not escaped."""
+    """Redact a single URL, even if it is malformed or its password is not escaped."""
     scheme, slashes, rest = url.partition("://") if "://" in url else ("", "", url)
     authority = _AUTHORITY.match(rest)
     user, at, _ = (authority[0] if authority else rest).rpartition("@")
@@ -47,6 +47,6 @@ def redacted_url(url: str) -> str:
 
 
 def _user(given: str) -> str:
-    """`user:***`, as Go writes it. A user without a password is a token."""
+    """Redact user info to `user:***`, as Go does. A user without a password is treated as a token."""
     name, _, password = given.partition(":")
     return f"{name}:{MASK}" if password else MASK

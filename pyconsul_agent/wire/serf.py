@@ -36,7 +36,7 @@ CONTAINER_ITEMS_MAX = 1 << 17
 
 TAGS_MAGIC = 0xFF
 SHARED_TEXT_MAX = 20
-"""Node IDs are longer, and differ; other tags of two members are mostly alike."""
+"""The longest tag text that is interned. Node IDs are longer and unique; other tags mostly repeat across members."""
 META_BYTES_MAX = 512
 
 QUERY_FLAG_ACK = 1
@@ -123,7 +123,7 @@ class Query(Record, kw_only=True):
 
 
 class QueryResponse(Record, kw_only=True):
-    """An answer to a query, or (flag 1) the mere sign that it arrived."""
+    """A response to a query, or (with flag 1) just an acknowledgment of receipt."""
 
     TYPE: ClassVar[int] = 5
     ltime: int = wire("LTime", 0)
@@ -199,7 +199,7 @@ Message = (
 
 
 def encode(message: Message) -> bytes:
-    """Type byte and body."""
+    """Encode a message as its type byte and body."""
     body = plain(message)
     tail = b""
     if isinstance(message, PushPullState) and message.status_ltimes is not None:
@@ -213,7 +213,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(data: bytes) -> Message:
-    """The serf message `data`, type byte first. Raises DecodeError."""
+    """Decode a serf message that starts with its type byte. Raises DecodeError."""
     if not data:
         raise DecodeError("empty serf message")
     form = _FORMS.get(data[0])
@@ -228,7 +228,7 @@ def decode(data: bytes) -> Message:
 
 
 def decode_as(form: type[T], data: bytes) -> T:
-    """As `decode`, for one expected kind. Raises DecodeError."""
+    """Decode a message that must be of type `form`. Raises DecodeError."""
     message = decode(data)
     if not isinstance(message, form):
         raise DecodeError(f"serf message of type {data[0]} instead of {form.__name__}", offset=0)
@@ -253,7 +253,7 @@ _FORMS: dict[int, Any] = {
 
 
 def encode_conflict(response: ConflictResponse | None) -> bytes:
-    """The payload that answers `_serf_conflict`; None says that the name is unknown here."""
+    """Encode the response to `_serf_conflict`. None means that the name is unknown to this node."""
     return bytes([ConflictResponse.TYPE]) + b"\xc0" if response is None else encode(response)
 
 
@@ -268,7 +268,7 @@ def decode_conflict(data: bytes) -> ConflictResponse | None:
 
 
 class NodeFilter(GoStruct):
-    """Only these nodes are asked."""
+    """A filter that limits a query to the named nodes."""
 
     names: tuple[str, ...]
 
@@ -284,14 +284,14 @@ Filter = NodeFilter | TagFilter
 
 
 def encode_filter(item: Filter) -> bytes:
-    """One entry of `Query.filters`."""
+    """Encode one entry of `Query.filters`."""
     if isinstance(item, NodeFilter):
         return bytes([FILTER_NODES]) + pack(list(item.names))
     return bytes([FILTER_TAG]) + pack(plain(item))
 
 
 def decode_filter(data: bytes) -> Filter:
-    """One entry of `Query.filters`. Raises DecodeError, also on an unknown kind."""
+    """Decode one entry of `Query.filters`. Raises DecodeError, including for an unknown filter type."""
     if not data:
         raise DecodeError("empty query filter")
     if data[0] not in (FILTER_NODES, FILTER_TAG):
@@ -315,7 +315,7 @@ def encode_tags(tags: Mapping[str, str]) -> bytes:
 
 
 def decode_tags(meta: bytes) -> dict[str, str]:
-    """Tags of node Meta. Without the magic byte the whole text is the tag `role`. Raises DecodeError."""
+    """Decode tags from node Meta. Without the magic byte, the whole text is the `role` tag. Raises DecodeError."""
     if not meta or meta[0] != TAGS_MAGIC:
         return {"role": meta.decode("utf-8", TEXT_ERRORS)}
     value, _ = _unpack_first(meta, 1)
@@ -324,7 +324,7 @@ def decode_tags(meta: bytes) -> dict[str, str]:
 
 
 def _shared(text: str) -> str:
-    """Members of a pool have nearly the same tags: short texts are kept once."""
+    """Intern short text, since the members of a pool have nearly identical tags."""
     return sys.intern(text) if len(text) <= SHARED_TEXT_MAX else text
 
 
@@ -332,7 +332,7 @@ def _shared(text: str) -> str:
 
 
 def encode_coordinate(coordinate: VivaldiCoordinate) -> bytes:
-    """Payload of an ack: `01 | map {Adjustment, Error, Height, Vec}`."""
+    """Encode the payload of an ack: `01 | map {Adjustment, Error, Height, Vec}`."""
     body = pack(
         {
             "Adjustment": coordinate.adjustment,
@@ -345,7 +345,7 @@ def encode_coordinate(coordinate: VivaldiCoordinate) -> bytes:
 
 
 def decode_coordinate(payload: bytes) -> VivaldiCoordinate:
-    """Payload of an ack. Raises DecodeError, also on another version."""
+    """Decode the payload of an ack. Raises DecodeError, including for an unsupported version."""
     if not payload or payload[0] != PING_VERSION:
         raise DecodeError("unsupported ping version")
     value, _ = _unpack_first(payload, 1)
@@ -370,12 +370,12 @@ class ConsulEvent(Record, kw_only=True):
 
 
 def encode_consul_event(event: ConsulEvent) -> bytes:
-    """The payload, in the new msgpack spec (str8, bin): the one place of gossip where real agents use it."""
+    """Encode an event in the new msgpack spec (str8, bin). This is the only part of gossip where Consul uses it."""
     return cast(bytes, msgpack.packb(plain(event), use_bin_type=True, unicode_errors=TEXT_ERRORS))
 
 
 def decode_consul_event(data: bytes) -> ConsulEvent:
-    """The payload, old or new msgpack spec. Raises DecodeError."""
+    """Decode an event in the old or new msgpack spec. Raises DecodeError."""
     value, _ = _unpack_first(data, 0)
     return build(ConsulEvent, value)
 
@@ -384,7 +384,7 @@ def decode_consul_event(data: bytes) -> ConsulEvent:
 
 
 def _unpack_first(data: bytes, offset: int) -> tuple[Any, int]:
-    """The first msgpack value from `offset` on, and where it ends. Raises DecodeError."""
+    """Return the msgpack value at `offset` and its end offset. Raises DecodeError."""
     size = max(len(data) - offset, 1)
     items = min(size, CONTAINER_ITEMS_MAX)
     try:

@@ -24,31 +24,31 @@ class SnapshotState(Record):
     event_clock: int = 0
     query_clock: int = 0
     odd_lines: int = 0
-    """How many lines made no sense and were passed over."""
+    """The number of invalid lines that were skipped."""
 
 
 def alive_line(name: str, address: str) -> str:
-    """`address` is "ip:port", IPv6 in brackets."""
+    """Return the line for an alive node. `address` is "ip:port", with IPv6 in brackets."""
     return f"alive: {name} {address}\n"
 
 
 def not_alive_line(name: str) -> str:
-    """The node left or failed."""
+    """Return the line for a node that left or failed."""
     return f"not-alive: {name}\n"
 
 
 def clock_line(value: int) -> str:
-    """The member clock."""
+    """Return the line for the member clock."""
     return f"clock: {value}\n"
 
 
 def event_clock_line(value: int) -> str:
-    """The user event clock."""
+    """Return the line for the user event clock."""
     return f"event-clock: {value}\n"
 
 
 def query_clock_line(value: int) -> str:
-    """The query clock."""
+    """Return the line for the query clock."""
     return f"query-clock: {value}\n"
 
 
@@ -56,14 +56,14 @@ LEAVE_LINE = "leave\n"
 
 
 def render(state: SnapshotState) -> str:
-    """The compacted file: everything that `replay` needs to return `state`."""
+    """Return a compacted file from which `replay` reproduces `state`."""
     lines = [alive_line(name, address) for name, address in sorted(state.alive.items())]
     lines += [clock_line(state.clock), event_clock_line(state.event_clock), query_clock_line(state.query_clock)]
     return "".join(lines)
 
 
 def replay(text: str, *, rejoin_after_leave: bool) -> SnapshotState:
-    """Read a whole file. An incomplete last line is ignored; odd lines are counted and passed over."""
+    """Parse a snapshot file. An incomplete last line is ignored; invalid lines are counted and skipped."""
     alive: dict[str, str] = {}
     clocks = {"clock": 0, "event-clock": 0, "query-clock": 0}
     odd = 0

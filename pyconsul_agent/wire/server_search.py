@@ -28,15 +28,15 @@ def _proof(secret: bytes, kind: bytes, data: bytes) -> bytes:
 
 
 def question(secrets: Iterable[bytes], nonce: bytes) -> bytes:
-    """Ask for those who know one of the secrets; more than `PROOFS_MAX` are left out."""
+    """Encode a query for agents that know one of the secrets. Only the first `PROOFS_MAX` secrets are used."""
     proofs = [_proof(secret, QUESTION, nonce) for secret in secrets][:PROOFS_MAX]
     return QUESTION + nonce + b"".join(proofs)
 
 
 def answer(data: bytes, secrets: Sequence[bytes], host: str, port: int) -> bytes | None:
-    """What one who is at `host` and `port` and knows `secrets` says to a question; None if it is not asked.
+    """Return the response of the agent at `host` and `port`, or None if the query matches none of its `secrets`.
 
-    Raises DecodeError when `data` is no question.
+    Raises DecodeError if `data` is not a query.
     """
     proofs = data[_HEAD:]
     if not data.startswith(QUESTION) or len(proofs) % PROOF_BYTES or not 0 < len(proofs) <= PROOFS_MAX * PROOF_BYTES:
@@ -52,7 +52,7 @@ def answer(data: bytes, secrets: Sequence[bytes], host: str, port: int) -> bytes
 
 
 def answered(data: bytes, secrets: Iterable[bytes], nonce: bytes) -> tuple[str, int]:
-    """Where the sender of an answer to the question with this nonce is. Raises DecodeError when it proves nothing."""
+    """Verify a response to the query with this nonce and return the sender's address. Raises DecodeError if invalid."""
     proof, where = data[_HEAD : _HEAD + PROOF_BYTES], data[_HEAD + PROOF_BYTES :]
     if data[:_HEAD] != ANSWER + nonce or not _PORT_BYTES < len(where) <= _PORT_BYTES + HOST_BYTES_MAX:
         raise DecodeError("no answer to our question")

@@ -25,7 +25,7 @@ _ARRAYS = frozenset({*range(0x90, 0xA0), 0xDC, 0xDD})
 
 
 def encode_in_steps(value: object) -> Steps[bytes]:
-    """As `msgpack.encode`."""
+    """Encode like `msgpack.encode`, yielding between slices."""
     if rows_in(value) <= LARGE:
         return encode(value)
     out = BytesIO()  # it grows in place and gives its bytes without a copy: one of 50 MB is a slice by itself
@@ -54,7 +54,7 @@ def _write(value: object, out: BytesIO) -> Steps[None]:
 
 
 def decode_in_steps(form: type[T], data: bytes) -> Steps[T]:
-    """As `msgpack.decode`. Raises DecodeError."""
+    """Decode like `msgpack.decode`, yielding between slices. Raises DecodeError."""
     if len(data) <= LARGE_BYTES:
         return decode(form, data)
     yield

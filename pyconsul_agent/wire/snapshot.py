@@ -34,12 +34,12 @@ SUMS_NAME = "SHA256SUMS"
 META_BYTES_MAX = 1024 * 1024
 SUMS_BYTES_MAX = 4096
 STATE_BYTES_MAX = 16 * 1024**3
-"""Ours; a caller that knows the free disk passes less."""
+"""pyconsul's own limit. A caller that knows the free disk space passes a lower one."""
 
 BLOCK = 512
 TAR_SIZE_MAX = 8**11 - 1
 INFLATE_BYTES_MAX = 256 * 1024
-"""Inflated at once, whatever the input promises."""
+"""The maximum bytes decompressed in one step, regardless of the input."""
 
 PADDING_BYTES_MAX = 64 * 1024
 """Zero bytes after the last member."""
@@ -61,7 +61,7 @@ class Checksums(Record):
 
 
 def encode_meta(meta: SnapshotMeta, sums: Checksums | None = None) -> bytes:
-    """meta.json in one line. In an archive without checksums, on disk with."""
+    """Encode meta.json as one line. Checksums are included on disk, but not in an archive."""
     document: dict[str, Any] = {
         "Version": 1,
         "ID": meta.id,
@@ -87,7 +87,7 @@ def encode_meta(meta: SnapshotMeta, sums: Checksums | None = None) -> bytes:
 
 
 def decode_meta(data: bytes) -> tuple[SnapshotMeta, Checksums]:
-    """(what the snapshot covers, its checksums if given). Version 0 has only Peers. Raises DecodeError."""
+    """Return the snapshot's metadata and any checksums. Version 0 has only Peers. Raises DecodeError."""
     try:
         document = json.loads(data.decode("utf-8", "surrogateescape"))
     except (ValueError, RecursionError) as error:
@@ -182,7 +182,7 @@ def crc64(data: bytes, previous: int = 0) -> int:
 
 
 def write_archive(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int) -> Iterator[bytes]:
-    """The archive in pieces. `state` must give exactly `meta.size` bytes (ValueError otherwise)."""
+    """Yield the archive in pieces. Raises ValueError unless `state` yields exactly `meta.size` bytes."""
     deflate = zlib.compressobj(wbits=31)
     for piece in _tar(meta, state, modified_unix_s):
         if packed := deflate.compress(piece):
@@ -284,14 +284,14 @@ class ArchiveReader:
             raise DecodeError(reason if checked else self._where() + reason) from error
 
     def _after_gzip(self, data: bytes) -> None:
-        """Bytes behind the end: another gzip member must begin, and even that is one too many."""
+        """Reject data after the gzip stream. Even another valid gzip member is an error."""
         self._rest += data[:GZIP_HEAD_BYTES]
         if len(self._rest) >= GZIP_HEAD_BYTES:
             good = self._rest.startswith(GZIP_MAGIC)
             raise DecodeError("unread uncompressed bytes remain" if good else "gzip: invalid header")
 
     def _where(self) -> str:
-        """What was being read, in the words that precede a reason."""
+        """Return the error message prefix for the part that is being read."""
         if self._ended:
             return ""
         inside = {
@@ -302,7 +302,7 @@ class ArchiveReader:
         return READ_FAILED + (inside[self._member] if self._left else READING_FAILED)
 
     def finish(self) -> SnapshotMeta:
-        """The archive ends here; what it covers, once everything fits. Raises DecodeError."""
+        """Verify the complete archive and return its metadata. Raises DecodeError."""
         if len(self._head) < GZIP_HEAD_BYTES:
             raise DecodeError(f"failed to decompress snapshot: {'unexpected EOF' if self._head else 'EOF'}")
         if not self._inflate.eof or self._left or self._buffer:
@@ -396,7 +396,7 @@ class ArchiveReader:
 
 
 def _octal(field: bytes) -> int:
-    """A tar number: octal digits, ended by NUL or space. Base 256 and signs are not taken."""
+    """Parse a tar number: octal digits terminated by NUL or a space. Base 256 and signs are rejected."""
     text = field.rstrip(b"\x00 ").lstrip(b" ")
     if not text or not all(0x30 <= digit <= 0x37 for digit in text):
         raise DecodeError(f"{READ_FAILED}{READING_FAILED}archive/tar: invalid tar header")

@@ -72,7 +72,7 @@ class Count(MutableRecord):
     size: int = 0
 
     def add(self, size: int) -> None:
-        """One more."""
+        """Count one record of this size."""
         self.count += 1
         self.size += size
 
@@ -110,7 +110,7 @@ def keys_in(stream: Iterable[bytes], prefix: bytes) -> list[DirEntry]:
 
 
 def documents(stream: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
-    """(name of its type, JSON value) of each record, also of types that are not known. Raises DecodeError."""
+    """Yield (type name, JSON value) for each record, including unknown types. Raises DecodeError."""
     for kind, value, _ in records_of(stream):
         try:
             if kind == CommandType.CONFIG_ENTRY:
@@ -123,7 +123,10 @@ def documents(stream: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
 
 
 def _plain(value: Any, name: str, binary: frozenset[str]) -> Any:
-    """Consul's msgpack has one type for texts, times and bytes: the field's name and its content tell them apart."""
+    """Convert a value to JSON.
+
+    Consul's msgpack uses one type for text, times and bytes, so the field name and content decide which it is.
+    """
     if isinstance(value, dict):
         named = ((str(_plain(key, "", binary)), item) for key, item in value.items())
         return {key: _plain(item, "" if name.endswith("Meta") else key, binary) for key, item in named}
@@ -140,7 +143,7 @@ def _plain(value: Any, name: str, binary: frozenset[str]) -> Any:
 
 
 def spans(stream: Iterable[bytes], kinds: Container[int]) -> Iterator[tuple[int, Any, range]]:
-    """(type, value, offsets of its bytes) of the records of some types. Raises DecodeError."""
+    """Yield (type, value, byte range) for the records of the given types. Raises DecodeError."""
     begin = 0
     for kind, value, end in records_of(stream, header=True):
         if kind in kinds:
@@ -149,9 +152,9 @@ def spans(stream: Iterable[bytes], kinds: Container[int]) -> Iterator[tuple[int,
 
 
 def records_of(stream: Iterable[bytes], *, header: bool = False, cut_short: str = "") -> Iterator[tuple[int, Any, int]]:
-    """(type, value, offset of its end) of each record, with `header` also of that, as type -1. Raises DecodeError.
+    """Yield (type, value, end offset) for each record. With `header`, also yield the header as type -1.
 
-    `cut_short` replaces Go's words for a stream that ends too early.
+    Raises DecodeError. `cut_short` replaces Go's error message for a truncated stream.
     """
     unpacker = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=RECORD_BYTES_MAX)
     kind: int | None = -1

@@ -24,7 +24,7 @@ class Identity(NamedTuple):
 
     @property
     def uri(self) -> str:
-        """Escaped as Go escapes a path."""
+        """The SPIFFE URI, with its path escaped as Go does."""
         prefix, kind = ("agent/client", "id") if self.is_agent else ("ns/default", "svc")
         path = f"/{self.role or prefix}/dc/{self.datacenter}" + ("" if self.role else f"/{kind}/{self.name}")
         path = quote(path, safe="/$&+,:;=@", errors="surrogateescape")
@@ -32,12 +32,12 @@ class Identity(NamedTuple):
 
 
 def is_of_connect(uri: str) -> bool:
-    """Whether it names a service or a client agent in the trust domain of some cluster."""
+    """Return whether the URI names a service or client agent in any cluster's trust domain."""
     return re.match(r"spiffe://[^/]+\.consul/(ns|agent/client)/", uri, re.IGNORECASE) is not None
 
 
 def parse_identity(uri: str) -> Identity:
-    """Raises ValueError."""
+    """Parse the SPIFFE ID of a service or agent. Raises ValueError."""
     if not uri.startswith("spiffe://"):
         raise ValueError("SPIFFE ID must have 'spiffe' scheme")
     host, slash, path = uri.removeprefix("spiffe://").partition("/")

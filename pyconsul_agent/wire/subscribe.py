@@ -53,7 +53,7 @@ from pyconsul_agent.wire.protobuf import (
 
 PATH = "/subscribe.StateChangeSubscription/Subscribe"
 CLOSED = "subscription closed by server, client must reset state and resubscribe"
-"""With status ABORTED: the state was replaced."""
+"""The error message sent with status ABORTED when the server's state was replaced."""
 KEY_REQUIRED = "Key is required"
 
 REQUEST = Message(
@@ -277,24 +277,24 @@ EVENT = Message(
 
 
 def encode_registered(instance: CheckServiceNode) -> bytes:
-    """An instance that is there, as the part of an event that follows its index."""
+    """Encode a registered instance as the part of an event that follows the index."""
     return bytes_field(10, _UPDATE.encode(ServiceHealthUpdate(check_service_node=instance)))
 
 
 def encode_deregistered(instance: CheckServiceNode) -> bytes:
-    """An instance that went: of its node only the name, no checks, as the original tells it."""
+    """Encode a deregistered instance. As in Consul, it has only the node's name and no checks."""
     node = None if instance.node is None else Node(node=instance.node.node, peer_name=instance.node.peer_name)
     gone = CheckServiceNode(node=node, service=instance.service)
     return bytes_field(10, _UPDATE.encode(ServiceHealthUpdate(op=CatalogOp.DEREGISTER, check_service_node=gone)))
 
 
 def encode_event(index: int, part: bytes) -> bytes:
-    """An event from its part."""
+    """Encode an event from its index and pre-encoded part."""
     return number_field(1, index) + part
 
 
 def encode_events(index: int, parts: list[bytes]) -> bytes:
-    """One event, or a batch of several."""
+    """Encode a single event, or a batch if there are several parts."""
     if len(parts) == 1:
         return encode_event(index, parts[0])
     batch = b"".join(bytes_field(1, encode_event(index, part)) for part in parts)
@@ -302,10 +302,10 @@ def encode_events(index: int, parts: list[bytes]) -> bytes:
 
 
 def encode_end_of_snapshot(index: int) -> bytes:
-    """What closes a snapshot."""
+    """Encode the event that ends a snapshot."""
     return EVENT.encode(SubscribeEvent(index=index, end_of_snapshot=True))
 
 
 def encode_new_snapshot() -> bytes:
-    """What tells a subscriber to forget what it has."""
+    """Encode the event that makes a subscriber discard its state."""
     return EVENT.encode(SubscribeEvent(new_snapshot_to_follow=True))

@@ -18,7 +18,7 @@ NAME_BYTES_MAX = 64
 
 
 def build_noting_unknown(form: type[T], value: Any, *, lost_only: bool = False) -> tuple[T, Sequence[str]]:
-    """The struct of an unpacked value, and `Struct.Field` for each unknown field, sorted. Raises DecodeError.
+    """Build a struct and return it with the sorted `Struct.Field` names of its unknown fields. Raises DecodeError.
 
     With `lost_only`, the fields that an `Open` struct keeps are not named.
     """
@@ -57,5 +57,5 @@ def _walk(form: Any, value: Any, found: set[str], lost_only: bool) -> None:
 
 
 def shown(name: object) -> str:
-    """A name that a peer has chosen, short and printable."""
+    """Return a short, printable form of a name supplied by a peer."""
     return repr(name).removeprefix("b").strip("'")[:NAME_BYTES_MAX]

@@ -43,7 +43,7 @@ SECRETS = TYPE_PREFIX + "envoy.extensions.transport_sockets.tls.v3.Secret"
 
 
 def typed(message: str, document: Document) -> Document:
-    """A message inside an `Any`."""
+    """Wrap a document as an `Any` of the given message type."""
     return {"@type": TYPE_PREFIX + message, **document}
 
 
@@ -52,24 +52,24 @@ _ENUM_LINES = dict(line.partition(" ")[::2] for line in ENUMS.splitlines())
 
 
 def is_known(message: str) -> bool:
-    """Whether the table has this message."""
+    """Return whether the schema table contains this message."""
     return message in _LINES
 
 
 @cache
 def fields_of(message: str) -> dict[str, tuple[int, str]]:
-    """Number and type by name. Raises KeyError."""
+    """Return the (number, type) of each field, by name. Raises KeyError for an unknown message."""
     return {name: (int(number), kind) for name, number, kind in (each.split(":") for each in _LINES[message].split())}
 
 
 @cache
 def values_of(kind: str) -> dict[str, int]:
-    """The numbers of an enum by name; empty for another type."""
+    """Return an enum's numbers by name, or an empty dict if the type is not an enum."""
     return {name: int(number) for name, number in (each.split(":") for each in _ENUM_LINES.get(kind, "").split())}
 
 
 def encode(message: str, document: Mapping[str, Any]) -> bytes:
-    """Raises KeyError for a name that is not in the table."""
+    """Encode a document as a protobuf message. Raises KeyError for a name that is not in the schema table."""
     fields = fields_of(message.removeprefix(TYPE_PREFIX))
     return b"".join(
         [_field(*fields[name], value) for name, value in document.items() if value is not None and name != "@type"]
@@ -108,7 +108,7 @@ _WRITERS: dict[str, Callable[[int, Any], bytes]] = {
 
 
 def packed(type_url: str, document: Document) -> bytes:
-    """The bytes of an `Any`."""
+    """Encode a document as an `Any`."""
     return bytes_field(1, type_url.encode()) + bytes_field(2, encode(type_url, document))
 
 
@@ -133,7 +133,7 @@ class DeltaResponse(Record):
     removed: tuple[str, ...]
 
     def encode(self) -> bytes:
-        """The message without a length."""
+        """Encode the message without a length prefix."""
         rows = [{"name": name, "version": each.version, "resource": each.body} for name, each in self.resources.items()]
         return encode(
             "envoy.service.discovery.v3.DeltaDiscoveryResponse",
@@ -142,7 +142,7 @@ class DeltaResponse(Record):
 
 
 class EnvoyNode(Record):
-    """Who asks. `version` is major and minor, None for a client that does not tell."""
+    """The requesting Envoy node. `version` is (major, minor), or None if the client does not report it."""
 
     id: str = ""
     version: tuple[int, int] | None = None

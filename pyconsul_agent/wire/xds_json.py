@@ -15,13 +15,13 @@ from pyconsul_agent.wire.xds import TYPE_PREFIX, Document, fields_of, is_known, 
 
 TYPED_STRUCT = "xds.type.v3.TypedStruct"
 DEPTH_MAX = 48
-"""Of objects and lists in one another."""
+"""The maximum nesting depth of objects and lists."""
 FLOAT_MAX = 3.4e38
 SHOWN_MAX = 100
 
 
 def parse_object(text: str) -> Document:
-    """A JSON object. Raises ValueError."""
+    """Parse a JSON object. Raises ValueError."""
     try:
         found = json.loads(text.removeprefix("\ufeff"))
     except (ValueError, RecursionError) as error:
@@ -38,7 +38,7 @@ def parse_object(text: str) -> Document:
 
 
 def parse(message: str, text: str) -> Document:
-    """One message, with or without its `@type`. Raises ValueError naming the field."""
+    """Parse one message, with or without its `@type`. Raises ValueError that names the invalid field."""
     message, found = message.removeprefix(TYPE_PREFIX), parse_object(text)
     if found.pop("@type", TYPE_PREFIX + message) != TYPE_PREFIX + message:
         raise ValueError(f"@type must be {TYPE_PREFIX}{message}")
@@ -86,7 +86,7 @@ def _any(value: Document, path: str) -> Document:
 
 
 def _scalar(kind: str, value: Any) -> Any:
-    """None if the value is not of this type."""
+    """Convert a JSON value to a scalar type. Return None if it is not of that type."""
     if kind == "bool" or isinstance(value, bool):
         return value if kind == "bool" and isinstance(value, bool) else None
     if kind in ("int", "double", "float"):

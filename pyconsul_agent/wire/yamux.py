@@ -44,7 +44,7 @@ CHUNK_BYTES = 32 * 1024
 """Largest data frame that is sent, so that streams take turns."""
 OUTPUT_BYTES = 128 * 1024
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
-"""Received on all streams together and not consumed. Whoever serves its streams stays far below."""
+"""The limit on received but unconsumed bytes across all streams. An application that reads them stays far below it."""
 CONTROL_FRAMES_MAX = 4096
 """Session frames that wait to be sent; a peer that provokes more and does not read is cut off."""
 
@@ -106,12 +106,12 @@ class Session:
 
     @property
     def ended(self) -> str | None:
-        """Why the session is over, None while it lives."""
+        """The reason why the session ended, or None while it is active."""
         return self._ended
 
     @property
     def stream_count(self) -> int:
-        """Streams that are not completely closed."""
+        """The number of streams that are not fully closed."""
         return len(self._streams)
 
     @property
@@ -121,11 +121,17 @@ class Session:
 
     @property
     def accepts_new_streams(self) -> bool:
-        """False once the peer went away or the session ended: dial anew."""
+        """Whether new streams are possible.
+
+        False after go-away or the session's end, when the caller must reconnect.
+        """
         return self._ended is None and not self._peer_went_away
 
     def open(self, first: bytes, now: float) -> int:
-        """Open a stream and send its first bytes (never none, see the module). ValueError unless `can_open`."""
+        """Open a stream and send `first`, which must not be empty (see the module).
+
+        Raises ValueError unless `can_open`.
+        """
         if not self.can_open:
             raise ValueError("the session takes no new stream")
         if not first:
@@ -159,7 +165,10 @@ class Session:
         self._schedule(stream)
 
     def send_short(self, number: int, data: bytes) -> bool:
-        """As `send`; but what need not wait is framed at once, with no `StreamDrained` to follow. Whether it was."""
+        """Like `send`, but frame the data immediately if possible, with no `StreamDrained` event.
+
+        Return whether it was.
+        """
         stream, size = self._streams.get(number), len(data)
         if (
             stream is None
@@ -174,17 +183,17 @@ class Session:
         return True
 
     def unsent(self, number: int) -> int:
-        """Bytes queued and not yet framed."""
+        """Return the number of bytes queued but not yet framed."""
         stream = self._streams.get(number)
         return 0 if stream is None else stream.queued
 
     def congested(self, number: int) -> bool:
-        """Whether more is queued than the next frame can take."""
+        """Return whether more data is queued than fits into the next frame."""
         stream = self._streams.get(number)
         return stream is not None and (stream.queued > stream.send_window or stream.queued > CHUNK_BYTES)
 
     def consume(self, number: int, count: int) -> None:
-        """Say that `count` received bytes were used up, which opens the window for more."""
+        """Mark `count` received bytes as consumed, which reopens the receive window."""
         stream = self._streams.get(number)
         if stream is None:
             return
@@ -197,7 +206,7 @@ class Session:
             self._updates[number] = None
 
     def finish(self, number: int) -> None:
-        """Send no more than what is queued (FIN after it)."""
+        """Half-close the stream: send the queued data, then FIN."""
         stream = self._streams.get(number)
         if stream is None or stream.finish_wanted:
             return
@@ -240,7 +249,7 @@ class Session:
     # --- what its driver does -------------------------------------------------------------------------------------
 
     def receive(self, data: bytes, now: float) -> None:
-        """Take bytes of the peer, cut anywhere."""
+        """Process bytes from the peer, which may be split anywhere."""
         position = 0 if self._partial or self._payload_left else self._take_whole_data(data)
         view, size = memoryview(data), len(data)
         while position < size and self._ended is None:
@@ -264,7 +273,7 @@ class Session:
             self._on_header(version, kind, flags, number, length, now)
 
     def take_events(self) -> list[Event]:
-        """What happened since the last call, in order."""
+        """Return the events since the last call, in order."""
         events, self._events = self._events, []
         return events
 
@@ -274,7 +283,7 @@ class Session:
         return bool(self._framed or self._control or self._pings.answers or self._updates or self._ready)
 
     def take_output(self, now: float, limit: int = OUTPUT_BYTES) -> bytes:
-        """Bytes for the peer, about `limit` at most; call again until it returns none."""
+        """Return up to roughly `limit` bytes for the peer. Call it until it returns empty bytes."""
         out, self._framed = self._framed, bytearray()
         while self._pings.answers:
             out += self._pings.answers.popleft()
@@ -294,7 +303,7 @@ class Session:
         return bytes(out)
 
     def next_deadline(self) -> float | None:
-        """When `tick` must be called next."""
+        """Return when `tick` must next be called, or None if the session has ended."""
         if self._ended is not None:
             return None
         deadline = self._pings.due
@@ -338,7 +347,7 @@ class Session:
             self._ready.append(stream.id)
 
     def _emit_update(self, stream: _Stream, out: bytearray, now: float) -> None:
-        """A window update with all that the stream has to say, and data right behind a SYN."""
+        """Emit a window update with the stream's pending flags. A SYN is immediately followed by data."""
         flags = (SYN if stream.must_syn else 0) | (ACK if stream.must_ack else 0)
         must_finish = stream.finish_wanted and not stream.queued and not stream.finish_sent
         if must_finish:
@@ -359,7 +368,7 @@ class Session:
                 self._closing[stream.id] = now + CLOSE_TIMEOUT_S
 
     def _emit_data(self, stream: _Stream, out: bytearray) -> None:
-        """One data frame, as much as window and chunk size allow."""
+        """Emit one data frame, as large as the window and chunk size allow."""
         count = min(stream.queued, stream.send_window, CHUNK_BYTES)
         out += encode_header(FrameType.DATA, 0, stream.id, count)
         stream.queued -= count
@@ -392,7 +401,7 @@ class Session:
     # --- input ----------------------------------------------------------------------------------------------------
 
     def _take_whole_data(self, data: bytes) -> int:
-        """Take the leading frames that are whole and only data, as nearly all calls and answers are; where they end."""
+        """Process the leading complete, data-only frames, which carry nearly all RPCs. Return the offset after them."""
         position, size = 0, len(data)
         while (begin := position + HEADER.size) < size:
             version, kind, flags, number, length = HEADER.unpack_from(data, position)
@@ -478,7 +487,7 @@ class Session:
             self._on_finish(stream)
 
     def _on_data(self, stream: _Stream | None, length: int, finishes: bool) -> None:
-        """The header of a data frame. The window is checked here: a peer's length is not waited for."""
+        """Handle a data frame's header. The window is checked here, without waiting for the announced payload."""
         if stream is not None and not self._admits(stream, length):
             return
         self._payload_stream, self._payload_left, self._payload_finishes = stream, length, finishes

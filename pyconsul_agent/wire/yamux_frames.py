@@ -42,7 +42,7 @@ class GoAwayCode(enum.IntEnum):
 
 
 def encode_header(kind: int, flags: int, stream: int, length: int) -> bytes:
-    """One frame header; for data, `length` bytes follow it."""
+    """Encode a frame header. In a data frame, `length` bytes follow it."""
     return HEADER.pack(VERSION, kind, flags, stream, length)
 
 
@@ -59,7 +59,7 @@ class StreamAcked(Record):
 
 
 class StreamData(Record):
-    """Bytes of a stream. Each must be given back to `consume` once it has been used up."""
+    """Data received on a stream. Report it to `consume` once it has been processed."""
 
     stream: int
     data: bytes

@@ -13,24 +13,24 @@ PING_ANSWERS_MAX = 16
 
 
 class Pings:
-    """At `due` the next ping is to be sent; or, while one is `outstanding`, the peer counts as gone."""
+    """Keep-alive state. At `due`, the next ping is sent or, if one is `outstanding`, the peer is considered dead."""
 
     def __init__(self, now: float, keepalive_s: float) -> None:
         self.due = now + keepalive_s
         self.outstanding: int | None = None
         self.answers: deque[bytes] = deque(maxlen=PING_ANSWERS_MAX)
-        """Frames to be sent."""
+        """The ping responses waiting to be sent."""
         self._keepalive_s = keepalive_s
         self._value = 0
 
     def ping(self, now: float) -> bytes:
-        """The frame of the next ping."""
+        """Return the next ping frame and start its timeout."""
         self.outstanding, self.due = self._value, now + PING_TIMEOUT_S
         self._value = (self._value + 1) & 0xFFFFFFFF
         return encode_header(FrameType.PING, SYN, 0, self.outstanding)
 
     def received(self, flags: int, value: int, now: float) -> None:
-        """A ping of the peer, or its answer to one."""
+        """Handle a ping or a ping response from the peer."""
         if flags & SYN:
             self.answers.append(encode_header(FrameType.PING, ACK, 0, value))
         elif value == self.outstanding:

@@ -8,7 +8,7 @@ from typing import Any
 
 
 def compile_function(title: str, lines: Sequence[str], names: dict[str, Any]) -> Callable[[Any], Any]:
-    """A function of `value` with these lines and global names. Tracebacks show its source, in a file named `title`."""
+    """Compile `lines` into a function of `value` with the globals `names`. Tracebacks show its source under `title`."""
     source = "\n    ".join(["def function(value):", *lines]) + "\n"
     file = f"generated:{title}"
     linecache.cache[file] = len(source), None, source.splitlines(keepends=True), file

@@ -26,7 +26,7 @@ MARKS: Mapping[bytes, str] = {
     codecs.BOM_UTF16_BE: "utf-16-be",
 }
 CODE_PAGE = "Windows-1252"
-"""What text of Western Europe is in that is not Unicode; ISO 8859-1 is a part of it."""
+"""The encoding assumed for non-Unicode Western European text. It includes ISO 8859-1."""
 
 _CONTROL = patterns.pattern(r"[\x00-\x08\x0b\x0e-\x1f]")
 _WORD_AROUND_MAX = 20
@@ -36,7 +36,7 @@ _WORD_AROUND_MAX = 20
 
 
 def text_of(data: bytes, doubts: list[str] | None = None) -> str:
-    """The text of a file. Raises DecodeError, without `doubts` also for text that is in some code page."""
+    """Decode a file's text. Raises DecodeError; without `doubts`, also for text in a legacy code page."""
     text = _characters(data, doubts)
     return text if "\n" in text else text.replace("\r", "\n")  # or a comment would go on to the end
 
@@ -62,7 +62,7 @@ def _decoded(data: bytes, encoding: str) -> str:
 
 
 def _of_code_page(data: bytes, at: int, doubts: list[str] | None) -> str:
-    """Text that is not UTF-8. Raises DecodeError where that is no text, or some of it is UTF-8 all the same."""
+    """Decode non-UTF-8 data as `CODE_PAGE`. Raises DecodeError if it is binary or partly UTF-8."""
     where = f"line {data.count(10, 0, at) + 1}: byte 0x{data[at]:02x} is not UTF-8"
     if not data.decode("utf-8", "ignore").isascii():
         raise DecodeError(f"{where}; save the text as UTF-8")
@@ -80,7 +80,7 @@ def _of_code_page(data: bytes, at: int, doubts: list[str] | None) -> str:
 
 
 def _word(text: str, at: int) -> str:
-    """The word at a place."""
+    """Return the word around an offset."""
     before = re.search(r"[^\s\"']*\Z", text[max(0, at - _WORD_AROUND_MAX) : at])
     after = re.match(r"[^\s\"']*", text[at : at + _WORD_AROUND_MAX])
     return (before.group() if before else "") + (after.group() if after else "")
@@ -94,12 +94,12 @@ _SURPLUS_COMMA = patterns.pattern(r'("(?:[^"\\\n]|\\.)*+")|,(?=\s*+[}\]])')
 
 
 def language_of(text: str, name: str) -> str:
-    """The language that a text is in: `hcl` may be JSON as well."""
+    """Return the actual language of a text. A text declared as `hcl` may be JSON."""
     return "json" if name == "hcl" and _BEGINS_AS_JSON.match(text) else name
 
 
 def read(text: str, language: str, doubts: list[str]) -> Any:
-    """The value of a text in `json` or `hcl`. Raises DecodeError that begins with the place, as `At 3:7: `."""
+    """Parse `json` or `hcl` text. Raises DecodeError that starts with the position, such as `At 3:7: `."""
     repeated: list[str] = []
     if language_of(text, language) == "hcl":
         block = hcl.parse(text)
@@ -112,7 +112,7 @@ def read(text: str, language: str, doubts: list[str]) -> Any:
 
 
 def _assigned_again(block: hcl.Block) -> Iterator[str]:
-    """Keys with more than one value. Blocks of one name are no such case: they make a list."""
+    """Yield the keys that are assigned more than once. Repeated blocks do not count, since they form a list."""
     seen: set[str] = set()
     for item in block.items:
         if isinstance(item.value, hcl.Block):
@@ -141,7 +141,7 @@ def _json(text: str, repeated: list[str]) -> Any:
 
 
 def _first_readable(text: str, pairs: Any) -> Any:
-    """The value as it is or, where that is no JSON, without comments and surplus commas. Raises Malformed."""
+    """Parse strict JSON, or else retry without comments and trailing commas. Raises Malformed."""
     try:
         return _only(text, pairs)
     except Malformed:
@@ -157,12 +157,12 @@ def _only(text: str, pairs: Any) -> Any:
 
 
 def _blank(match: re.Match[str]) -> str:
-    """A text in quotes as it is; of anything else only the room that it takes."""
+    """Keep a quoted string, and replace any other match with spaces to preserve positions."""
     return match.group(1) or re.sub(r"[^\n]", " ", match.group())
 
 
 def _placed(text: str, at: int | None, reason: str) -> str:
-    """An error with its place, and with the name of a character there that looks like another."""
+    """Add the position to an error message, and the Unicode name of a look-alike character at that position."""
     if at is None:
         return reason
     character = text[at : at + 1]

@@ -47,13 +47,13 @@ class Rendered(dict[str, Any]):
 
 
 def encode(value: object, *, pretty: bool = False) -> bytes:
-    """`value` (structs, mappings, sequences, scalars) as Go would print it."""
+    """Encode `value` (structs, mappings, sequences, scalars) as JSON exactly as Go does."""
     data = b"true" if value is True else dump(render(value))  # the answer to most writes
     return indent(data) if pretty else data
 
 
 def pieces(value: Any, *, pretty: bool = False, each: Render | None = None) -> Iterator[bytes]:
-    """As `encode`, a slice of rows at a time. `each` converts the rows of a list first."""
+    """Yield the output of `encode`, one slice of rows at a time. `each` converts the rows of a list first."""
     depth, held, compact = 0, b"", _pieces(value, each)
     del value
     for piece in compact:
@@ -105,7 +105,7 @@ def _has_parts(value: object) -> bool:
 
 
 def render(value: Any) -> Any:
-    """Structs and containers as plain dicts and lists in the order in which they will be written."""
+    """Convert structs and containers to plain dicts and lists, in output order."""
     kind = type(value)
     if kind is str:
         return value if value.isascii() else _utf8(value)
@@ -144,7 +144,7 @@ def _sort_key(key: str) -> bytes:
 
 
 def dump(plain: Any) -> bytes:
-    """Compact text of rendered values, with Go's escapes."""
+    """Serialize rendered values as compact JSON with Go's escapes."""
     data = _dump_fast(plain)
     if data is None:
         data = _dump_slowly(plain).encode()
@@ -163,7 +163,7 @@ class _Number:
 
 
 def _plain_float(value: float) -> Any:
-    """The float itself where every writer agrees with Go about its spelling, else a Number."""
+    """Return a plain number if all serializers format it as Go does, or else a `_Number`."""
     if value.is_integer() and 0 < abs(value) < 1e15:
         return int(value)
     text = _float(value)
@@ -171,7 +171,7 @@ def _plain_float(value: float) -> Any:
 
 
 def _plain_single(value: float) -> Any:
-    """A float32 with the fewest digits that identify it."""
+    """Round a float32 to the fewest digits that identify it."""
     with contextlib.suppress(OverflowError):  # it was never stored in four bytes
         stored = struct.pack("<f", value)
         for digits in range(1, 10):
@@ -181,7 +181,7 @@ def _plain_single(value: float) -> Any:
 
 
 def _dump_fast(plain: Any) -> bytes | None:
-    """By orjson; None where it is absent or meets a Number."""
+    """Serialize with orjson. Return None if it is not installed or encounters a `_Number`."""
     if orjson is None:
         return None
     try:
@@ -218,14 +218,14 @@ _SURROGATE = patterns.pattern("[\ud800-\udfff]")
 
 
 def _utf8(text: str) -> str:
-    """`text` with what was not UTF-8 replaced, one U+FFFD a byte."""
+    """Replace each invalid UTF-8 byte in `text` with U+FFFD."""
     if text.isascii():
         return text
     return _SURROGATE.sub("\ufffd", text)
 
 
 def _float(value: float) -> str:
-    """A float64 as Go prints it in JSON."""
+    """Format a float64 as Go's JSON encoder does."""
     if math.isnan(value) or math.isinf(value):
         raise ValueError(f"json: unsupported value: {'NaN' if math.isnan(value) else '+Inf' if value > 0 else '-Inf'}")
     magnitude = abs(value)
@@ -245,7 +245,7 @@ def _float(value: float) -> str:
 
 
 _STRUCTS: dict[type, Render] = {}
-"""Of the structs that were met, made once each."""
+"""The renderer of each struct type, generated on first use."""
 
 
 def _renderer(kind: Any) -> Render:
@@ -288,12 +288,12 @@ _TOKEN = patterns.pattern(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[{}\[\],:]|[^"{}\[\],:]+')
 
 
 def indent(compact: bytes) -> bytes:
-    """Compact JSON re-written with four spaces a level and a final newline; empty containers stay on one line."""
+    """Indent compact JSON by four spaces per level and add a final newline. Empty containers stay on one line."""
     return _indented(compact, 0)[0] + b"\n"
 
 
 def _indented(compact: bytes, depth: int) -> tuple[bytes, int]:
-    """Of a piece that begins at `depth`; also the depth at its end."""
+    """Indent a piece that starts at `depth`. Return it with the depth at its end."""
     out: list[bytes] = []
     tokens = _TOKEN.findall(compact)
     position, count = 0, len(tokens)

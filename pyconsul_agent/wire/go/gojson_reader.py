@@ -28,17 +28,17 @@ T = TypeVar("T")
 
 DEPTH_MAX = 100
 NUMBER_DIGITS_MAX = 308
-"""Of a whole number. float64 ends at 1.8e308, so some of 309 digits are refused here that Go would take."""
+"""The maximum digits of an integer. float64 ends at 1.8e308, so Go accepts some 309-digit numbers that this rejects."""
 NUMBER_SHOWN_MAX = 64
 
 
 def parse(body: bytes) -> Any:
-    """The first JSON value in `body` as plain values. Raises ValueError with Go's text."""
+    """Parse the first JSON value in `body`. Raises ValueError with Go's message."""
     return scan(body.decode("utf-8", "replace"))[0]
 
 
 def scan(text: str, pairs: Callable[[list[tuple[str, Any]]], Any] | None = None) -> tuple[Any, int]:
-    """The first JSON value of a text, and where it ends. `pairs` makes the objects. Raises Malformed."""
+    """Return the first JSON value in `text` and its end offset. `pairs` builds the objects. Raises Malformed."""
     start = len(text) - len(text.lstrip(" \t\r\n"))
     try:
         value, end = (_decoder(pairs) if pairs else _DECODER).raw_decode(text, start)
@@ -50,7 +50,7 @@ def scan(text: str, pairs: Callable[[list[tuple[str, Any]]], Any] | None = None)
 
 
 def _whole(value: Any) -> Any:
-    """`value` with halves of surrogate pairs, which escapes can spell, replaced by U+FFFD as Go does it."""
+    """Replace lone surrogates, which escapes can produce, with U+FFFD, as Go does."""
     if isinstance(value, str):
         return value if value.isascii() else _HALF.sub("\ufffd", value)
     if isinstance(value, list):
@@ -68,7 +68,7 @@ def _no_constant(name: str) -> NoReturn:
 
 
 class Malformed(ValueError):
-    """Text that is no JSON, in Go's words. `at` is where, if that is known."""
+    """Invalid JSON, described with Go's message. `at` is the offset, if known."""
 
     def __init__(self, text: str, at: int | None = None) -> None:
         super().__init__(text)
@@ -80,7 +80,7 @@ def _too_large(text: str) -> Malformed:
 
 
 def _parse_integer(text: str) -> int:
-    """Numbers that no float64 can hold are refused at once: whatever is done with them later would fail."""
+    """Parse an integer. Reject one too large for a float64 immediately, since any later use would fail."""
     if len(text) > NUMBER_DIGITS_MAX:
         raise _too_large(text)
     return int(text)
@@ -103,12 +103,12 @@ _DECODER = _decoder()
 
 
 def shown(character: str) -> str:
-    """A character as Go's scanner names it."""
+    """Quote a character as Go's scanner does in error messages."""
     return "'\\''" if character == "'" else "'\"'" if character == '"' else f"'{quote(character)[1:-1]}'"
 
 
 class SyntaxErrorFinder:
-    """Walks malformed text to say what Go's scanner would have said of it."""
+    """Scans malformed JSON to reproduce the error message of Go's scanner."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -234,9 +234,9 @@ class SyntaxErrorFinder:
 
 
 def decode(form: type[T], value: Any, *, lenient: bool = False, snake: bool = True) -> T:
-    """A parsed value as the struct `form`. Without `snake` only Go names are known, as in transactions.
+    """Convert a parsed value to the struct `form`. Without `snake`, accept only Go names, as transactions do.
 
-    Raises ValueError with Go's text.
+    Raises ValueError with Go's message.
     """
     made: T = _struct(form, _RULES[lenient, snake], value, "")
     return made
@@ -251,7 +251,7 @@ _RULES = {(lenient, snake): _Rules(lenient, snake) for lenient in (False, True) 
 
 
 def kind_of(value: Any) -> str:
-    """What Go calls a JSON value of this type."""
+    """Return Go's name for the type of a JSON value."""
     if isinstance(value, bool):
         return "bool"
     if isinstance(value, str):
@@ -262,7 +262,7 @@ def kind_of(value: Any) -> str:
 
 
 def mismatch(value: Any, path: str, go_type: str) -> ValueError:
-    """Go's complaint about a value of the wrong type."""
+    """Return Go's error for a value of the wrong type."""
     kind = kind_of(value)
     if path:
         return ValueError(f"json: cannot unmarshal {kind} into Go struct field .{path} of type {go_type}")
@@ -282,7 +282,7 @@ class _Field(NamedTuple):
 
 @cache
 def _fields(form: Any, rules: _Rules) -> dict[str, _Field]:
-    """The fields by their names in lower case."""
+    """Return the struct's fields, keyed by lowercase name."""
     hints = typing.get_type_hints(form)
     found: dict[str, _Field] = {}
     for field in fields(form):
@@ -301,7 +301,7 @@ def _fields(form: Any, rules: _Rules) -> dict[str, _Field]:
 
 
 def _status_codes(convert: Convert, value: Any, path: str) -> Any:
-    """`Expect.Status`: one code stands for a list of one."""
+    """Convert `Expect.Status`, treating a single code as a list of one."""
     try:
         return convert(value if isinstance(value, list) else [value], path)
     except ValueError:
@@ -330,7 +330,7 @@ def _struct(form: Any, rules: _Rules, value: Any, path: str) -> Any:
 
 
 def _passed_over(form: Any, name: str, rules: _Rules) -> bool:
-    """Whether Consul says nothing of an unknown field: it reads some structs on their own, and not as strictly."""
+    """Return whether Consul ignores this unknown field. It decodes some structs separately and less strictly."""
     if rules.lenient or form is HealthCheckDefinition or (form is ServiceConnect and rules.snake):
         return True
     return form is CheckType and name in WITHOUT_MEANING
@@ -340,7 +340,7 @@ _GO_TYPES: dict[Any, str] = {str: "string", int: "int", bool: "bool", float: "fl
 
 
 def _converter(hint: Any, rules: _Rules) -> Convert:
-    """The conversion to what `hint` says; worked out once for each field."""
+    """Return the converter for a type hint. Computed once per field."""
     if (simple := _SIMPLE.get(hint)) is not None:
         return simple
     if is_record(hint):
@@ -379,7 +379,7 @@ def _map(convert: Convert, go_type: str, value: Any, path: str) -> dict[str, Any
 
 
 def _duration(value: Any, path: str) -> Duration:
-    """Text or nanoseconds; other types count as not given."""
+    """Convert text or nanoseconds to a duration. Other types count as unset."""
     if isinstance(value, str):
         return parse_duration(value)
     if isinstance(value, bool) or not isinstance(value, int | float):
@@ -425,7 +425,7 @@ def _float(value: Any, path: str) -> float:
 
 
 def _base64(value: Any, path: str) -> bytes:
-    """Bytes as base64, or as a list of numbers."""
+    """Convert base64 text or a list of numbers to bytes."""
     if not isinstance(value, list):
         return from_base64(_text(value, path))
     for item in value:

@@ -27,12 +27,12 @@ _RFC3339 = patterns.pattern(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)(?:\.(\d+))?(?:Z
 
 
 def encode_time(value: GoTime) -> bytes:
-    """The 15 bytes of `value`."""
+    """Encode a time in Go's 15-byte binary form."""
     return _LAYOUT.pack(1, value.unix_seconds - ZERO_TIME_UNIX_SECONDS, value.nanoseconds, value.offset_minutes)
 
 
 def decode_time(data: bytes) -> GoTime:
-    """`data` as an instant; empty means Go's zero time. Raises DecodeError."""
+    """Decode Go's binary time form. Empty data is Go's zero time. Raises DecodeError."""
     if not data:
         return GoTime()
     if len(data) not in (15, 16) or data[0] != len(data) - 14:
@@ -42,7 +42,7 @@ def decode_time(data: bytes) -> GoTime:
 
 
 def format_time(value: GoTime) -> str:
-    """RFC 3339 with nanoseconds as Go's JSON prints it: trailing zeros cut, `Z` for UTC."""
+    """Format a time as RFC 3339 like Go's JSON: nanoseconds without trailing zeros, and `Z` for UTC."""
     offset = 0 if value.offset_minutes == -1 else value.offset_minutes
     moment = _EPOCH + datetime.timedelta(seconds=value.unix_seconds, minutes=offset)
     fraction = f".{value.nanoseconds:09d}".rstrip("0") if value.nanoseconds else ""
@@ -51,7 +51,7 @@ def format_time(value: GoTime) -> str:
 
 
 def parse_time(text: str) -> GoTime:
-    """An instant as JSON has it (RFC 3339). Raises ValueError."""
+    """Parse an RFC 3339 time. Raises ValueError."""
     match = _RFC3339.fullmatch(text)
     try:
         if match is None:

@@ -28,15 +28,15 @@ _UNITS = {
     "h": 3_600_000_000_000,
 }
 _PART = patterns.pattern(r"([0-9]*)(?:\.([0-9]*))?([^0-9.]*)")
-"""Whole number, fraction and unit; matches everywhere, if only with nothing."""
+"""Matches the integer part, fraction and unit. It matches at any position, possibly with zero length."""
 _INTEGER = patterns.pattern(r"[+-]?[0-9]+")
 INTEGER_CHARACTERS_MAX = 40
-"""Longer ones are out of every range, and are not worth the arithmetic."""
+"""The maximum length of an integer. Longer ones are always out of range, so they are not converted."""
 DURATION_MAX = (1 << 63) - 1
 
 
 def quote(text: str) -> str:
-    """`text` as Go's %q prints it (the part of it that error texts use)."""
+    """Quote `text` like Go's %q, to the extent that error messages need."""
     out = []
     for character in text:
         code = ord(character)
@@ -59,10 +59,9 @@ _QUOTED = {"\n": "\\n", "\t": "\\t", "\r": "\\r", "\a": "\\a", "\b": "\\b", "\f"
 
 
 def parse_duration(text: str) -> Duration:
-    """Nanoseconds of a Go duration ("1h30m", "-1.5s", "0"). Raises ValueError with Go's own text.
+    """Parse a Go duration ("1h30m", "-1.5s", "0") into nanoseconds. Raises ValueError with Go's message.
 
-    The only reader of durations: whatever users, peers and files write means the same everywhere, and the same as to
-    Consul.
+    This is the only duration parser, so input from users, peers and files means the same everywhere and in Consul.
     """
     at = 1 if text[:1] in ("+", "-") else 0
     if text[at:] == "0":
@@ -92,7 +91,7 @@ def parse_duration(text: str) -> Duration:
 
 
 def _count(digits: str) -> int:
-    """A number; of one that is out of every range, only that it is."""
+    """Parse digits. For an overlong number, return an arbitrary out-of-range value."""
     if len(digits) <= INTEGER_CHARACTERS_MAX:
         return int(digits or "0")
     digits = digits.lstrip("0")
@@ -100,7 +99,7 @@ def _count(digits: str) -> int:
 
 
 def _part_of(scale: int, digits: str) -> int:
-    """A decimal fraction of a unit. Go counts it in floating point, from as many digits as fit into 63 bits."""
+    """Convert a decimal fraction of a unit. Like Go, use floating point and only the digits that fit into 63 bits."""
     value, divisor = 0, 1.0
     for digit in digits:
         longer = value * 10 + int(digit)
@@ -111,7 +110,7 @@ def _part_of(scale: int, digits: str) -> int:
 
 
 def format_duration(value: int) -> str:
-    """A duration as Go's String prints it: `1h0m0s`, `1.5s`, `20ms`, `0s`."""
+    """Format a duration like Go's `String`: `1h0m0s`, `1.5s`, `20ms`, `0s`."""
     if value == 0:
         return "0s"
     sign, value = ("-", -value) if value < 0 else ("", value)
@@ -137,7 +136,7 @@ def _fraction(value: int, scale: int) -> str:
 
 
 def parse_uint(text: str, bits: int = 64) -> int:
-    """strconv.ParseUint in base 10. Raises ValueError with Go's text."""
+    """Parse like strconv.ParseUint in base 10. Raises ValueError with Go's message."""
     if not text.isascii() or not text.isdigit():
         raise ValueError(f"strconv.ParseUint: parsing {quote(text)}: invalid syntax")
     if len(text) > 40 or (value := int(text)) >= 1 << bits:
@@ -150,7 +149,7 @@ _FALSE = {"0", "f", "F", "FALSE", "false", "False"}
 
 
 def parse_int(text: str) -> int:
-    """strconv.Atoi. Raises ValueError with Go's text."""
+    """Parse like strconv.Atoi. Raises ValueError with Go's message."""
     if not _INTEGER.fullmatch(text):
         raise ValueError(f"strconv.Atoi: parsing {quote(text)}: invalid syntax")
     if len(text) > INTEGER_CHARACTERS_MAX or not -(1 << 63) <= (value := int(text)) < 1 << 63:
@@ -159,7 +158,7 @@ def parse_int(text: str) -> int:
 
 
 def parse_bool(text: str) -> bool:
-    """strconv.ParseBool. Raises ValueError with Go's text."""
+    """Parse like strconv.ParseBool. Raises ValueError with Go's message."""
     if text in _TRUE:
         return True
     if text in _FALSE:
@@ -168,7 +167,7 @@ def parse_bool(text: str) -> bool:
 
 
 def from_base64(text: str) -> bytes:
-    """The bytes of a base64 text, in which line ends do not count. Raises ValueError with Go's text."""
+    """Decode base64, ignoring line breaks. Raises ValueError with Go's message."""
     text = text.replace("\r", "").replace("\n", "")
     try:
         return base64.b64decode(text.encode("ascii", "replace"), validate=True)
@@ -178,7 +177,7 @@ def from_base64(text: str) -> bytes:
 
 
 def base64_problem(text: str) -> str | None:
-    """Go's words for text that is not base64, or None when it is."""
+    """Return Go's error message for invalid base64, or None if the text is valid."""
     try:
         from_base64(text)
     except ValueError as error:

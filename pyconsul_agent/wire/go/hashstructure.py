@@ -44,7 +44,7 @@ def _name(name: str) -> int:
 
 
 def of_struct(name: str, /, **fields: int) -> int:
-    """The hash of a struct, from its name and the hashes of its fields."""
+    """Return the hash of a struct, given its name and the hashes of its fields."""
     value = _name(name)
     for field, item in fields.items():
         value ^= _chained(_name(field), item)
@@ -52,7 +52,7 @@ def of_struct(name: str, /, **fields: int) -> int:
 
 
 def of_value(value: Any, bits: int = 64) -> int:
-    """The hash of a struct, container or scalar whose numbers have so many bits. None is a nil pointer."""
+    """Return the hash of a struct, container or scalar whose numbers are `bits` wide. None is a nil pointer."""
     if isinstance(value, str):
         return _fnv(value.encode("utf-8", "surrogateescape"))
     if isinstance(value, bool):

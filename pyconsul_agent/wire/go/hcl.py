@@ -49,7 +49,7 @@ class Block(Record):
 
 
 def parse(text: str) -> Block:
-    """The items of a whole text. Raises DecodeError naming line and column, as `At 3:7: ...`."""
+    """Parse an HCL document. Raises DecodeError with the line and column, such as `At 3:7: ...`."""
     if len(text) > CHARACTERS_MAX:
         raise DecodeError(f"HCL text of {len(text)} characters is too long")
     parser = _Parser(text.removeprefix("\ufeff"))
@@ -58,7 +58,7 @@ def parse(text: str) -> Block:
 
 
 def plain(block: Block) -> dict[str, Any]:
-    """Maps and lists as Go's decoder makes them; objects under one key are gathered in a list."""
+    """Convert a block to maps and lists like Go's decoder. Objects with the same key are collected in a list."""
     result: dict[str, Any] = {}
     for item in block.items:
         key, value = item.keys[0], _plain_value(item.value)
@@ -82,7 +82,7 @@ def _plain_value(value: Value) -> Any:
 
 
 def named(character: str) -> str:
-    """A character in quotes; one that looks like another, or like nothing, with its name."""
+    """Quote a character. Add the Unicode name of a non-ASCII one, which may be invisible or a look-alike."""
     import unicodedata
 
     name = "" if character.isascii() else unicodedata.name(character, "")
@@ -90,7 +90,7 @@ def named(character: str) -> str:
 
 
 def position(text: str, offset: int) -> str:
-    """Line and column of an offset, as `3:7`."""
+    """Return the line and column of an offset, such as `3:7`."""
     return f"{text.count(chr(10), 0, offset) + 1}:{offset - text.rfind(chr(10), 0, offset)}"
 
 
@@ -114,7 +114,7 @@ class _Parser:
         return DecodeError(f"At {position(self.text, self.at if at is None else at)}: {reason}")
 
     def peek(self) -> str:
-        """The next character that is neither space nor comment; empty at the end."""
+        """Skip whitespace and comments, and return the next character, or "" at the end."""
         match = _SPACE.match(self.text, self.at)
         assert match is not None
         self.at = match.end()
@@ -123,7 +123,7 @@ class _Parser:
         return self.text[self.at : self.at + 1]
 
     def items(self, *, until: str, depth: int) -> tuple[Item, ...]:
-        """Items up to `until` (a brace, or empty for the end of the text), which is consumed."""
+        """Parse items up to and including `until`, which is a brace, or empty for the end of the text."""
         if depth > DEPTH_MAX:
             raise self.fail("nested too deeply")
         found: list[Item] = []
@@ -222,7 +222,7 @@ class _Parser:
         return sign * float(digits)
 
     def string(self) -> str:
-        """A quoted text; inside `${ }` quotes and newlines are ordinary characters."""
+        """Parse a quoted string. Inside `${ }`, quotes and newlines are ordinary characters."""
         start = self.at
         self.at += 1
         parts: list[str] = []

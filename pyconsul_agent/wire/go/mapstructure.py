@@ -30,11 +30,11 @@ INTEGER_MAX = (1 << 63) - 1
 
 
 class _Problems(Exception):
-    """What was wrong with one value."""
+    """An error in converting one value."""
 
 
 class Decoded:
-    """The outcome: keys that named no field, and what could not be converted."""
+    """The outcome of decoding: unknown keys and conversion errors."""
 
     def __init__(self) -> None:
         self.unused: list[str] = []
@@ -42,11 +42,9 @@ class Decoded:
 
 
 def decode(form: type[T], value: object, *, newer_fields: bool = True) -> tuple[T, list[str]]:
-    """A struct from plain values (as JSON gives them), and the keys that were not used.
+    """Build a struct from plain JSON values. Return it with the keys that were not used.
 
-    Without `newer_fields`, those include the fields that Consul 1.10 does not have.
-
-    Raises ValueError with the original's words.
+    Without `newer_fields`, fields that Consul 1.10 lacks count as unused. Raises ValueError with Consul's message.
     """
     outcome = Decoded()
     try:
@@ -60,7 +58,7 @@ def decode(form: type[T], value: object, *, newer_fields: bool = True) -> tuple[
 
 
 def decode_file(form: type[T], value: object, path: str, outcome: Decoded) -> T:
-    """A block of a file as a struct. `outcome` gets what is wrong with it; `path` is its key there."""
+    """Build a struct from the block at `path` in a configuration file, recording problems in `outcome`."""
     try:
         return cast(T, _Decoder(outcome, _STRICT).struct(form, value, path, 0))
     except _Problems as error:
@@ -69,7 +67,7 @@ def decode_file(form: type[T], value: object, path: str, outcome: Decoded) -> T:
 
 
 def kind_of(value: object) -> str:
-    """The Go kind of a JSON value."""
+    """Return the Go kind of a JSON value."""
     if isinstance(value, bool):
         return "bool"
     if isinstance(value, str):
@@ -83,7 +81,7 @@ def kind_of(value: object) -> str:
 
 
 class _Field(NamedTuple):
-    """A field under one of its names; `shown` is how paths call it."""
+    """A field under one of its names. `shown` is the name used in error paths."""
 
     attribute: str
     shown: str
@@ -126,25 +124,25 @@ def _file_fields(form: type) -> dict[str, _Field]:
 
 
 class _Rules(NamedTuple):
-    """What the two ways differ in."""
+    """The differences between `decode` and `decode_file`."""
 
     fields: Callable[[type], dict[str, _Field]]
     fold: Callable[[str], str]
     scalars: Mapping[Any, Callable[[Any, str], Any]]
     listed: Callable[[Any, str], list[Any]]
-    """The elements of a value where a list is wanted."""
+    """Returns the elements of a value where a list is expected."""
     mapped: Callable[[Any], Any]
-    """The map that a value stands for, if any."""
+    """Converts a value to a map where possible."""
     opaque: Callable[[Any, int], Any]
-    """A value of no declared type."""
+    """Converts a value that has no declared type."""
     unset: Callable[[type], dict[str, Any]]
-    """The values of keys that are missing."""
+    """Returns a struct's defaults for missing keys."""
     passed_over: Collection[tuple[type, str]] = ()
-    """Structs with names that they know and do not use."""
+    """The (struct, key) pairs that are accepted but ignored."""
 
 
 class _Decoder:
-    """One decoding. Methods take the value, its path, and how deep it lies."""
+    """A single decoding run. Methods take the value, its path and its nesting depth."""
 
     def __init__(self, outcome: Decoded, rules: _Rules) -> None:
         self._outcome = outcome
@@ -205,7 +203,7 @@ class _Decoder:
 
 
 def unwrap_single(value: Any) -> Any:
-    """The element of a list of one, else the value."""
+    """Return the element of a one-element list, or any other value unchanged."""
     return value[0] if isinstance(value, list) and len(value) == 1 else value
 
 
@@ -223,7 +221,7 @@ def _merged(value: Any) -> Any:
 
 
 def anything(value: Any, depth: int = 0) -> Any:
-    """A value of no declared type: numbers are floats, as JSON has no others. Raises ValueError when too deep."""
+    """Convert an untyped value. Numbers become floats, as in JSON. Raises `_Problems` if it is nested too deeply."""
     if depth > DEPTH_MAX:
         raise _Problems("exceeded max depth")
     if isinstance(value, dict):
@@ -364,7 +362,7 @@ _WEAK_REFERENCE = _WEAK._replace(fields=lambda form: _go_fields(form, newer_fiel
 
 
 def unconvertible(path: str, value: Any, wanted: str) -> str:
-    """Consul's words for a value of the wrong type."""
+    """Return Consul's error message for a value of the wrong type."""
     kind = "int" if type(value) is int else kind_of(value)
     names = {"map": "map[string]interface {}", "slice": "[]interface {}"}
     text = f"'{path}' expected type '{wanted}', got unconvertible type '{names.get(kind, kind)}'"
@@ -408,7 +406,10 @@ def _file_list(value: Any, path: str) -> list[Any]:
 
 
 def _blocks_as_objects(value: Any, depth: int) -> Any:
-    """A value of no declared type. HCL makes lists of its blocks; what is in a map that is no block stays as it is."""
+    """Convert an untyped value, unwrapping the lists that HCL puts around blocks.
+
+    Maps that are not blocks stay as is.
+    """
     if depth > DEPTH_MAX:
         raise _Problems("exceeded max depth")
     inner = unwrap_single(value)

@@ -17,10 +17,10 @@ CHARACTERS_MAX = 4096
 SIZE_MAX = 4096
 """Characters and classes of an expression with its counted repeats written out. At most 0.1 s to compile."""
 UNICODE_CLASS_SIZE = 32
-"""What a class such as `\\pL` counts: RE2 needs a thousand instructions for it."""
+"""The size charged for a class such as `\\pL`, for which RE2 needs a thousand instructions."""
 MEMORY_BYTES = 128 * 1024
 MEMORY_BYTES_PER_SIZE = 768
-"""What RE2 may use for one expression, its program and its automata: at most 3.2 MiB."""
+"""With `MEMORY_BYTES`, RE2's memory limit for one expression's program and automata: at most 3.2 MiB."""
 SMALL_SIZE_MAX = 256
 SMALL_KEPT_MAX = 128
 LARGE_KEPT_MAX = 4
@@ -42,7 +42,7 @@ class Budget:
         self.left = steps
 
     def take(self, steps: int) -> None:
-        """Raises BadRegexp when they are used up."""
+        """Deduct steps from the budget. Raises BadRegexp if it is exhausted."""
         self.left -= steps
         if self.left < 0:
             raise BadRegexp("searching this much text could take too long; simplify the regular expression")
@@ -54,16 +54,16 @@ class Regexp(Record):
     program: Any
     size: int
     width: int
-    """At how many places in the expression a search can be at once: its steps for each byte."""
+    """The number of positions in the expression that can be active at once, which is the steps per input byte."""
 
     def matches(self, text: str, budget: Budget | None = None) -> bool:
-        """Whether the text holds a match."""
+        """Return whether the text contains a match."""
         data = _utf8(text)
         (budget or Budget()).take(STEPS_PER_SEARCH + self.width * len(data))
         return self.program.search(data) is not None
 
     def groups(self, text: str) -> tuple[str, ...]:
-        """The first match and its groups, those that took no part empty; nothing without a match."""
+        """Return the first match and its groups, or an empty tuple. Groups that did not participate are empty."""
         data, count = _utf8(text), self.program.groups + 1
         Budget().take(self.width * len(data) * (1 + count // 8))  # each step copies the groups' positions
         found = self.program.search(data)
@@ -74,7 +74,7 @@ class Regexp(Record):
 
 
 def compile_regexp(text: str, *, groups: bool = False) -> Regexp:
-    """`groups`: whether `Regexp.groups` is to give more than the whole match. Raises BadRegexp."""
+    """Compile an expression. With `groups`, `Regexp.groups` also returns capture groups. Raises BadRegexp."""
     if len(text) > CHARACTERS_MAX:
         raise BadRegexp(f"longer than {CHARACTERS_MAX} characters")
     size, width = _measure(text)
@@ -85,7 +85,7 @@ _SURROGATE = patterns.pattern("[\ud800-\udfff]")
 
 
 def _utf8(text: str) -> bytes:
-    """As in Go, each byte that is not UTF-8 (a surrogate here) is searched as U+FFFD."""
+    """Encode text for searching. As in Go, each invalid UTF-8 byte (a surrogate here) becomes U+FFFD."""
     try:
         return text.encode()
     except UnicodeEncodeError:
@@ -154,9 +154,9 @@ REPEAT_MAX = 1000
 
 @lru_cache(SMALL_KEPT_MAX)
 def _measure(text: str) -> tuple[int, int]:
-    """The size and the width of an expression, before RE2 spends time on it. Mistakes are left for RE2 to name.
+    """Return the size and width of an expression before RE2 compiles it. Syntax errors are left for RE2 to report.
 
-    In a run of plain characters a search can only be at as many places as the run has its first character.
+    In a run of literals, the active positions cannot outnumber the occurrences of the run's first character.
     """
     size, width, first = 0, 1, ""
     opened: list[tuple[int, int]] = []
