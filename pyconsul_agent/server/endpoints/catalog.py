@@ -50,16 +50,16 @@ from pyconsul_agent.version import REFERENCE_GATE, VersionGate
 from pyconsul_agent.wire.expectations import catalog_expectation_problem
 
 IMPORTS_ARE_READ_ONLY = "cannot register requests with PeerName in them"
-"""Only the stream of a peering changes imported rows."""
+"""The error for writes to imported rows, which only a peering stream may change."""
 
 # --- what a registration must be, before it may reach the log ---------------------------------------------------
 
 
 def check_node(name: str, node_id: str) -> None:
-    """Raises RPCError unless this can be a node."""
+    """Raise RPCError if the node name or ID is invalid."""
     if not name:
         raise RPCError("Must provide node")
-    if "\0" in name:  # it separates the parts of keys: the node's rows would count as another node's
+    if "\0" in name:  # NUL separates key parts, so the node's rows would be taken for another node's
         raise RPCError("Node name must not contain a NUL character")
     if node_id:
         problem = node_id_problem(node_id)
@@ -68,7 +68,7 @@ def check_node(name: str, node_id: str) -> None:
 
 
 def checked_service(service: NodeService, *, reworded: bool = False) -> NodeService:
-    """The service with its ID and default port filled in. Raises RPCError."""
+    """Validate the service, and return it with its ID and default port filled in. Raises RPCError."""
     if service.ports:
         if problem := ports_problem(service.ports, service.port):
             raise RPCError(problem)
@@ -84,9 +84,9 @@ def checked_service(service: NodeService, *, reworded: bool = False) -> NodeServ
 
 
 def check_service_meta(store: Store, node: str, service: NodeService, prefix: str = "") -> None:
-    """Raises RPCError for a reserved key, which our state machine takes and Consul's can neither apply nor restore.
+    """Raise RPCError for a reserved meta key, which pyconsul accepts but Consul can neither apply nor restore.
 
-    An instance keeps a key that an earlier release has stored: an agent sends the service with every change of a check.
+    A key that an earlier release stored is allowed, because an agent resends the service with every check update.
     """
     allowed = "consul-wan-federation" if service.kind == "mesh-gateway" else None
     for key, value in (service.meta or {}).items():
@@ -99,7 +99,9 @@ def check_service_meta(store: Store, node: str, service: NodeService, prefix: st
 
 
 def check_native_port(store: Store, gate: VersionGate, node: str, service: NodeService) -> None:
-    """Raises RPCError for a native service without a port, as later versions do. One that is stored so may stay."""
+    """Raise RPCError for a native service without a port, as later versions do, unless it is already
+    stored that way.
+    """
     if gate.presented.native_service_needs_port and (problem := native_problem(service)):
         stored = store.tables.services.get(service_key(node, service.id))
         if stored is None or not native_problem(stored.service):
@@ -114,21 +116,21 @@ def _is_any_address(text: str) -> bool:
 
 
 def checked_check(check: HealthCheck) -> HealthCheck:
-    """The check with its ID and type filled in. Raises RPCError."""
+    """Validate the check, and return it with its ID and type filled in. Raises RPCError."""
     if problem := catalog_expectation_problem(check):
         raise RPCError(problem)
     return replace(check, check_id=check_id_of(check), type=check.type or check_type(check))
 
 
 def check_id_of(check: HealthCheck) -> str:
-    """The ID under which a check is stored. Raises RPCError: Consul can neither apply nor restore one without."""
+    """Return the check's storage ID. Raises RPCError if it has none, which Consul can neither apply nor restore."""
     if not (check.check_id or check.name):
         raise RPCError("Must provide check ID or name")
     return check.check_id or check.name
 
 
 def check_type(check: HealthCheck) -> str:
-    """The kind of check that its definition describes."""
+    """Return the check type that the check's definition implies."""
     definition = check.definition
     if definition.interval > 0:
         for kind in ("grpc", "http"):
@@ -146,7 +148,7 @@ def check_type(check: HealthCheck) -> str:
 
 
 def checked_registration(request: RegisterRequest, *, reworded: bool = False) -> RegisterRequest:
-    """The request as it may go into the log. Raises RPCError."""
+    """Validate the request, and return it normalized for the log. Raises RPCError."""
     if imports.peers_named(request):
         raise RPCError(IMPORTS_ARE_READ_ONLY)
     check_node(request.node, request.id)
@@ -162,7 +164,7 @@ def checked_registration(request: RegisterRequest, *, reworded: bool = False) ->
 
 
 def _check_spelling(store: Store, request: RegisterRequest) -> None:
-    """Raises RPCError for a check that has the ID of its instance in another letter case, as later versions do."""
+    """Raise RPCError if a check's service ID differs from its instance's ID in letter case, as later versions do."""
     for check in request.checks or ():
         if check.service_id and not (request.service and request.service.id == check.service_id):
             row = store.tables.services.get(service_key(request.node, check.service_id))
@@ -171,14 +173,14 @@ def _check_spelling(store: Store, request: RegisterRequest) -> None:
 
 
 def blocking_checks(store: Store, gate: VersionGate, node: str, service_id: str) -> list[HealthCheck]:
-    """The checks that must go before their instance, since a server of Consul could not delete them together."""
+    """Return the checks to delete before their instance, because a Consul server could not delete them together."""
     row = store.tables.services.get(service_key(node, service_id)) if service_id else None
     checks = [] if row is None else mixed_servers.misspelled_checks(store.tables, row)
     return checks if checks and gate.own_refusal("") else []
 
 
 class Catalog(StoreFamily):
-    """Reads from the local store, writes through the log."""
+    """The `Catalog` endpoints, which read from the local store and write through the log."""
 
     def __init__(
         self,
@@ -197,7 +199,7 @@ class Catalog(StoreFamily):
 
     @serves(methods.CATALOG_REGISTER)
     async def register(self, request: RegisterRequest, *, who: ResolvedToken) -> Empty:
-        """Write a node with what comes with it."""
+        """Register a node, together with the service and checks in the request."""
         given = (*(request.checks or ()), *((request.check,) if request.check else ()))
         reworded = self._gate.presented.reworded_registration_errors
         request = checked_registration(as_presented(request, self._gate), reworded=reworded)
@@ -217,7 +219,7 @@ class Catalog(StoreFamily):
 
     @serves(methods.CATALOG_DEREGISTER)
     async def deregister(self, request: DeregisterRequest, *, who: ResolvedToken) -> Empty:
-        """Delete a service, a check or a node; what is not there is fine."""
+        """Deregister a service, a check or a node. It is not an error if it does not exist."""
         if not request.node:
             raise RPCError("Must provide node")
         if request.peer_name:
@@ -233,14 +235,14 @@ class Catalog(StoreFamily):
 
     @serves(methods.CATALOG_LIST_DATACENTERS)
     async def list_datacenters(self, request: DatacentersRequest) -> list[str]:
-        """Known datacenters, the nearest first."""
+        """List the known datacenters, nearest first."""
         return self._datacenters()
 
     @queries(methods.CATALOG_LIST_NODES, View)
     def list_nodes(
         self, request: DCSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> Steps[IndexedNodes]:
-        """Nodes, by name or by distance."""
+        """List the nodes, sorted by name or by distance."""
         index, rows = catalog.list_nodes(store, watch, request.node_meta_filters)
         if self._gate.presented.node_indexes:  # in such versions a node's services count as part of it
             index = max(index, store.index(catalog.SERVICES))
@@ -249,7 +251,7 @@ class Catalog(StoreFamily):
 
     @serves(methods.CATALOG_LIST_SERVICES)
     def list_services(self, request: DCSpecificRequest, *, who: ResolvedToken) -> Read[IndexedServices]:
-        """Service names with all their tags. compat: 1.10 ignores a filter here."""
+        """List the service names with all their tags. compat: 1.10 ignores a filter here."""
         if request.filter and self._gate.presented.filters_service_names:
             return self._filtered_services(request, who.authorizer)
 
@@ -263,7 +265,7 @@ class Catalog(StoreFamily):
         )
 
     def _filtered_services(self, request: DCSpecificRequest, rights: Authorizer) -> Read[IndexedServices]:
-        """Names and tags of the instances that pass the filter."""
+        """List the names and tags of the instances that match the filter."""
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedServices]:
             index, rows = yield from catalog.all_instances(store, watch, request.node_meta_filters)
@@ -275,7 +277,7 @@ class Catalog(StoreFamily):
 
     @queries(methods.CATALOG_SERVICE_LIST, NameView)
     def service_list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedServiceList]:
-        """Service names."""
+        """List the service names."""
         index, names = yield from catalog.service_names(store, watch)
         return IndexedServiceList(index=index, services=tuple(names) or None)
 
@@ -283,7 +285,7 @@ class Catalog(StoreFamily):
     def service_nodes(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> Steps[IndexedServiceNodes]:
-        """Instances of a service, each joined with its node."""
+        """List a service's instances, each joined with its node."""
         if not request.service_name and not request.service_address:
             raise RPCError("Must provide service name")
         index, rows = yield from _instances(store, request, watch)
@@ -298,7 +300,7 @@ class Catalog(StoreFamily):
 
     @queries(methods.CATALOG_NODE_SERVICES, View)
     def node_services(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedNodeServices]:
-        """A node with its services by ID."""
+        """Return a node and its services, keyed by ID."""
         if not request.node:
             raise RPCError("Must provide node")
         check_filter(request.filter, NodeService)
@@ -314,7 +316,7 @@ class Catalog(StoreFamily):
     def node_service_list(
         self, request: NodeSpecificRequest, store: Store, watch: WatchSet
     ) -> Steps[IndexedNodeServiceList]:
-        """A node with the list of its services."""
+        """Return a node and its services as a list."""
         if not request.node:
             raise RPCError("Must provide node")
         check_filter(request.filter, NodeService)
@@ -335,20 +337,21 @@ class Catalog(StoreFamily):
         if self._gate.presented.node_indexes or (node is None and request.min_query_index):
             own = node_index.index_of(store, node, services, request.min_query_index)
             index = max(own, index) if node is None else own or index
-        if node is not None and fold(node.node) != fold(request.node):  # by ID, since another one has gone
+        # matched by ID, possibly after another node's deletion
+        if node is not None and fold(node.node) != fold(request.node):
             index = max(index, store.index(node_index.EXTINCTION))
         return index, node, services
 
     @serves(methods.CATALOG_VIRTUAL_IP)
     async def virtual_ip(self, request: ServiceSpecificRequest) -> str:
-        """The virtual IP of a service; empty if it has none."""
+        """Return a service's virtual IP, or an empty string if it has none."""
         return virtual_ip.address_of(self._store.tables, request.service_name, request.peer_name)
 
     @queries(methods.CATALOG_GATEWAY_SERVICES, View)
     def gateway_services(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet
     ) -> IndexedGatewayServices:
-        """Services behind a gateway."""
+        """List the services behind a gateway."""
         if not request.service_name:
             raise RPCError("Must provide service name")
         index, rows = catalog.gateway_services(store, watch, request.service_name)
@@ -370,7 +373,7 @@ def _instances(store: Store, request: ServiceSpecificRequest, watch: WatchSet) -
 
 
 def wanted_tags(request: ServiceSpecificRequest) -> tuple[str, ...]:
-    """Tags that instances must have; clients before 1.3 send a single one."""
+    """Return the tags that instances must have. Clients before 1.3 send a single tag."""
     if not request.tag_filter:
         return ()
     return (request.service_tag,) if request.service_tag else request.service_tags or ()

@@ -61,7 +61,7 @@ NOT_MIGRATED = "Intentions are read only while being upgraded to config entries"
 
 
 class ConfigEntries(StoreFamily):
-    """Reads from the local store, writes through the log."""
+    """The `ConfigEntry` endpoints, which read from the local store and write through the log."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class ConfigEntries(StoreFamily):
         connect_enabled: Callable[[], bool],
         gate: VersionGate = REFERENCE_GATE,
     ) -> None:
-        """`prove` proves that this server leads, see `Consistency.prove`."""
+        """Create the endpoints. `prove` proves that this server is the leader (see `Consistency.prove`)."""
         super().__init__(store, blocking)
         self._proposer = proposer
         self._prove = prove
@@ -81,10 +81,10 @@ class ConfigEntries(StoreFamily):
         self._connect_enabled = connect_enabled
         self._beside_consul = asyncio.Lock()
         self._is_settled = True
-        """False while the last write beside Consul may still be committed: its caller has gone, or it has failed."""
+        """False while the last write in a mixed cluster may still commit, although it was cancelled or failed."""
 
     def _entry(self, request: ConfigEntryRequest, who: ResolvedToken) -> ConfigEntry:
-        """The entry of a write, if it may be written here. Raises RPCError."""
+        """Return the request's entry after checking that it may be written here. Raises RPCError."""
         if request.entry is None:
             raise RPCError("no config entry was sent")
         kind = kind_of(request.entry)
@@ -105,9 +105,9 @@ class ConfigEntries(StoreFamily):
 
     @serves(methods.CONFIG_ENTRY_APPLY)
     async def apply(self, request: ConfigEntryRequest, *, who: ResolvedToken) -> bool:
-        """Store an entry; with `upsert-cas` only over the ModifyIndex that it carries.
+        """Store an entry. With `upsert-cas`, the stored ModifyIndex must match the entry's.
 
-        compat: one that is stored just so already is not written again, and its ModifyIndex does not matter (1.10.11).
+        compat: an entry identical to the stored one is not written again, and its ModifyIndex is ignored (1.10.11).
         """
         entry = self._checked(self._entry(request, who))
         op = request.op if request.op in (UPSERT, UPSERT_CAS) else UPSERT
@@ -119,7 +119,7 @@ class ConfigEntries(StoreFamily):
         return bool(await propose(self._proposer, CommandType.CONFIG_ENTRY, logged))
 
     async def _apply_beside_consul(self, entry: ConfigEntry, logged: ConfigEntryRequest) -> bool:
-        """One write at a time, because two entries that are harmless alone can together split or crash Consul."""
+        """Write one entry at a time, because two that are harmless alone can together make Consul diverge or crash."""
         async with self._beside_consul:
             if not self._is_settled:
                 await self._proposer.barrier()
@@ -135,7 +135,7 @@ class ConfigEntries(StoreFamily):
             return is_stored
 
     def _require_applied_alike(self, entry: ConfigEntry) -> None:
-        """Raises RPCError for an entry that a server of Consul would not apply as ours do."""
+        """Raise RPCError for an entry that Consul and pyconsul servers would apply differently."""
         if (other := mixed_servers.other_spelling(self._store.tables, entry)) and (
             problem := self._gate.own_refusal(f"naming one service {quote(name_of(entry))} and {quote(other)}")
         ):
@@ -144,7 +144,7 @@ class ConfigEntries(StoreFamily):
             self._require_mergeable(entry)
 
     def _require_mergeable(self, entry: ServiceSplitterConfigEntry) -> None:
-        """Raises RPCError for header changes at which a server of Consul would crash."""
+        """Raise RPCError for header modifications that would crash a Consul server."""
         from pyconsul_agent.state.nested_headers import unmergeable
 
         if names := unmergeable(self._store.tables, entry):
@@ -152,7 +152,7 @@ class ConfigEntries(StoreFamily):
             raise RPCError(self._gate.own_refusal(what))
 
     def _require_stored(self, entry: ConfigEntry) -> None:
-        """Raises RPCError for a kind or field that a server of this datacenter cannot hold."""
+        """Raise RPCError for a kind or field that some server in this datacenter cannot store."""
         from pyconsul_agent.structs.config_effect import needed_row
 
         if (needed := needed_row(entry)) and (problem := self._gate.refusal(*needed)):
@@ -170,7 +170,7 @@ class ConfigEntries(StoreFamily):
         return self._hashed(replace(entry, hash=0))
 
     def _hashed(self, entry: ConfigEntry) -> ConfigEntry:
-        """The entry with a `Hash`, if the presented version has one. Intentions lose theirs when one is changed."""
+        """Add a `Hash` to the entry if the presented version has one. Changing an intention clears its entry's hash."""
         if entry.hash or not self._gate.presented.entries_have_hash:
             return entry
         from pyconsul_agent.wire.go.hashstructure import of_value
@@ -194,13 +194,13 @@ class ConfigEntries(StoreFamily):
         return known is not None and config_entry.content(known) == config_entry.content(entry)
 
     async def _is_proven(self, entry: ConfigEntry) -> bool:
-        """Whether it is still so once this server has proved that it leads: it may have been deposed unawares."""
+        """Prove leadership, then return whether the entry is still stored. This server may have been deposed."""
         await self._prove()
         return self._stored(entry)
 
     @serves(methods.CONFIG_ENTRY_DELETE)
     async def delete(self, request: ConfigEntryRequest, *, who: ResolvedToken) -> ConfigEntryDeleteResponse:
-        """Delete an entry by kind and name; what is not there is fine."""
+        """Delete an entry by kind and name. It is not an error if it does not exist."""
         entry = normalized(self._entry(request, who))
         op = DELETE_CAS if request.op == DELETE_CAS else DELETE
         if op == DELETE_CAS and (problem := self._gate.refusal("config_delete_cas", "deleting with cas")):
@@ -213,7 +213,7 @@ class ConfigEntries(StoreFamily):
     def get(
         self, request: ConfigEntryQuery, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> ConfigEntryResponse:
-        """One entry, or none."""
+        """Read one entry. The reply has no entry if it does not exist."""
         _refuse_unknown(request.kind)
         index, entry = config_entry.get(store, watch, request.kind, request.name)
         return ConfigEntryResponse(index=index, entry=entry and self._shown(entry, watch, who))
@@ -222,7 +222,7 @@ class ConfigEntries(StoreFamily):
     def list(
         self, request: ConfigEntryQuery, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> IndexedConfigEntries:
-        """Entries of a kind, of all kinds if none is named."""
+        """List the entries of one kind, or of all kinds if none is given."""
         if request.kind:
             _refuse_unknown(request.kind)
         expression = request.filter if self._gate.presented.entry_filter else ""
@@ -238,7 +238,7 @@ class ConfigEntries(StoreFamily):
     def list_all(
         self, request: ConfigEntryListAllRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> IndexedGenericConfigEntries:
-        """Entries of several kinds, of those of 1.10 if none is named. An unknown kind has none."""
+        """List the entries of several kinds, by default those of Consul 1.10. An unknown kind has no entries."""
         wanted = frozenset(request.kinds or REFERENCE_KINDS)
         index, rows = config_entry.by_kind(store, watch, "")
         kept = tuple(self._shown(row, watch, who) for row in rows if kind_of(row) in wanted)
@@ -250,12 +250,12 @@ class ConfigEntries(StoreFamily):
 
     @serves(methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG)
     async def resolve_service_config(self, request: ServiceConfigRequest) -> ServiceConfigResponse:
-        """What applies to the proxy of a service."""
+        """Resolve the central configuration that applies to a service's proxy."""
         return await self._blocking.run(request, lambda watch: service_config.resolve(self._store, watch, request))
 
 
 def _check_subsets(entry: ServiceResolverConfigEntry) -> None:
-    """Raises RPCError for a filter that no query for instances would take."""
+    """Raise RPCError for a subset filter that an instance query would reject."""
     from pyconsul_agent.query.bexpr.expression import compile_filter
 
     for name, subset in sorted((entry.subsets or {}).items()):
@@ -267,6 +267,9 @@ def _check_subsets(entry: ServiceResolverConfigEntry) -> None:
 
 
 def _refuse_unknown(kind: str) -> None:
-    """Later kinds can be read under every presented version: Consul's agents ask for them for each sidecar."""
+    """Raise RPCError for an unknown kind.
+
+    Newer kinds are readable under every presented version, because Consul agents request them for each sidecar.
+    """
     if kind not in KINDS:
         raise RPCError(f"invalid config entry kind: {kind}")

@@ -1,6 +1,6 @@
 """DiscoveryChain.* and ConnectCA.*: compiled discovery chains, and the certificate authority.
 
-Without `connect.enabled` every method answers that it is disabled, as in the original.
+As in Consul, every method returns an error while Connect is disabled.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class DiscoveryChains(StoreFamily):
 
     @serves(methods.DISCOVERY_CHAIN_GET)
     async def get(self, request: DiscoveryChainRequest) -> DiscoveryChainResponse:
-        """The compiled chain of a service."""
+        """Return a service's compiled discovery chain."""
         await _enabled(self._ca()).ensure()
         if not request.name:
             raise RPCError("Must provide service name")
@@ -83,7 +83,7 @@ class DiscoveryChains(StoreFamily):
 
 
 class ConnectCA(StoreFamily):
-    """`ca` gives None while Connect is off."""
+    """The `ConnectCA` endpoints. `ca` returns None while Connect is disabled."""
 
     def __init__(self, store: Store, blocking: Blocking, *, ca: Callable[[], CADuty | None]) -> None:
         super().__init__(store, blocking)
@@ -91,7 +91,7 @@ class ConnectCA(StoreFamily):
 
     @serves(methods.CONNECT_CA_ROOTS)
     async def roots(self, request: DCSpecificRequest) -> IndexedCARoots:
-        """The roots, without their keys."""
+        """List the CA roots, without their private keys."""
         await _enabled(self._ca()).ensure()
 
         def query(watch: WatchSet) -> IndexedCARoots:
@@ -108,7 +108,7 @@ class ConnectCA(StoreFamily):
 
     @serves(methods.CONNECT_CA_CONFIGURATION_GET)
     async def configuration(self, request: DCSpecificRequest) -> CAConfiguration:
-        """The CA's configuration."""
+        """Return the CA's configuration."""
         await _enabled(self._ca()).ensure()
         _, config = connect_ca.config(self._store, WatchSet())
         if config is None:
@@ -123,19 +123,19 @@ class ConnectCA(StoreFamily):
 
     @serves(methods.CONNECT_CA_SIGN)
     async def sign(self, request: CASignRequest, *, who: ResolvedToken) -> IssuedCert:
-        """A leaf certificate for a service or an agent that the caller may write."""
+        """Sign a leaf certificate for a service or agent to which the caller has write access."""
         ca = _enabled(self._ca())
         await ca.ensure()
         return await ca.signing.leaf(request.csr, who)
 
     @serves(methods.CONNECT_CA_SIGN_INTERMEDIATE)
     async def sign_intermediate(self, request: CASignRequest) -> str:
-        """The certificate of a secondary datacenter's CA."""
+        """Sign the intermediate certificate of a secondary datacenter's CA."""
         ca = _enabled(self._ca())
         await ca.ensure()
         return await ca.signing.intermediate(request.csr)
 
 
 def _public(root: CARoot) -> CARoot:
-    """A root as everybody may see it."""
+    """Return the root with its private fields removed, so that any caller may see it."""
     return replace(root, signing_cert="", signing_key="", rotated_out_at=CARoot().rotated_out_at)

@@ -33,7 +33,7 @@ PERIOD_S = 5.0
 
 
 class Coordinates(StoreFamily):
-    """The last update of each node and segment waits for the next batch; what exceeds the batches is dropped."""
+    """The `Coordinate` endpoints. The latest update per node and segment is batched, and any overflow is dropped."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class Coordinates(StoreFamily):
 
     @serves(methods.COORDINATE_UPDATE)
     async def update(self, request: CoordinateUpdateRequest) -> Empty:
-        """Take a node's coordinate; answered before it is written."""
+        """Queue a node's coordinate, and reply before it is written."""
         if not coordinate.is_valid(request.coord):
             raise RPCError("invalid coordinate")
         assert request.coord is not None
@@ -63,7 +63,7 @@ class Coordinates(StoreFamily):
         return Empty()
 
     async def flush(self) -> None:
-        """Write what has been gathered. Failures are logged; the nodes will send newer coordinates."""
+        """Write the queued coordinates. Failures are only logged, because the nodes will send newer ones."""
         rows, self._pending = list(self._pending.values()), {}
         for at in range(0, len(rows), BATCH_ROWS):
             try:
@@ -81,17 +81,17 @@ class Coordinates(StoreFamily):
 
     @serves(methods.COORDINATE_LIST_DATACENTERS)
     async def list_datacenters(self, request: Empty) -> list[DatacenterMap]:
-        """WAN coordinates of the servers of each datacenter."""
+        """List the WAN coordinates of each datacenter's servers."""
         return self._datacenters()
 
     @queries(methods.COORDINATE_LIST_NODES, View)
     def list_nodes(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedCoordinates:
-        """Coordinates of all nodes."""
+        """List the coordinates of all nodes."""
         index, rows = coordinate.list_all(store, watch)
         return IndexedCoordinates(index=index, coordinates=tuple(rows) or None)
 
     @queries(methods.COORDINATE_NODE, View)
     def node(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> IndexedCoordinates:
-        """Coordinates of a node, one per segment."""
+        """List a node's coordinates, one per segment."""
         index, rows = coordinate.of_node(store, watch, request.node)
         return IndexedCoordinates(index=index, coordinates=tuple(rows) or None)

@@ -1,4 +1,4 @@
-"""Base classes of endpoint families, and the decorators that say which RPC method a function answers."""
+"""Base classes of endpoint families, and the decorators that declare which RPC method a function serves."""
 
 from __future__ import annotations
 
@@ -17,16 +17,18 @@ FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 
 class Family:
-    """Endpoints that belong together."""
+    """A group of related endpoints, declared by decorating its methods."""
 
     _declared: ClassVar[list[tuple[str, Callable[[Any, Any], Endpoint]]]]
-    """The names of the decorated functions, each with what makes an endpoint of the instance and its bound function."""
+    """The name of each decorated function, with a factory that builds its endpoint from the instance and
+    bound method.
+    """
 
     def __init_subclass__(cls) -> None:
         cls._declared = [(name, make) for name, each in vars(cls).items() for make in getattr(each, "declared", ())]
 
     def endpoints(self) -> list[Endpoint]:
-        """The methods that the functions of this class are declared to answer."""
+        """Return the endpoints declared by this class's decorated methods."""
         return [make(self, getattr(self, name)) for name, make in self._declared]
 
 
@@ -39,7 +41,7 @@ class StoreFamily(Family):
 
 
 def serves(method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
-    """Declare `function(self, request)`. One with the keyword `who` is also given the caller's `ResolvedToken`."""
+    """Declare `function(self, request)` as the handler. A keyword `who` receives the caller's `ResolvedToken`."""
 
     def declare(function: FunctionT) -> FunctionT:
         return _with(function, lambda family, bound: Endpoint(method, bound, judges=_takes_who(function)))
@@ -50,10 +52,10 @@ def serves(method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
 def queries(
     method: Method[Any, Any], view: type[View] | None = None, *, row: str = ""
 ) -> Callable[[FunctionT], FunctionT]:
-    """Declare `function(self, request, store, watch)`, a query that `Blocking.run` repeats; `who` as in `serves`.
+    """Declare `function(self, request, store, watch)` as a query that `Blocking.run` repeats. See `serves` for `who`.
 
-    With `view` its store lacks the rows that the caller may not read, and it may be a generator that works in slices.
-    `row` names the field of the reply that is None when what was asked for does not exist.
+    With `view`, the store omits rows that the caller may not read, and the function may be a generator that works in
+    slices. `row` names the reply field that is None when the requested item does not exist.
     """
 
     def declare(function: FunctionT) -> FunctionT:
@@ -67,7 +69,7 @@ def queries(
             store, blocking = family._store, family._blocking
 
             def run(request: Any, *, who: Any = None) -> Awaitable[Any]:
-                """Not a coroutine: a blocked read has many frames already."""
+                """Start the query. This is not a coroutine, to save a frame in every blocked read."""
                 query = partial(bound, request, who=who) if takes_who else partial(bound, request)
                 if view is None:
                     read: Any = partial(query, store)

@@ -26,7 +26,7 @@ UPSERT, DELETE = "upsert", "delete"
 
 
 class FederationStates(StoreFamily):
-    """Reads from the local store, writes through the log."""
+    """The `FederationState` endpoints, which read from the local store and write through the log."""
 
     def __init__(self, store: Store, proposer: Proposer, blocking: Blocking) -> None:
         super().__init__(store, blocking)
@@ -45,13 +45,13 @@ class FederationStates(StoreFamily):
 
     @queries(methods.FEDERATION_STATE_GET, row="state")
     def get(self, request: FederationStateQuery, store: Store, watch: WatchSet) -> FederationStateResponse:
-        """One datacenter's state, or none."""
+        """Read one datacenter's state. The reply has no state if it does not exist."""
         index, row = system.federation_state(store, watch, request.target_datacenter)
         return FederationStateResponse(index=index, state=row)
 
     @queries(methods.FEDERATION_STATE_LIST)
     def list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedFederationStates:
-        """The state of every datacenter."""
+        """List the states of all datacenters."""
         index, rows = system.federation_states(store, watch)
         return IndexedFederationStates(index=index, states=tuple(rows))
 
@@ -59,7 +59,7 @@ class FederationStates(StoreFamily):
     def list_mesh_gateways(
         self, request: DCSpecificRequest, store: Store, watch: WatchSet
     ) -> DatacenterIndexedCheckServiceNodes:
-        """Mesh gateways by datacenter, of those that have any."""
+        """List the mesh gateways by datacenter, omitting datacenters that have none."""
         index, rows = system.federation_states(store, watch)
         nodes = {row.datacenter: row.mesh_gateways for row in rows if row.mesh_gateways}
         return DatacenterIndexedCheckServiceNodes(index=index, datacenter_nodes=nodes)

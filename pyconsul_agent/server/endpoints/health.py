@@ -35,7 +35,7 @@ HEALTH_FILTERS: Mapping[int, Callable[[str], bool]] = {
     1: lambda status: status != "critical",
     2: lambda status: status == "passing",
 }
-"""By `HealthFilterType`: what every check of an instance must be. 0 is no filter."""
+"""The condition that every check of an instance must meet, by `HealthFilterType`. 0 means no filter."""
 
 
 class Health(StoreFamily):
@@ -55,13 +55,13 @@ class Health(StoreFamily):
     def checks_in_state(
         self, request: ChecksInStateRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
-        """Checks with a status, or `any`."""
+        """List the checks that have the given status, or all checks for `any`."""
         index, rows = yield from health.in_state(store, watch, request.state, request.node_meta_filters)
         return (yield from self._checks(index, rows, request.source, request.filter, who))
 
     @serves(methods.HEALTH_EXTERNAL_CHECKS)
     def external_checks(self, request: NodeSpecificRequest, *, who: ResolvedToken) -> Read[IndexedExternalChecks]:
-        """Who runs the checks of nodes without an agent, or of one of them. It never waits."""
+        """List which agents run the checks of all agentless nodes, or of one such node. Never blocks."""
         from pyconsul_agent.state.external_checks import Runners, external_checks
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedExternalChecks]:
@@ -76,7 +76,7 @@ class Health(StoreFamily):
     def node_checks(
         self, request: NodeSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
-        """Checks of a node, unknown ones included."""
+        """List a node's checks. An unknown node is not an error."""
         index, rows = health.of_node(store, watch, request.node)
         return (yield from self._checks(index, rows, QuerySource(), request.filter, who))
 
@@ -84,7 +84,7 @@ class Health(StoreFamily):
     def service_checks(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
-        """Checks of the instances of a service."""
+        """List the checks of a service's instances."""
         if request.tag_filter:
             raise RPCError("Tag filtering is not supported")
         index, rows = yield from health.of_service(store, watch, request.service_name, request.node_meta_filters)
@@ -94,7 +94,7 @@ class Health(StoreFamily):
     def service_nodes(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> Steps[IndexedCheckServiceNodes]:
-        """Instances with node and checks; whether they pass is for the caller to judge, unless it asks."""
+        """List a service's instances with their nodes and checks. Unhealthy ones are dropped only on request."""
         if not request.service_name:
             raise RPCError("Must provide service name")
         if request.health_filter_type and request.health_filter_type not in HEALTH_FILTERS:

@@ -58,7 +58,7 @@ CONFIG_ORIGIN, LEGACY_ORIGIN = "config", "legacy"
 
 
 class Intentions(StoreFamily):
-    """Reads from the local store, writes through the log. `wall_ns` is the time in nanoseconds since 1970."""
+    """The `Intention` endpoints. `wall_ns` returns the time in nanoseconds since 1970."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class Intentions(StoreFamily):
         gate: VersionGate = REFERENCE_GATE,
         follows_state: bool = False,
     ) -> None:
-        """`default_allow`: what holds between services that no intention names."""
+        """Create the endpoints. `default_allow` applies to services that no intention matches."""
         super().__init__(store, blocking)
         self._default_allow = default_allow
         self._gate = gate
@@ -84,7 +84,7 @@ class Intentions(StoreFamily):
         self._may_be_on = follows_state or connect_enabled()
 
     def endpoints(self) -> list[Endpoint]:
-        """The methods of this service. With connect off every server refuses reads by itself, as there."""
+        """Return the endpoints. As in Consul, each server rejects reads locally if Connect is disabled."""
         where = Where.FORWARD if self._may_be_on else Where.LOCAL
         return [
             each if each.method.write else replace(each, method=replace(each.method, where=where))
@@ -101,11 +101,11 @@ class Intentions(StoreFamily):
     def get(
         self, request: IntentionQueryRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> IndexedIntentions:
-        """One intention by ID or by its two names."""
+        """Read one intention by ID, or by source and destination name."""
         self._refuse_disabled()
         exact = request.exact
         if exact is not None:
-            # Before it is looked for: whether it exists is told only to those who may read it.
+            # Authorize before the lookup, so that only callers who may read the intention learn whether it exists.
             _allow_read(who, exact.source_name, exact.destination_name)
         if exact is not None:
             index, row = intention.get_exact(store, watch, exact.source_name, exact.destination_name, exact.source_peer)
@@ -120,7 +120,7 @@ class Intentions(StoreFamily):
     def list(
         self, request: IntentionListRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> IndexedIntentions:
-        """Every intention, those of higher precedence first."""
+        """List all intentions, highest precedence first."""
         self._refuse_disabled()
         index, rows, has_hidden = self._visible(watch, who.authorizer)
         moved = intention.in_config_entries(store.tables)
@@ -133,7 +133,10 @@ class Intentions(StoreFamily):
         )
 
     def _visible(self, watch: WatchSet, rights: Authorizer) -> tuple[int, Sequence[Intention], bool]:
-        """Index, the intentions that may be read, and whether there are others. They are parts of rows, not rows."""
+        """Return the index, the readable intentions, and whether any are hidden.
+
+        They are filtered here because they are parts of rows, not whole rows.
+        """
         if rights.intentions.highest < READ:
             return intention.index_of_all(self._store, watch), (), intention.exist(self._store.tables)
         index, rows = intention.list_all(self._store, watch)
@@ -142,7 +145,7 @@ class Intentions(StoreFamily):
 
     @queries(methods.INTENTION_MATCH)
     def match(self, request: IntentionQueryRequest, store: Store, watch: WatchSet) -> IndexedIntentionMatches:
-        """What applies to each of several sources or destinations."""
+        """List the intentions that apply to each of several sources or destinations."""
         self._refuse_disabled()
         asked = request.match
         if asked is None:
@@ -159,7 +162,7 @@ class Intentions(StoreFamily):
 
     @serves(methods.INTENTION_CHECK)
     async def check(self, request: IntentionQueryRequest) -> IntentionQueryCheckResponse:
-        """Whether a source may connect to a destination; without a rule the default policy of ACLs counts."""
+        """Return whether a source may connect to a destination. If no intention matches, the default policy applies."""
         self._refuse_disabled()
         asked = request.check
         if asked is None:
@@ -176,7 +179,7 @@ class Intentions(StoreFamily):
 
     @serves(methods.INTENTION_APPLY)
     async def apply(self, request: IntentionRequest, *, who: ResolvedToken) -> str:
-        """Change one intention; returns the ID of one that was created."""
+        """Create, update or delete one intention. Returns the ID of a newly created one."""
         self._refuse_disabled()
         if request.intention is None:
             raise RPCError("no intention was sent")
@@ -233,7 +236,9 @@ class Intentions(StoreFamily):
         return True
 
     def _allow_write(self, who: ResolvedToken, row: Intention) -> None:
-        """The destination counts: that of what has the ID now, that of the request, and its stored spelling."""
+        """Require write access to the destinations: the existing intention's, the request's, and its
+        stored spelling.
+        """
         known = self._known(row) if row.id else None
         names = [] if known is None else [known.destination_name]
         if row.destination_name or not row.id:
@@ -265,7 +270,7 @@ class Intentions(StoreFamily):
             names_partition = self._gate.presented.intention_errors_name_partition
             fields = "Destination partition/namespace/name" if names_partition else "DestinationNS or DestinationName"
             raise RPCError(f"Cannot modify {fields} for an intention once it exists.")
-        # The state keeps the time of creation that it has.
+        # The state machine keeps the stored creation time.
         now = self._now()
         row = _checked(replace(row, created_at=now, updated_at=now))
         return IntentionMutation(id=row.id, value=_source(row))
@@ -290,12 +295,12 @@ class Intentions(StoreFamily):
 
 
 def _allow_read(who: ResolvedToken, source: str, destination: str) -> None:
-    """Either end of it is enough."""
+    """Require read access to either the source or the destination."""
     allow(who.authorizer.intention_read(source) or who.authorizer.intention_read(destination))
 
 
 def _checked(row: Intention) -> Intention:
-    """An intention of the old API with its type filled in. Raises RPCError with all that is wrong."""
+    """Validate a legacy API intention, and fill in its type. Raises RPCError that lists every problem."""
     problems = []
     for side, namespace, name in (
         ("Source", row.source_ns, row.source_name),
@@ -320,7 +325,7 @@ def _checked(row: Intention) -> Intention:
 
 
 def _source(row: Intention) -> SourceIntention:
-    """An intention as a source of its destination's entry."""
+    """Convert an intention to a source in its destination's config entry."""
     legacy = bool(row.id)
     return SourceIntention(
         name=row.source_name,

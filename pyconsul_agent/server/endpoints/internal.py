@@ -1,4 +1,4 @@
-"""Internal.*: what the web interface shows, and the firing of user events."""
+"""Internal.*: queries for the web UI, and firing user events."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ EVENT_PREFIX = "consul:event:"
 
 
 class Internal(StoreFamily):
-    """`user_event(name, payload)` gossips a serf event; it raises ValueError when that is too large."""
+    """The `Internal` endpoints. `user_event(name, payload)` gossips a serf event, or raises ValueError if too large."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Internal(StoreFamily):
 
     @serves(methods.INTERNAL_EVENT_FIRE)
     async def event_fire(self, request: EventFireRequest) -> EventFireResponse:
-        """Gossip a user event as the agent has put it together."""
+        """Gossip a user event that an agent has built."""
         try:
             self._user_event(EVENT_PREFIX + request.name, request.payload or b"")
         except ValueError as error:
@@ -61,13 +61,13 @@ class Internal(StoreFamily):
 
     @queries(methods.INTERNAL_NODE_INFO, View)
     def node_info(self, request: NodeSpecificRequest, store: Store, watch: WatchSet) -> IndexedNodeDump:
-        """One node with services and checks."""
+        """Return one node with its services and checks."""
         index, rows = health.node_info(store, watch, request.node)
         return IndexedNodeDump(index=index, dump=tuple(rows) or None)
 
     @queries(methods.INTERNAL_NODE_DUMP, View)
     def node_dump(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> Steps[IndexedNodeDump]:
-        """Every node with services and checks."""
+        """List all nodes with their services and checks."""
         index, rows = yield from health.node_dump(store, watch)
         return IndexedNodeDump(index=index, dump=(yield from filtered(request.filter, NodeInfo, rows)))
 
@@ -75,7 +75,7 @@ class Internal(StoreFamily):
     def service_dump(
         self, request: ServiceDumpRequest, store: Store, watch: WatchSet
     ) -> Steps[IndexedNodesWithGateways]:
-        """Every instance with node and checks, or those of a kind."""
+        """List all instances, or those of one kind, with their nodes and checks."""
         kind = request.service_kind if request.use_service_kind else None
         index, rows = yield from health.service_dump(store, watch, kind)
         mapped, gateways = catalog.gateway_services(store, watch, "")
@@ -89,7 +89,7 @@ class Internal(StoreFamily):
     def gateway_service_dump(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet
     ) -> IndexedServiceDump:
-        """Services behind a gateway, with their instances as far as there are any."""
+        """List the services behind a gateway, with their instances if they have any."""
         if not request.service_name:
             raise RPCError("Must provide gateway name")
         index, mappings = catalog.gateway_services(store, watch, request.service_name)
@@ -107,7 +107,7 @@ class Internal(StoreFamily):
     def service_gateways(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet
     ) -> IndexedCheckServiceNodes:
-        """The instances of the gateways of one kind that stand before a service."""
+        """List the instances of the gateways of one kind that front a service."""
         if not request.service_name:
             raise RPCError("Must provide gateway name")
         index, rows = health.gateway_nodes(store, watch, request.service_name, request.service_kind)
@@ -115,7 +115,7 @@ class Internal(StoreFamily):
 
     @serves(methods.INTERNAL_CATALOG_OVERVIEW)
     async def catalog_overview(self, request: DCSpecificRequest) -> CatalogSummary:
-        """How many nodes, instances and checks have each status. Consul's agents ask it for their web interface."""
+        """Count the nodes, instances and checks in each status. Consul agents call this for their web UI."""
         from pyconsul_agent.state.overview import overview
 
         return await paced(overview(self._store))

@@ -1,4 +1,4 @@
-"""Internal.KeyringOperation: gossip keys listed and changed on every member of the WAN, this LAN and the other LANs."""
+"""Internal.KeyringOperation: lists and changes gossip keys on all members of the WAN pool and of every LAN pool."""
 
 from __future__ import annotations
 
@@ -22,13 +22,16 @@ OPERATIONS = {"list": "list-keys", "install": "install-key", "use": "use-key", "
 
 
 class KeyPool(Protocol):
-    """A gossip pool, for its keys."""
+    """The part of a gossip pool that manages keys."""
 
     async def key_operation(self, operation: str, key: bytes = b"", *, relay_factor: int = 0) -> KeyOutcome: ...
 
 
 class Keyrings(Family):
-    """`wan` None: no WAN pool. `elsewhere(datacenter, method, body)` asks a server of another datacenter."""
+    """The keyring endpoint.
+
+    `wan` is None without a WAN pool. `elsewhere(datacenter, method, body)` calls a server in another datacenter.
+    """
 
     def __init__(
         self,
@@ -49,7 +52,7 @@ class Keyrings(Family):
 
     @serves(methods.INTERNAL_KEYRING_OPERATION)
     async def operate(self, request: KeyringRequest, *, who: ResolvedToken) -> KeyringResponses:
-        """Carry the operation out in every pool that it is for. What members say against it is in the responses."""
+        """Run the operation in every pool that it applies to. Errors from members are reported in the responses."""
         reads = request.operation == "list"
         if not (who.authorizer.keyring_read() if reads else who.authorizer.keyring_write()):
             if self._names_permissions:

@@ -27,13 +27,16 @@ APPLY_FAILED = "raft apply failed: "
 
 
 def check_entry(verb: str, entry: DirEntry) -> None:
-    """Raises RPCError for an operation that must not reach the log."""
+    """Raise RPCError for an operation that must not reach the log."""
     if not entry.key and verb != "delete-tree":
         raise RPCError("Must provide key")
 
 
 def held_by_another(store: Store, entry: DirEntry) -> bool:
-    """Whether an acquisition is in vain for that reason. An unknown session has its own error, from the state."""
+    """Return whether another session holds the key.
+
+    An unknown session returns False, so the state machine reports it.
+    """
     row = store.tables.kvs.get(entry.key)
     if row is None or row.session in ("", entry.session):
         return False
@@ -44,7 +47,7 @@ def held_by_another(store: Store, entry: DirEntry) -> bool:
 
 
 class KeyValues:
-    """Reads from the local store, writes through the log."""
+    """The `KVS` endpoints, which read from the local store and write through the log."""
 
     def __init__(
         self,
@@ -56,7 +59,7 @@ class KeyValues:
         ready: Callable[[], bool],
         proposed: ProposedRequests | None = None,
     ) -> None:
-        """`ready` says whether this leader has applied what its predecessors committed."""
+        """Create the endpoints. `ready` returns whether this leader has applied its predecessors' commits."""
         self._store = store
         self._proposer = proposer
         self._blocking = blocking
@@ -65,7 +68,7 @@ class KeyValues:
         self._proposed = proposed
 
     def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
+        """Return the endpoints of this service."""
         return [
             Endpoint(KVS_APPLY, self.apply),
             Endpoint(KVS_GET, self.get),
@@ -75,16 +78,16 @@ class KeyValues:
         ]
 
     async def apply(self, request: KVSRequest) -> bool:
-        """One write; the reply is whether a conditional one was done, False for the others."""
+        """Apply one write. Return whether a conditional write succeeded, and False for unconditional ones."""
         if request.expire_after:
             raise RPCError("a key that expires is written with KVS.ApplyExpiring")
         return await self.write(request)
 
     async def write(self, request: KVSRequest) -> bool:
-        """Validate and commit a write, as `apply` does, which may have an expiry."""
+        """Validate and commit a write like `apply`, but allow it to have an expiry."""
         check_entry(request.op, request.dir_ent)
         if request.op == "lock" and await self._refuses(request.dir_ent):
-            return False  # without an entry of its own in the log
+            return False  # refused without a log entry
         result = await propose(self._proposer, CommandType.KVS, request, prefix=APPLY_FAILED, proposed=self._proposed)
         return result is True
 
@@ -103,7 +106,7 @@ class KeyValues:
         return held_by_another(self._store, entry)
 
     def get(self, request: KeyRequest) -> Read[IndexedDirEntries]:
-        """One key; no entries if it is not there."""
+        """Read one key. The reply has no entries if the key does not exist."""
 
         def query(watch: WatchSet) -> IndexedDirEntries:
             index, row = kv.get(self._store, watch, request.key)
@@ -112,7 +115,7 @@ class KeyValues:
         return self._blocking.run(request, query, found=lambda reply: reply.entries is not None)
 
     def list(self, request: KeyRequest, *, who: ResolvedToken) -> Read[IndexedDirEntries]:
-        """All keys with a prefix."""
+        """List all entries under a prefix."""
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedDirEntries]:
             index, rows = yield from kv.list_prefix(store, watch, request.key)
@@ -121,7 +124,7 @@ class KeyValues:
         return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
 
     def list_keys(self, request: KeyListRequest, *, who: ResolvedToken) -> Read[IndexedKeyList]:
-        """Names of the readable keys with a prefix, cut at the separator if one is given."""
+        """List the names of the readable keys under a prefix, truncated at the separator if one is given."""
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedKeyList]:
             index, keys = yield from kv.list_keys(store, watch, request.prefix, request.seperator)
@@ -130,12 +133,15 @@ class KeyValues:
         return self._blocking.run(request, on_frozen_view(self._store, who.authorizer, query))
 
     def page(self, request: KeyPageRequest, *, who: ResolvedToken) -> Read[KeyPage]:
-        """A part of `list` or `list_keys`. It never says that keys are hidden: `after` could find their names."""
+        """Return one page of `list` or `list_keys`.
+
+        Hidden keys are never reported, as `after` could probe their names.
+        """
         rights = who.authorizer
         is_blind = rights.keys.highest_below(request.prefix) < READ
 
         def query(store: Store, watch: WatchSet) -> Steps[KeyPage]:
-            if is_blind:  # no key is looked at for a caller who may read none
+            if is_blind:  # skip the scan for a caller that may read no keys
                 return KeyPage(index=store.index(kv.KVS, kv.TOMBSTONES))
             return (yield from kv.page(store, watch, request, rights.key_read))
 

@@ -1,4 +1,4 @@
-"""Operator.*: the raft configuration and autopilot's."""
+"""Operator.*: the raft and autopilot configurations."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ UNKNOWN_NODE = "(unknown)"
 
 
 class AutopilotOperator(StoreFamily):
-    """Autopilot's configuration, a single replicated row, and its judgment of the servers."""
+    """The endpoints for autopilot's configuration (a single replicated row) and its evaluation of the servers."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class AutopilotOperator(StoreFamily):
 
     @serves(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION)
     async def get_configuration(self, request: DCSpecificRequest) -> AutopilotConfig:
-        """The stored configuration."""
+        """Return the stored configuration."""
         _, config = system.autopilot_config(self._store, WatchSet())
         if config is None:
             raise RPCError("autopilot config not initialized yet")
@@ -61,21 +61,24 @@ class AutopilotOperator(StoreFamily):
 
     @serves(methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION)
     async def set_configuration(self, request: AutopilotSetConfigRequest) -> bool:
-        """Store a configuration; the reply tells whether a conditional one was stored, False for the others."""
+        """Store a configuration. Return whether a conditional write succeeded, and False for unconditional ones."""
         return await propose(self._proposer, CommandType.AUTOPILOT, request, prefix="raft apply failed: ") is True
 
     @serves(methods.OPERATOR_SERVER_HEALTH)
     async def server_health(self, request: DCSpecificRequest) -> AutopilotHealthReply:
-        """Each server's health. The dispatcher sees to it that a proven leader is asked, as only leaders judge."""
+        """Return each server's health.
+
+        Only the leader evaluates it, so the dispatcher routes this to a proven leader.
+        """
         return health_reply(self._server_states())
 
     @serves(methods.OPERATOR_AUTOPILOT_STATE)
     async def state(self, request: DCSpecificRequest) -> AutopilotState:
-        """All that autopilot knows; as `server_health`."""
+        """Return autopilot's full state. Routed like `server_health`."""
         return self._with_meta(state_reply(self._server_states()))
 
     def _with_meta(self, state: AutopilotState) -> AutopilotState:
-        """The servers' metadata stands in the catalog."""
+        """Add each server's node metadata from the catalog."""
         meta = {str(node.id): node.meta for node in list_nodes(self._store, WatchSet())[1]}
         servers = {
             key: replace(one, server=replace(one.server, meta=meta.get(key)))
@@ -85,7 +88,7 @@ class AutopilotOperator(StoreFamily):
 
 
 class RaftOperator(Family):
-    """The servers of the cluster, to look at, to remove and to make the leader."""
+    """The endpoints that list the raft servers, remove one, and transfer leadership."""
 
     def __init__(
         self,
@@ -103,7 +106,7 @@ class RaftOperator(Family):
 
     @serves(methods.OPERATOR_RAFT_GET_CONFIGURATION)
     async def get_configuration(self, request: DCSpecificRequest) -> RaftConfigurationResponse:
-        """The servers with their names; the index is 0, as raft 1.3 does not tell it."""
+        """List the servers with their names. The index is 0, because raft 1.3 does not report it."""
         tags = {member.tags.get("id", ""): member for member in self._members.members()}
         server_states = self._server_states() if self._presented.raft_last_index else {}
         servers = []
@@ -144,7 +147,7 @@ class RaftOperator(Family):
 
     @serves(methods.OPERATOR_RAFT_TRANSFER_LEADER)
     async def transfer_leader(self, request: TransferLeaderRequest) -> Empty:
-        """Hand leadership to another voter; answered once this server has stepped down."""
+        """Transfer leadership to another voter, and reply once this server has stepped down."""
         voters = [server.id for server in self._servers() if server.suffrage == Suffrage.VOTER]
         if request.id and request.id not in voters:
             raise RPCError(f'id "{request.id}" is not a voter in the Raft configuration')

@@ -1,4 +1,4 @@
-"""PreparedQuery.*: stored queries for healthy instances, here and where they fail over to."""
+"""PreparedQuery.*: stored queries for healthy instances, with failover to other datacenters and peers."""
 
 from __future__ import annotations
 
@@ -53,16 +53,16 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 AGENT = "_agent"
 CLIENT = "_ip"
 HIDDEN = "<hidden>"
-"""What stands for a token that the reader may not see."""
+"""The placeholder for a token that the caller may not see."""
 PREFIX = "raft apply failed: "
 NEAREST_SOUGHT_MAX = 10
-"""So far down a sorted answer the node that asks is looked for, to come first."""
+"""How many sorted results are searched for the requesting node, which is then moved to the front."""
 
 Rows = list[CheckServiceNode]
 
 
 def check_query(query: PreparedQuery) -> None:
-    """Raises RPCError for a query that must not reach the log."""
+    """Raise RPCError for a query that must not reach the log."""
     if problem := _query_problem(query):
         raise RPCError(f"Invalid prepared query: {problem}")
     if is_template(query):
@@ -108,7 +108,7 @@ def _ttl_problem(text: str) -> str | None:
 
 
 def is_wanted(row: CheckServiceNode, query: ServiceQuery) -> bool:
-    """Whether an instance passes the query's filters on health, metadata and tags."""
+    """Return whether an instance passes the query's health, metadata and tag filters."""
     if row.node is None or row.service is None:
         return False
     for check in row.checks or ():
@@ -128,7 +128,7 @@ def is_wanted(row: CheckServiceNode, query: ServiceQuery) -> bool:
 
 
 class PreparedQueries(StoreFamily):
-    """`others` are the datacenters besides this one, the nearest first."""
+    """The `PreparedQuery` endpoints. `others` returns the other datacenters, nearest first."""
 
     def __init__(
         self,
@@ -160,7 +160,7 @@ class PreparedQueries(StoreFamily):
 
     @serves(methods.PREPARED_QUERY_APPLY)
     async def apply(self, request: PreparedQueryRequest, *, who: ResolvedToken) -> str:
-        """Create, update or delete; the reply is the ID."""
+        """Create, update or delete a query, and return its ID."""
         query, existing = request.query or PreparedQuery(), None
         if request.op == "create":
             if query.id:
@@ -188,14 +188,14 @@ class PreparedQueries(StoreFamily):
         return query.id
 
     def _allow_write(self, rights: Authorizer, query: PreparedQuery) -> None:
-        """By its name, else by the session that it lives with. compat: Consul asks nothing for a nameless query."""
+        """Authorize a write by the query's name, or else by its session. compat: Consul skips this for unnamed ones."""
         if _has_name(query):
             allow(rights.query_write(query.name), "query:write", query.name)
             return
         try:
             session = find_session(self._store, query.session)
         except RPCError:
-            session = None  # the state refuses it in its own words
+            session = None  # the state machine rejects it with its own error
         allow(
             rights.sessions.highest >= WRITE if session is None else rights.session_write(session.node), "session:write"
         )
@@ -204,7 +204,7 @@ class PreparedQueries(StoreFamily):
     def get(
         self, request: PreparedQuerySpecificRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> IndexedPreparedQueries:
-        """One query. Raises `Query not found`."""
+        """Read one query. Raises RPCError (`Query not found`) if it does not exist."""
         index, row = self._lookup(watch, request.query_id)
         if row is None:
             raise RPCError("Query not found")
@@ -213,13 +213,13 @@ class PreparedQueries(StoreFamily):
 
     @queries(methods.PREPARED_QUERY_LIST, View)
     def list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedPreparedQueries:
-        """All queries."""
+        """List all queries."""
         index, rows = prepared_query.list_all(store, watch)
         return IndexedPreparedQueries(index=index, queries=tuple(rows) or None)
 
     @serves(methods.PREPARED_QUERY_EXECUTE)
     async def execute(self, request: PreparedQueryExecuteRequest) -> PreparedQueryExecuteResponse:
-        """Instances that the query wants, shuffled or by distance; those of another datacenter if here are none."""
+        """Return the matching instances, shuffled or sorted by distance. Fail over if there are none locally."""
         found = self._resolve(request)
         rights = await self._rights(found, request)
         rows = self._sorted(await self._instances(found, rights, connect=request.connect), found, request, rights)
@@ -229,7 +229,7 @@ class PreparedQueries(StoreFamily):
 
     @serves(methods.PREPARED_QUERY_EXECUTE_REMOTE)
     async def execute_remote(self, request: PreparedQueryExecuteRemoteRequest) -> PreparedQueryExecuteResponse:
-        """The same for a query that another datacenter has sent along: shuffled, and never passed on."""
+        """Execute a query sent by another datacenter. The results are shuffled, and there is no further failover."""
         rights = await self._rights(request.query, request)
         rows = await self._instances(request.query, rights, connect=request.connect)
         rows = rows[: request.limit] if request.limit > 0 else rows
@@ -239,7 +239,7 @@ class PreparedQueries(StoreFamily):
     async def explain(
         self, request: PreparedQueryExecuteRequest, *, who: ResolvedToken
     ) -> PreparedQueryExplainResponse:
-        """The query that would be executed: of a template, what it gives for the name."""
+        """Return the query that would be executed. A template is rendered for the requested name."""
         found = self._resolve(request)
         allow(not _has_name(found) or who.authorizer.query_read(found.name))
         return self._blocking.finish(PreparedQueryExplainResponse(query=found))
@@ -281,7 +281,7 @@ class PreparedQueries(StoreFamily):
         return rows
 
     async def _rights(self, found: PreparedQuery, request: QueryOptions) -> Authorizer:
-        """Those of the query's own token if it has one, else the caller's: who runs a query need not know more."""
+        """Return the permissions of the query's own token, so callers need none of their own, or else the caller's."""
         return (await self._tokens.resolve(found.token or request.token)).authorizer
 
     def _sorted(
@@ -303,7 +303,7 @@ class PreparedQueries(StoreFamily):
         return rows
 
     def _node_at(self, address: str, rights: Authorizer) -> str:
-        """The node with that address; the client's may be none's."""
+        """Return the name of the node with that address, or an empty string if there is none."""
         rows = view_of(self._store, rights).tables.nodes.scan() if address else ()
         return next((row.node for row in rows if row.address == address), "")
 
@@ -319,7 +319,9 @@ class PreparedQueries(StoreFamily):
         reply: PreparedQueryExecuteResponse,
         rights: Authorizer,
     ) -> PreparedQueryExecuteResponse:
-        """The first answer with instances among the other datacenters and the cluster peers that the query names."""
+        """Try the query's failover datacenters and cluster peers in order, and return the first reply
+        with instances.
+        """
         tried, is_incomplete = 0, False
         for target in candidates(found.service.failover, self._others()):
             tried += 1
@@ -354,12 +356,14 @@ class PreparedQueries(StoreFamily):
 
 
 def _has_name(query: PreparedQuery) -> bool:
-    """Whether access to it goes by its name; who knows the ID of another one may have it."""
+    """Return whether access is authorized by name. An unnamed query is available to any caller that knows its ID."""
     return bool(query.name) or is_template(query)
 
 
 def candidates(failover: QueryDatacenterOptions, others: Sequence[str]) -> list[QueryFailoverTarget]:
-    """The places to try in order: the nearest few datacenters, then the named ones that exist, and named peers."""
+    """Return the failover targets in order: the nearest datacenters, then the named ones that exist, and
+    named peers.
+    """
     nearest = others[: failover.nearest_n] if failover.nearest_n > 0 else ()
     targets = [QueryFailoverTarget(datacenter=name) for name in (*nearest, *(failover.datacenters or ()))]
     if not failover.datacenters:

@@ -1,4 +1,4 @@
-"""Session.*: sessions that locks belong to."""
+"""Session.*: the sessions that own locks."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ TTL_MAX_NS = 24 * 3600 * 1_000_000_000
 
 
 def checked_session(request: SessionRequest, ttl_min_s: float = TTL_MIN_S) -> Session:
-    """The session with its defaults, as it may go into the log. Raises RPCError."""
+    """Validate the session, and return it with its defaults filled in for the log. Raises RPCError."""
     session = request.session
     if request.op == "destroy" and not session.id:
         raise RPCError("Must provide ID")
@@ -57,7 +57,7 @@ def checked_session(request: SessionRequest, ttl_min_s: float = TTL_MIN_S) -> Se
 
 
 class Sessions(StoreFamily):
-    """Reads from the local store, writes through the log; keeps the leader's timers up to date."""
+    """The `Session` endpoints, which also keep the leader's TTL timers up to date."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class Sessions(StoreFamily):
         introduce: Callable[[str], Awaitable[None]] | None = None,
         prove: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`introduce` has a node registered that the leader has not come to yet. `prove` is `Consistency.prove`."""
+        """Create the endpoints. `introduce` registers a node not yet reconciled. `prove` is `Consistency.prove`."""
         super().__init__(store, blocking)
         self._prove = prove
         self._proposer = proposer
@@ -84,7 +84,7 @@ class Sessions(StoreFamily):
 
     @serves(methods.SESSION_APPLY)
     async def apply(self, request: SessionRequest, *, who: ResolvedToken) -> str:
-        """Create (reply: the new ID) or destroy (reply: empty)."""
+        """Create a session and return its ID, or destroy one and return an empty string."""
         session = checked_session(request, self._ttl_min_s)
         if request.op != "destroy":
             allow(who.authorizer.session_write(session.node), "session:write", session.node)
@@ -107,7 +107,7 @@ class Sessions(StoreFamily):
         return result if isinstance(result, str) else ""
 
     async def _known(self, session_id: str) -> Session | None:
-        """The session. It counts as absent only once this server has proved that its state is current."""
+        """Look up a session. Return None only after this server has proven that its state is current."""
         try:
             known = find_session(self._store, session_id)
         except RPCError as error:
@@ -125,14 +125,14 @@ class Sessions(StoreFamily):
 
     @queries(methods.SESSION_GET, View, row="sessions")
     def get(self, request: SessionSpecificRequest, store: Store, watch: WatchSet) -> IndexedSessions:
-        """One session; none if it is unknown."""
+        """Read one session. The reply has no sessions if it is unknown."""
         session_id = request.session_id or request.session
         index, row = sessions.get(store, watch, session_id)
         return IndexedSessions(index=index, sessions=None if row is None else (row,))
 
     @queries(methods.SESSION_LIST, View)
     def list(self, request: SessionSpecificRequest, store: Store, watch: WatchSet) -> IndexedSessions:
-        """All sessions."""
+        """List all sessions."""
         index, rows = sessions.list_all(store, watch)
         return IndexedSessions(index=index, sessions=tuple(rows))
 
@@ -143,9 +143,9 @@ class Sessions(StoreFamily):
 
     @serves(methods.SESSION_RENEW)
     async def renew(self, request: SessionSpecificRequest, *, who: ResolvedToken) -> IndexedSessions:
-        """Give a session its full time again; no sessions in the reply if it is unknown, or about to end.
+        """Reset a session's TTL. The reply has no sessions if it is unknown or is already expiring.
 
-        compat: 1.10 acknowledges a renewal that meets the end of the session's time, and the session ends all the same.
+        compat: 1.10 acknowledges a renewal that races with the expiry, and the session expires anyway.
         """
         index, row = sessions.get(self._store, WatchSet(), request.session_id or request.session)
         if row is not None:
@@ -157,5 +157,5 @@ class Sessions(StoreFamily):
 
 
 def _allow_write(who: ResolvedToken, session: Session) -> None:
-    """A session's ID is a secret, so its holder may be told the node."""
+    """Require write access to the session. The error may name the node, because the caller knows the secret ID."""
     allow(who.authorizer.session_write(session.node), "session:write", session.node)

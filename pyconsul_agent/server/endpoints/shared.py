@@ -1,4 +1,4 @@
-"""Helpers of the endpoints: proposing a command, filtering, distances, and UUIDs as Go has them."""
+"""Helpers for the endpoints: proposing commands, filtering, sorting by distance, and Go-compatible UUID validation."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def propose(
 
 
 def filtered(text: str, form: type, rows: Sequence[RowT]) -> Steps[tuple[RowT, ...] | None]:
-    """Rows that pass the filter expression; without one all of them, None if there are none. Raises RPCError."""
+    """Return the rows that match the filter. With no filter, return all rows, or None if empty. Raises RPCError."""
     if not text:
         return tuple(rows) or None
     from pyconsul_agent.query.bexpr.expression import compile_filter
@@ -54,7 +54,7 @@ def filtered(text: str, form: type, rows: Sequence[RowT]) -> Steps[tuple[RowT, .
 
 
 def check_filter(text: str, form: type) -> None:
-    """Raises RPCError unless `text` is empty or a filter for rows of type `form`."""
+    """Raise RPCError unless `text` is empty or a valid filter for rows of type `form`."""
     try:
         if text:
             from pyconsul_agent.query.bexpr.expression import compile_filter
@@ -74,7 +74,7 @@ class DistanceSorter:
     def sort(
         self, source: QuerySource, rows: list[RowT], node_of: Callable[[RowT], str], rights: Authorizer
     ) -> list[RowT]:
-        """By distance from `source.node`; unchanged if it is empty, unknown, hidden or of another datacenter."""
+        """Sort by distance from `source.node`, unless that node is unset, unknown, hidden or in another datacenter."""
         if not source.node or source.datacenter not in ("", self._datacenter):
             return rows
         if rows and _is_imported(rows[0]):  # a local node of the same name says nothing about its distance
@@ -88,13 +88,13 @@ def _is_imported(row: Any) -> bool:
 
 
 def _coordinates(store: Store, node: str) -> CoordinateSet:
-    """A node's coordinates by segment."""
+    """Return a node's coordinates by segment."""
     found = store.tables.coordinates.scan(node_prefix(node))
     return {row.segment: row.coord for row in found if row.coord is not None}
 
 
 def node_id_problem(text: str) -> str | None:
-    """What is wrong with a UUID, in the words of Go's parser; None if nothing."""
+    """Return the error that Go's parser reports for an invalid UUID, or None if it is valid."""
     if len(text.encode("utf-8", "surrogateescape")) != 36:
         return "uuid string is wrong length"
     if any(text[at] != "-" for at in (8, 13, 18, 23)):

@@ -15,7 +15,7 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 
 
 class Status(Family):
-    """Who leads, who the peers are, how far the log is."""
+    """The `Status` endpoints, which report the leader, the peers and the log position."""
 
     def __init__(self, leadership: Leadership, membership: Membership, position: Callable[[], RaftStats]) -> None:
         self._leadership = leadership
@@ -24,21 +24,21 @@ class Status(Family):
 
     @serves(STATUS_PING)
     async def ping(self, request: Empty) -> Empty:
-        """Liveness."""
+        """Reply with nothing, to show that this server is alive."""
         return Empty()
 
     @serves(STATUS_LEADER)
     async def leader(self, request: DCSpecificRequest) -> str:
-        """`ip:port` of the raft leader, empty if none."""
+        """Return the raft leader's `ip:port`, or an empty string if there is no leader."""
         return self._leadership.leader_address
 
     @serves(STATUS_PEERS)
     async def peers(self, request: DCSpecificRequest) -> list[str]:
-        """Addresses of all servers of the raft configuration."""
+        """Return the addresses of all servers in the raft configuration."""
         configuration, _ = self._membership.configuration()
         return [server.address for server in configuration.servers or ()]
 
     @serves(STATUS_RAFT_STATS)
     async def raft_stats(self, request: Empty) -> RaftStats:
-        """What a leader's autopilot wants to know."""
+        """Return this server's raft statistics for the leader's autopilot."""
         return self._position()

@@ -39,7 +39,7 @@ class Topology(StoreFamily):
 
     @serves(methods.INTERNAL_SERVICE_TOPOLOGY)
     async def service_topology(self, request: ServiceSpecificRequest, *, who: ResolvedToken) -> IndexedServiceTopology:
-        """What a service talks to. Without a CA there is no mesh to draw."""
+        """Return a service's upstreams and downstreams. Fails if there is no CA, because there is then no mesh."""
         from pyconsul_agent.state.topology import Mesh
 
         name = request.service_name
@@ -63,7 +63,7 @@ class Topology(StoreFamily):
     def intention_upstreams(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, external: bool = False
     ) -> IndexedServiceList:
-        """The services, or `external` destinations, that a service may call: for transparent proxies."""
+        """List the services, or `external` destinations, that a service may call. Used by transparent proxies."""
         from pyconsul_agent.state.topology import UPSTREAM_TABLES, Mesh
 
         if self._ca() is None:
@@ -78,14 +78,14 @@ class Topology(StoreFamily):
     def intention_destinations(
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet
     ) -> IndexedServiceList:
-        """The external destinations that a service may call."""
+        """List the external destinations that a service may call."""
         return self.intention_upstreams(request, store, watch, external=True)
 
     @queries(methods.INTERNAL_GATEWAY_INTENTIONS, View)
     def gateway_intentions(
         self, request: IntentionQueryRequest, store: Store, watch: WatchSet, *, who: ResolvedToken
     ) -> IndexedIntentions:
-        """The intentions whose destination is a service behind a gateway."""
+        """List the intentions whose destination is a service behind a gateway."""
         asked = request.match.entries if request.match is not None else None
         if not asked:
             raise RPCError("expected a gateway name")

@@ -40,27 +40,27 @@ ReplyT = TypeVar("ReplyT", TxnResponse, TxnReadResponse)
 
 
 class _Checked(Record):
-    """Operations that may be run, with their places in the request, or what speaks against them."""
+    """The validated operations with their positions in the request, and the errors of those that were rejected."""
 
     ops: Sequence[TxnOp]
     places: Sequence[int]
     errors: tuple[TxnError, ...]
 
     def placed(self, outcome: transactions.Outcome) -> tuple[TxnError, ...]:
-        """The errors of running `ops`, by their places in the request."""
+        """Return the errors from running `ops`, indexed by their positions in the request."""
         return tuple(
             replace(error, op_index=self.places[error.op_index], what=bounded(error.what)) for error in outcome.errors
         )
 
     async def reply(self, form: type[ReplyT], outcome: transactions.Outcome) -> ReplyT:
-        """The answer to running `ops`."""
+        """Build the reply from the outcome of running `ops`."""
         if outcome.errors:
             return form(results=None, errors=self.placed(outcome))
         return form(results=tuple(await paced(outcome.results())), errors=None)
 
 
 class Txn:
-    """Reads run on the local store, writes through the log."""
+    """The `Txn` endpoints, which read from the local store and write through the log."""
 
     def __init__(
         self,
@@ -74,7 +74,10 @@ class Txn:
         gate: VersionGate = REFERENCE_GATE,
         proposed: ProposedRequests | None = None,
     ) -> None:
-        """`ready` says whether this leader has applied what its predecessors committed; `prove` waits for that."""
+        """Create the endpoints.
+
+        `ready` returns whether earlier leaders' commits are applied. `prove` waits for that.
+        """
         self._prove = prove
         self._store = store
         self._proposer = proposer
@@ -85,14 +88,14 @@ class Txn:
         self._proposed = proposed
 
     def endpoints(self) -> list[Endpoint]:
-        """The methods of this service."""
+        """Return the endpoints of this service."""
         return [
             Endpoint(methods.TXN_APPLY, self.apply, judges=True),
             Endpoint(methods.TXN_READ, self.read, judges=True),
         ]
 
     async def apply(self, request: TxnRequest, *, who: ResolvedToken) -> TxnResponse:
-        """Write; refusals are in the reply's errors, with the place of their operation."""
+        """Apply a transaction. Rejected operations are listed in the reply's errors, with their positions."""
         asked = self._checked(request.ops or (), who)
         if not asked.errors and who is not UNRESTRICTED and not any(map(_writes, asked.ops)):
             return await self._without_entry(request, who)
@@ -112,11 +115,13 @@ class Txn:
         return await asked.reply(TxnResponse, result)
 
     def _is_doubtful(self, asked: _Checked) -> bool:
-        """Whether the operations must succeed on the current state before they may enter the log.
+        """Return whether the operations must succeed on the current state before they may enter the log.
 
-        A lock that another holds: the end of the holder's session, and so the delay, may come before it in the log.
-        compat: a `cas` of a node or check that fails for another cause than its index. Consul overlooks that failure
-        and commits the other operations, so the servers of a mixed cluster would differ.
+        This applies to a lock that another session holds: the end of that session, which starts the lock delay, may
+        precede the transaction in the log.
+
+        compat: it also applies to a `cas` of a node or check that fails for a reason other than its index. Consul
+        overlooks that failure and commits the other operations, so the servers of a mixed cluster would diverge.
         """
         compares = False
         for op in asked.ops:
@@ -128,7 +133,10 @@ class Txn:
         return any(transactions.is_overlooked(asked.ops, error) for error in errors)
 
     async def _without_entry(self, request: TxnRequest, who: ResolvedToken) -> TxnResponse:
-        """A transaction that only reads, from the current state: reading gives no right to an entry in the log."""
+        """Run a read-only transaction on the current state.
+
+        Read access must not allow a caller to append to the log.
+        """
         if self._prove is not None:
             await self._prove()
         asked = self._checked(request.ops or (), who)
@@ -137,7 +145,7 @@ class Txn:
         return await asked.reply(TxnResponse, self._tried(asked))
 
     async def read(self, request: TxnReadRequest, *, who: ResolvedToken) -> TxnReadResponse:
-        """Run operations that only read."""
+        """Run a read-only transaction."""
         asked = self._checked(request.ops or (), who, read=True)
         if asked.errors:
             refusal = TxnReadResponse(results=None, errors=asked.errors)
@@ -146,7 +154,7 @@ class Txn:
         return self._blocking.finish(await asked.reply(TxnReadResponse, self._tried(asked)))
 
     def _tried(self, asked: _Checked) -> transactions.Outcome:
-        """The outcome that the operations have now. Nothing is written."""
+        """Return the outcome that the operations would have now, without writing anything."""
         txn = self._store.begin(0)
         try:
             return transactions.run(txn, asked.ops)
@@ -181,7 +189,7 @@ class Txn:
             raise RPCError(f'failed to lock key "{key}" due to lock delay')
 
     def _checked_op(self, op: TxnOp, read: bool) -> TxnOp:
-        """The operation as it may go into the log. Raises RPCError."""
+        """Validate the operation, and return it normalized for the log. Raises RPCError."""
         if op.kv is not None:
             check_entry(op.kv.verb, op.kv.dir_ent)
             is_get_or_empty = op.kv.verb == transactions.GET_OR_EMPTY
@@ -201,7 +209,7 @@ class Txn:
             refuse_unstored(self._store, self._gate, op.check.check.node, None, (op.check.check,))
         op = as_presented(op, self._gate)
         if read and _writes(op):
-            raise RPCError("cannot write in a read-only transaction")  # it would answer as if it had
+            raise RPCError("cannot write in a read-only transaction")  # the reply would look as if it had written
         if op.node is not None and op.node.verb != "get":
             node = op.node.node
             check_node(node.node, node.id)
@@ -224,7 +232,7 @@ class Txn:
             if problem := catalog_expectation_problem(check):
                 raise RPCError(problem)
             check_id = check_id_of(check) if op.check.verb in ("set", "cas") else check.check_id or check.name
-            # Consul cannot apply this. One without ID that an earlier release has stored can still be deleted.
+            # Consul cannot apply this. A check without an ID that an earlier release stored can still be deleted.
             is_vague = op.check.verb in DELETES and not (check.node and check_id)
             if is_vague and self._store.tables.checks.get(check_key(check.node, check_id)) is None:
                 raise RPCError("check lookup failed: index error: object is missing a value for this index")

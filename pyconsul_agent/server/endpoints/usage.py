@@ -33,7 +33,10 @@ class UsageOperator(StoreFamily):
 
     @serves(OPERATOR_USAGE)
     async def usage(self, request: OperatorUsageRequest) -> Usage:
-        """Blocks on this datacenter only. One that does not answer is an error, since totals would be wrong."""
+        """Return the usage counts, blocking only on this datacenter.
+
+        Fails if another datacenter does not respond, because the totals would be wrong.
+        """
         reply = await self._blocking.run(request, self._count)
         usage = dict(reply.usage or {})
         for name in self._others() if request.all_datacenters else ():

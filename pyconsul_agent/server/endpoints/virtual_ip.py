@@ -23,7 +23,7 @@ ADDRESSES_MAX = 8
 
 
 class ManualIPs(Family):
-    """Writes only; chains show the addresses."""
+    """The endpoint that assigns manual virtual IPs. The addresses are read through discovery chains."""
 
     def __init__(self, store: Store, proposer: Proposer, gate: VersionGate) -> None:
         self._store = store
