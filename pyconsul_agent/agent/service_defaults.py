@@ -10,7 +10,7 @@ from pyconsul_agent.structs.catalog import NodeService, ServiceAddress, Weights
 
 
 def complete_service(service: NodeService) -> NodeService:
-    """A service with the defaults that registration fills in."""
+    """Return the service with the defaults that registration fills in."""
     weights = service.weights if service.weights is not None else Weights(passing=1, warning=1)
     return replace(
         service,
@@ -23,7 +23,7 @@ def complete_service(service: NodeService) -> NodeService:
 def with_family_addresses(
     tagged: Mapping[str, ServiceAddress] | None, address: str, port: int
 ) -> Mapping[str, ServiceAddress] | None:
-    """Tagged addresses plus `lan_ipv4`/`wan_ipv4` (or 6) of a numeric service address."""
+    """Return the tagged addresses, adding `lan_ipv4` and `wan_ipv4` (or IPv6) if the service address is an IP."""
     try:
         family = ipaddress.ip_address(address).version
     except ValueError:

@@ -31,9 +31,9 @@ from pyconsul_agent.xds.snapshot import PeerCallers, PeerTrust, ResolvedUpstream
 
 SERVICE_DUMP = Kind("service-dump", methods.INTERNAL_SERVICE_DUMP)
 NO_PEERING_POLL_S = 60.0
-"""How often servers that cannot peer are asked again."""
+"""The polling interval for servers that do not support peering."""
 REREAD_S = 1.0
-"""The pause after a read that has brought nothing new, in case a server does not block."""
+"""The pause after a read that returned no change, in case a server does not block."""
 
 CallPeering = Callable[[Method[Any, Any], Any], Awaitable[Any]]
 Instances = Sequence[CheckServiceNode]

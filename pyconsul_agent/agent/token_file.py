@@ -1,6 +1,7 @@
 """`<data_dir>/acl-tokens.json`: the agent's own tokens that were set over HTTP (`acl.enable_token_persistence`).
 
-The names in it are those of 1.10, so that it can be read by what ran here before. Beside it is `recovery.token`.
+The file uses the names of Consul 1.10, so that the software that ran here before can read it. `recovery.token` is in
+the same directory.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ WRITTEN = {
     "dns": "dns",
     "registration": "config_file_service_registration",
 }
-"""What the file calls them."""
+"""The name of each kind of token in the file."""
 
 
 def kept_tokens(files: Files, data_dir: str) -> dict[str, str]:
-    """The tokens that an earlier process kept, by the names of `acl.own_tokens`. Raises ConfigError."""
+    """Load the persisted tokens, keyed by the names in `acl.own_tokens`. Raises ConfigError."""
     path = f"{data_dir}/{NAME}"
     if not data_dir or not files.exists(path):
         return {}
@@ -39,16 +40,17 @@ def kept_tokens(files: Files, data_dir: str) -> dict[str, str]:
         if not isinstance(body, dict) or not all(isinstance(secret, str) for secret in body.values()):
             raise ValueError("not an object of strings")
     except (OSError, ValueError, RecursionError) as error:
-        # Without its tokens the agent would lose its rights, and say so much later. The text has none of them.
+        # Fail now: without its tokens, the agent would report missing rights much later. The message contains no
+        # secrets.
         reason = error.strerror if isinstance(error, OSError) else type(error).__name__
         raise ConfigError(f"{path} cannot be read: {reason}; remove it to use the configured tokens") from None
     return {NAMES[name]: secret for name, secret in body.items() if name in NAMES and secret}
 
 
 def recovery_token(files: Files, data_dir: str, uuid: Callable[[], str]) -> str:
-    """The secret in `recovery.token`, which is made if it is missing or damaged. Raises OSError.
+    """Return the secret in `recovery.token`, creating the file if it is missing or damaged. Raises OSError.
 
-    It outlasts restarts, so that it is there when the disk is full.
+    The secret survives restarts so that it is available when the disk is full.
     """
     path = f"{data_dir}/{RECOVERY_NAME}"
     secret = files.read(path, bytes_max=BYTES_MAX).decode("ascii", "replace").strip() if files.exists(path) else ""
@@ -59,7 +61,7 @@ def recovery_token(files: Files, data_dir: str, uuid: Callable[[], str]) -> str:
 
 
 class TokenFile:
-    """Sets tokens, and keeps them if that is wanted. Without a data directory nothing is kept."""
+    """Sets the agent's tokens, and persists them if that is enabled and there is a data directory."""
 
     def __init__(self, own: OwnTokens, files: Files, blocking: Blocking, data_dir: str, *, keeps: bool) -> None:
         self._own = own
@@ -69,7 +71,7 @@ class TokenFile:
         self._turn = asyncio.Lock()
 
     async def give(self, kind: str, secret: str) -> None:
-        """Use another secret from now on, when it is on disk. Raises OSError, with nothing changed."""
+        """Persist a new secret, and then start using it. On OSError, nothing is changed."""
         async with self._turn:
             if self._path:
                 given = {**self._own.given, kind: secret}

@@ -25,7 +25,7 @@ DEFAULTS_ENTRY = Kind("config-entry", methods.CONFIG_ENTRY_GET)
 
 
 class TransparentWatch:
-    """Reads with the proxy's token, inside a round of `reads`."""
+    """Reads a transparent proxy's upstreams with its token, within a round of `reads`."""
 
     def __init__(self, reads: ProxyReads, datacenter: str, token: str) -> None:
         self._reads = reads

@@ -11,13 +11,13 @@ from pyconsul_agent.watch.handler import HTTP, OUTPUT_BYTES_MAX
 
 
 class HTTPPoster:
-    """Sends them their news."""
+    """Posts watch results with the agent's HTTP client."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
 
     async def post(self, to: HTTP, headers: Sequence[tuple[str, str]], body: bytes) -> tuple[int, bytes]:
-        """(status, the first OUTPUT_BYTES_MAX bytes of the answer). Raises NetError."""
+        """Send the request, and return the response's status and first OUTPUT_BYTES_MAX bytes. Raises NetError."""
         request = Request(url=to.url, method=to.method, headers=tuple(headers), body=body, skip_verify=to.skip_verify)
         said = Head(OUTPUT_BYTES_MAX)
         answer = await self._client.ask(request, said, timeout_s=to.timeout_s)

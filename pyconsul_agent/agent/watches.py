@@ -1,8 +1,8 @@
-"""Runs the watches of the configuration: each queries this agent's API and calls its handler, one call at a time.
+"""Runs the configured watches: each queries this agent's API and calls its handler, one call at a time.
 
-What is asked, and what counts as news, is `watch.plan`'s; here are the tasks. A handler that ends badly is logged and
-called again at the next news; one that does not end holds up its own watch only, and is killed with everything that it
-started when the watch is taken away or the agent stops.
+`watch.plan` decides what to query and what counts as a change; this module runs the tasks. A handler that fails is
+logged and called again at the next change. One that hangs blocks only its own watch. It is killed, with all its child
+processes, when the watch is removed or the agent stops.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from pyconsul_agent.wire.redaction import redacted_url
 
 WATCHES_MAX = 1024
 HANDLER_S_MAX = 24 * 3600.0
-"""A program that has run for a day is killed; the next news starts it anew."""
+"""How long a handler program may run before it is killed. The next change starts it again."""
 HANDLER_IS_OLD = (
     "The 'handler' field in watches has been deprecated and replaced with the 'args' field. "
     "See https://www.consul.io/docs/agent/watches.html"
@@ -36,7 +36,7 @@ HANDLER_IS_OLD = (
 
 
 class Answer(Record):
-    """What the API said. `index` is its X-Consul-Index, 0 without one."""
+    """An API response. `index` is its X-Consul-Index, or 0 if the header is missing."""
 
     status: int
     index: int
@@ -44,18 +44,18 @@ class Answer(Record):
 
 
 Fetch = Callable[[Request], Awaitable[Answer]]
-"""Asks this agent's own API. Raises ConsulError."""
+"""A function that queries this agent's own API. Raises ConsulError."""
 
 
 class Poster(Protocol):
     """Calls HTTP handlers."""
 
     async def post(self, to: HTTP, headers: Sequence[tuple[str, str]], body: bytes) -> tuple[int, bytes]:
-        """(status, the first OUTPUT_BYTES_MAX bytes of the answer). Raises NetError."""
+        """Send the request, and return the response's status and first OUTPUT_BYTES_MAX bytes. Raises NetError."""
 
 
 class Definition(Record):
-    """A watch of the configuration, understood. Equal definitions (`key`) are the same watch after a reload."""
+    """A parsed watch from the configuration. Definitions with the same `key` are the same watch across reloads."""
 
     key: str
     block: Mapping[str, Any]
@@ -63,14 +63,14 @@ class Definition(Record):
     label: str
 
     def plan(self) -> Plan:
-        """A fresh start of it."""
+        """Return a new plan for this watch, in its initial state."""
         return parse(self.block, exempt=handlers.KEYS)
 
 
 def parse_watches(
     blocks: Sequence[Mapping[str, Any]], environ: Mapping[str, str], *, log: Log | None = None
 ) -> tuple[Definition, ...]:
-    """The `watches` of a configuration. Raises ConfigError naming the one that is wrong."""
+    """Parse the `watches` of a configuration. Raises ConfigError, naming the invalid watch."""
     if len(blocks) > WATCHES_MAX:
         raise ConfigError(f"watches: more than {WATCHES_MAX}")
     found = []
@@ -110,7 +110,7 @@ class Watches:
         return len(self._running)
 
     def exchange(self, wanted: Sequence[Definition]) -> None:
-        """From now on these and no others. Those that are already there go on undisturbed."""
+        """Replace the running watches with `wanted`. Unchanged watches keep running."""
         left = Counter(definition.key for definition in wanted)
         kept = []
         for key, task in self._running:
@@ -127,7 +127,7 @@ class Watches:
                 self._running.append((definition.key, task))
 
     async def stop(self) -> None:
-        """End all; their programs are dead afterwards. Idempotent."""
+        """Stop all watches and wait until their programs have exited. Idempotent."""
         self.exchange(())
         await self._tasks.ended()
 
@@ -150,7 +150,7 @@ class Watches:
         return plan.answered(answer.status, answer.index, answer.body)
 
     async def _hand_over(self, definition: Definition, news: News) -> None:
-        """Call the handler and wait for its end. Whatever it does, the watch goes on."""
+        """Call the handler and wait for it to finish. A failure is logged and does not stop the watch."""
         try:
             if isinstance(definition.handler, Script):
                 await self._run_program(definition, definition.handler, news)

@@ -1,10 +1,10 @@
-"""Lifeguard's local health score: a node that is unwell probes slower instead of suspecting others."""
+"""Lifeguard's local health score: an unhealthy node probes more slowly instead of suspecting others."""
 
 from __future__ import annotations
 
 
 class Awareness:
-    """The health score, 0 (well) to `multiplier_max` - 1."""
+    """The local health score, from 0 (healthy) to `multiplier_max` - 1."""
 
     def __init__(self, multiplier_max: int) -> None:
         assert multiplier_max >= 1
@@ -12,9 +12,9 @@ class Awareness:
         self.score = 0
 
     def change(self, delta: int) -> None:
-        """Add to the score, within its range."""
+        """Add `delta` to the score, clamping it to its range."""
         self.score = min(max(0, self.score + delta), self._most)
 
     def scaled(self, span_s: float) -> float:
-        """A probe interval at the present health."""
+        """Scale a probe interval by the current health score."""
         return span_s * (self.score + 1)

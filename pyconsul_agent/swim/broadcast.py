@@ -12,7 +12,7 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.swim.timing import retransmit_limit
 
 QUEUE_MAX = 65_536
-"""Messages held at most; beyond it the most transmitted go first. Owners prune far earlier."""
+"""The hard limit on queued messages; the most transmitted are dropped first. Owners prune well before this."""
 
 _Key = tuple[int, int, int]
 
@@ -40,7 +40,7 @@ class TransmitLimitedQueue:
         return len(self._entries)
 
     def queue(self, message: bytes, *, name: str = "", ticket: int | None = None) -> None:
-        """Add a message; `ticket` shows up in `take_finished` when it is sent out, replaced or pruned."""
+        """Add a message. `take_finished` returns `ticket` once the message is fully sent, replaced or pruned."""
         if name:
             old = self._by_name.get(name)
             if old is not None:
@@ -51,7 +51,10 @@ class TransmitLimitedQueue:
             self.prune(QUEUE_MAX)
 
     def get(self, overhead: int, limit: int, node_count: int) -> list[bytes]:
-        """Messages for one packet: each costs `overhead` and its length, in all at most `limit`. Counts as sent."""
+        """Return messages for one packet and count them as sent.
+
+        Each costs `overhead` plus its length, up to a total of `limit`.
+        """
         chosen: list[bytes] = []
         if not self._entries:
             return chosen
@@ -88,14 +91,14 @@ class TransmitLimitedQueue:
             self._finish(self._entries.keys()[-1])
 
     def take_finished(self) -> list[int]:
-        """Tickets of the messages that are out of the queue since the last call."""
+        """Return the tickets of the messages that have left the queue since the last call."""
         if not self._finished:
             return []
         finished, self._finished = self._finished, []
         return finished
 
     def messages(self) -> list[bytes]:
-        """What is queued, in order; for statistics and tests."""
+        """Return the queued messages in order, for statistics and tests."""
         return [entry.message for entry in self._entries.values()]
 
     def _insert(self, key: _Key, entry: _Entry) -> None:

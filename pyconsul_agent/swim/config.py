@@ -11,12 +11,12 @@ META_BYTES_MAX = 512
 HANDOFF_QUEUE_MAX = 1024
 """Alive, suspect, dead and user messages waiting to be handled, in each of the two queues."""
 PUSH_PULL_STREAMS_MAX = 128
-"""Incoming push/pulls at one time; the driver closes further ones without an answer."""
+"""The maximum number of concurrent incoming push/pulls. The driver closes further ones without responding."""
 PUSH_PULL_SCALE_THRESHOLD = 32
 PENDING_ACKS_MAX = 4096
-"""Pings, own and relayed, that may wait for an answer at one time."""
+"""The maximum number of pings, including relayed ones, that may await an ack at once."""
 MEMBERS_MAX = 1 << 20
-"""Records held; beyond it a new name is refused, so a stranger with many names cannot eat the memory."""
+"""The maximum number of records. New names beyond it are refused, so an attacker cannot exhaust memory."""
 
 
 class SwimConfig(GoStruct):
@@ -38,13 +38,15 @@ class SwimConfig(GoStruct):
     probe_interval_s: float = 1.0
     probe_timeout_s: float = 0.5
     extra_pings_max: int = 4
-    """Plain pings to random others with each probe, as many as the pool needs; 0: only what memberlist does."""
+    """The maximum number of extra pings to random members per probe. 0 gives memberlist's behavior."""
     tcp_pings: bool = True
     awareness_max_multiplier: int = 8
     gossip_interval_s: float = 0.2
     gossip_nodes: int = 3
     introduction_steps: int = 30
-    """For so many gossip intervals a new incarnation is told to `gossip_nodes` members in turn; 0: as memberlist."""
+    """The number of gossip intervals during which a new incarnation is sent directly to `gossip_nodes` members at a
+    time. 0 gives memberlist's behavior.
+    """
     gossip_to_the_dead_s: float = 30.0
     dead_node_reclaim_s: float = 30.0
     packet_bytes_max: int = 1400
@@ -56,17 +58,17 @@ class SwimConfig(GoStruct):
     work of a busy pool.
     """
     names_follow_the_living: bool = True
-    """A name goes to another address as soon as the old one shows no life, not after the reclaim time."""
+    """Whether a name may move to a new address as soon as the old one seems dead, before the reclaim time."""
 
     refusal_shortens_suspicion: bool = True
-    """A suspect whose host refuses our connection has the least time of a small pool, whatever the size of this one."""
+    """Whether a suspect whose host refuses connections gets a small pool's minimum timeout in a pool of any size."""
 
     def __post_init__(self) -> None:
         assert self.packet_bytes_max > 64 + self.packet_overhead, "a packet must hold a message"
 
     @property
     def versions(self) -> bytes:
-        """PMin PMax PCur DMin DMax DCur as they travel."""
+        """The versions in wire order: PMin, PMax, PCur, DMin, DMax, DCur."""
         return bytes(
             (
                 self.protocol_min,

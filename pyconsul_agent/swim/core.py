@@ -1,8 +1,9 @@
-"""The SWIM failure detector as a state machine: inputs with `now`, effects out. No socket, no clock, no serf, no keys.
+"""The SWIM failure detector as a state machine: it takes inputs with `now` and produces effects.
 
-The driver reads datagrams and streams, takes label and encryption off, feeds them here, performs what `take()` gives in
-that order, and calls `tick` at `next_deadline()`, after the datagrams that wait have been read. After every input the
-layer above must see the effects before the next one. Protocol: docs/internals/gossip.md, section 7.
+It has no sockets, clock or keys, and does not know about serf. The driver reads datagrams and streams, removes the
+label and encryption, feeds them in, and performs the effects from `take()` in order. It calls `tick` at
+`next_deadline()`, after reading any waiting datagrams. The layer above must see each input's effects before the next
+input. Protocol: docs/internals/gossip.md, section 7.
 """
 
 from __future__ import annotations
@@ -54,16 +55,16 @@ from pyconsul_agent.wire.gossip_packet import open_packet_body
 from pyconsul_agent.wire.gossip_stream import encode_stream
 
 LAG_TOLERATED = 0.5
-"""Running late by more than this part of the probe time-out counts against our own health."""
+"""The fraction of the probe timeout that this node may lag before it counts against its own health."""
 LAG_FORGIVEN_MAX_S = 30.0
 LOOK_AFTER_INTERVAL_S = 1.0
-"""Push/pulls with members that were declared dead and speak: one in so long, longer in a large pool."""
+"""The minimum interval between push/pulls with supposedly dead members that send packets. Longer in large pools."""
 ASK_FOR_NEWS_INTERVAL_S = 5.0
-"""Push/pulls because a node pings us that we do not know: one in so long, longer in a large pool."""
+"""The minimum interval between push/pulls triggered by pings from unknown nodes. Longer in large pools."""
 REMIND_INTERVAL_S = 0.05
-"""Answers to accusations that are old: one in so long, whoever sends them."""
+"""The minimum interval between responses to outdated accusations, across all senders."""
 COMPLAINTS_MAX = 20
-"""Log lines about bad input per second; the rest is counted."""
+"""The maximum number of log lines per second about bad input. Further ones are only counted."""
 
 
 class Swim:
@@ -126,7 +127,7 @@ class Swim:
         self._push_pull_at = now + spread() * config.push_pull_interval_s + self._push_pull_interval()
 
     def take(self) -> list[Effect]:
-        """The effects since the last call, in the order to be performed."""
+        """Return the effects since the last call, in the order in which they must be performed."""
         if not self._effects:
             return []
         effects = self._effects.copy()
@@ -134,7 +135,7 @@ class Swim:
         return effects
 
     def next_deadline(self) -> float | None:
-        """When `tick` wants to be called at the latest; None before `start`."""
+        """Return the time by which `tick` must be called, or None before `start`."""
         due = self._gossip_at
         for time in (
             self._push_pull_at,
@@ -163,11 +164,11 @@ class Swim:
         self._finish_waiting(now)
 
     def note_lag(self, seconds: float, now: float) -> bool:
-        """The driver ran `seconds` late: blame ourselves; False if that is too little to matter.
+        """Record that the driver ran `seconds` late. Return False if the lag is too small to matter.
 
-        It counts against our own health, at most once per probe interval. The probe that runs condemns nobody, since
-        answers may have been lost or lie unread, and suspicions last that much longer. Call it before the input that
-        comes after a stall.
+        The lag counts against this node's health, at most once per probe interval. Running probes suspect no member,
+        since acks may be lost or unread, and suspicions are extended by the lag. Call this before the first input after
+        a stall.
         """
         config = self._config
         if seconds <= LAG_TOLERATED * config.probe_timeout_s:
@@ -183,7 +184,7 @@ class Swim:
     # --- packets ------------------------------------------------------------------------------------------------
 
     def receive(self, packets: Sequence[tuple[bytes, Address]], now: float) -> None:
-        """Datagrams (label and encryption removed) with their senders, oldest first."""
+        """Handle datagrams (without label and encryption) and their senders, oldest first."""
         for data, source in packets:
             if self._members.gone:
                 self._look_after(source, now)
@@ -196,7 +197,7 @@ class Swim:
         self._finish_waiting(now)
 
     def _look_after(self, source: Address, now: float) -> None:
-        """Who speaks is not dead, and we may have missed its refutation: exchange all we know, but not too often."""
+        """Start a rate-limited push/pull with a supposedly dead sender, whose refutation we may have missed."""
         name = self._members.gone.get(source)
         if name is None or now < self._look_after_from:
             return
@@ -204,16 +205,17 @@ class Swim:
         self._streams.push_pull_with(source, name, join=False, now=now)
 
     def _ask_for_news(self, now: float) -> None:
-        """Somebody knows us whom we do not know: we have missed something, and ask one whom we do know."""
+        """Start a rate-limited push/pull with a known member. A ping from an unknown node means that we missed news."""
         if now >= self._ask_for_news_from:
             self._ask_for_news_from = now + self._scaled(ASK_FOR_NEWS_INTERVAL_S)
             self._push_pull(now)
 
     def _remind(self, accusation: Suspect | Dead, source: Address, now: float) -> None:
-        """Whoever sends an accusation that was refuted, of us or of another, has not heard of that: tell it.
+        """Send the refutation to the sender of an accusation that has already been refuted, whichever member it
+        concerns.
 
-        Memberlist ignores these, and one that missed the refutation (or that moved meanwhile, so that no gossip reaches
-        it) declares a member dead that lives. Not more often than `REMIND_INTERVAL_S`.
+        Memberlist ignores such accusations, so a node that missed the refutation (or has moved, so that no gossip
+        reaches it) declares a live member dead. Limited to one per `REMIND_INTERVAL_S`.
         """
         accused = self._members.nodes.get(accusation.node)
         if accused is None or accused.state != NodeState.ALIVE or now < self._remind_from:
@@ -223,11 +225,14 @@ class Swim:
             self._sender.send_bare(encode_message(alive_of(accused)), source)
 
     def send_user(self, to: Address, data: bytes) -> None:
-        """Send one message of the layer above to one place, best effort (serf's query answers and relays)."""
+        """Send one upper-layer message to an address on a best-effort basis (serf's query responses and relays)."""
         self._sender.send_bare(USER_TYPE + data, to)
 
     def note_refused(self, address: Address, now: float) -> None:
-        """The host at `address` answered that nobody listens (ICMP or TCP): evidence of death, nothing more."""
+        """Record that the host at `address` reported a closed port (ICMP or TCP).
+
+        This is evidence of death, not proof.
+        """
         self._members.note_refused(address, now)
         self._prober.unreachable(address, now)
 
@@ -244,7 +249,7 @@ class Swim:
                 self._complain(now, "Failed to decode a message", error=str(error), source=source[0])
 
     def _dispatch(self, message: PacketMessage, source: Address, now: float) -> None:
-        """Probing is answered at once, news waits until the burst is read."""
+        """Handle probe messages immediately, and queue the others until the whole burst has been read."""
         match message:
             case Ping():
                 self._answer_ping(message, source, now)
@@ -285,7 +290,10 @@ class Swim:
     # --- streams ------------------------------------------------------------------------------------------------
 
     def stream_requested(self, message: StreamMessage, source: Address, now: float) -> bytes | None:
-        """A peer opened a stream and sent `message`; returns the answer to write (then close), or None: close."""
+        """Handle a message on an incoming stream.
+
+        Return the response to write before closing, or None to just close.
+        """
         match message:
             case PushPull():
                 # compat: the answer goes out before the peer's state is judged, so a refused join looks successful.
@@ -307,7 +315,7 @@ class Swim:
         return None
 
     def stream_answered(self, id: int, message: StreamMessage, now: float) -> None:
-        """The answer to an `OpenStream`."""
+        """Handle the response to an `OpenStream`."""
         stream = self._streams.close(id)
         if stream is None:
             return
@@ -321,7 +329,7 @@ class Swim:
             self._stream_lost(id, stream, f"remote error: {reason}")
 
     def stream_failed(self, id: int, error: str, now: float, *, refused: bool = False) -> None:
-        """An `OpenStream` came to nothing; `refused` when nobody listens there."""
+        """Handle the failure of an `OpenStream`. `refused` means that the connection was refused."""
         stream = self._streams.close(id)
         if stream is None:
             return
@@ -341,20 +349,20 @@ class Swim:
     # --- membership ---------------------------------------------------------------------------------------------
 
     def join(self, targets: Sequence[tuple[str, Address]], now: float) -> tuple[int, ...]:
-        """Push/pull (join) with every (name or "", address); each ends in a `JoinFinished` with its id from here."""
+        """Start a joining push/pull with each (name or "", address). Return the IDs that `JoinFinished` will carry."""
         return tuple(self._streams.push_pull_with(to, name, join=True, now=now) for name, to in targets)
 
     @property
     def endpoint(self) -> Address:
-        """Where others find us."""
+        """The address that this node advertises."""
         return self._members.advertise
 
     def ping_request(self, name: str) -> bytes:
-        """What to send over a stream to ask whether `name` is there; an `Ack` comes back, or nothing."""
+        """Return a stream message that asks whether `name` is there. The response is an `Ack`, or nothing."""
         return self._prober.stream_ping(name)
 
     def leave(self, now: float, timeout_s: float) -> int:
-        """Announce that we leave; `BroadcastFinished` with this ticket follows. Pings are answered on."""
+        """Announce that this node is leaving, and return a ticket for `BroadcastFinished`. Pings are still acked."""
         ticket = self._new_ticket()
         if not self._members.leaving:
             self._members.leaving = True
@@ -366,7 +374,10 @@ class Swim:
         return ticket
 
     def update_meta(self, now: float, timeout_s: float) -> int:
-        """Announce the delegate's new meta; `BroadcastFinished` with this ticket follows. ValueError: meta too long."""
+        """Announce the delegate's new meta, and return a ticket for `BroadcastFinished`.
+
+        Raises ValueError if the meta is too long.
+        """
         ticket = self._new_ticket()
         if self._members.leaving:
             self._effects.append(BroadcastFinished(ticket, timed_out=False))
@@ -384,36 +395,36 @@ class Swim:
 
     @property
     def health_score(self) -> int:
-        """0 is well; each step makes probing slower (Lifeguard)."""
+        """The Lifeguard health score. 0 is healthy, and each step slows probing down."""
         return self._awareness.score
 
     def nodes(self) -> list[Node]:
-        """Every record held, by name, dead and left ones too."""
+        """Return all records sorted by name, including dead and left members."""
         return sorted(self._members.nodes.values(), key=lambda node: node.name)
 
     def node(self, name: str) -> Node | None:
-        """The record of `name`."""
+        """Return the record for `name`, if there is one."""
         return self._members.nodes.get(name)
 
     def alive_count(self) -> int:
-        """Records alive or suspect, ourselves included."""
+        """Return the number of alive or suspect members, including this node."""
         return sum(not node.is_gone for node in self._members.nodes.values())
 
     def queued_broadcasts(self) -> int:
-        """Messages in the broadcast queue."""
+        """Return the number of messages in the broadcast queue."""
         return len(self._queue)
 
     def suspicion_ends_at(self, name: str) -> float | None:
-        """When `name` will be declared dead unless it refutes; None if it is not suspect here."""
+        """Return when `name` will be declared dead unless it refutes, or None if this node does not suspect it."""
         suspicion = self._members.suspicions.get(name)
         return None if suspicion is None else suspicion.deadline
 
     def local_state(self) -> PushPull:
-        """What a push/pull would tell of now."""
+        """Return the state that a push/pull would send now."""
         return self._streams.local_state(False)
 
     def forget_broadcasts(self) -> None:
-        """Nothing need be told to anybody; for simulations that begin in the middle of a pool's life."""
+        """Discard all pending broadcasts and introductions, for simulations that start with an established pool."""
         self._queue.prune(0)
         self._queue.take_finished()
         self._introductions.forget()
@@ -441,7 +452,7 @@ class Swim:
         return push_pull_interval_ns(interval_ns, len(self._members)) / NANOSECONDS
 
     def _scaled(self, span_s: float) -> float:
-        """`span_s` longer in large pools, as between two push/pulls: they exchange more each time."""
+        """Scale `span_s` with the pool size like the push/pull interval, since larger pools exchange more data."""
         return span_s * self._push_pull_interval() / self._config.push_pull_interval_s
 
     # --- waiting for a broadcast to be out ----------------------------------------------------------------------
@@ -488,7 +499,7 @@ class Swim:
 
 
 class _LogThrottle:
-    """A stranger's garbage must not fill the log: so many lines a second, then a count."""
+    """Limits log lines per second and counts the rest, so that garbage from a stranger cannot flood the log."""
 
     def __init__(self) -> None:
         self._second = -1
@@ -496,7 +507,7 @@ class _LogThrottle:
         self._withheld = 0
 
     def limit(self, line: LogLine, now: float) -> LogLine | None:
-        """The line to log, or None if it is withheld."""
+        """Return the line to log, or None if it is suppressed."""
         if int(now) != self._second:
             self._second, self._said = int(now), 0
         if self._said >= COMPLAINTS_MAX:

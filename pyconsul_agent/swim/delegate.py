@@ -1,6 +1,6 @@
 """`Delegate`, the protocol by which the failure detector queries the layer above.
 
-Only questions: what it *tells* is an effect.
+It has only queries. Notifications are delivered as effects.
 """
 
 from __future__ import annotations
@@ -15,28 +15,31 @@ class Delegate(Protocol):
     """The layer above (serf). Called synchronously; must not call back into Swim."""
 
     def node_meta(self, limit: int) -> bytes:
-        """This node's meta (encoded tags), at most `limit` bytes."""
+        """Return this node's meta (encoded tags), which must be at most `limit` bytes."""
 
     def may_have_broadcasts(self) -> bool:
-        """False when `get_broadcasts` certainly has nothing."""
+        """Return False if `get_broadcasts` is certain to return nothing."""
 
     def get_broadcasts(self, overhead: int, limit: int) -> Sequence[bytes]:
-        """Messages to piggyback, **without** the user type byte; each costs `overhead` + its length, in all `limit`."""
+        """Return messages to piggyback, **without** the user type byte.
+
+        Each costs `overhead` plus its length, up to a total of `limit`.
+        """
 
     def local_state(self, join: bool) -> bytes:
-        """State to send in a push/pull."""
+        """Return the state to send in a push/pull."""
 
     def ack_payload(self) -> bytes:
-        """Payload of an ack over UDP (the coordinate)."""
+        """Return the payload for a UDP ack (the coordinate)."""
 
     def alive_veto(self, node: Node) -> str | None:
-        """Why this one node may not be known here; None if it may."""
+        """Return why this node must be rejected, or None to accept it."""
 
     def merge_veto(self, nodes: Sequence[Node]) -> str | None:
-        """Why this remote list (of a push/pull that joins) is refused as a whole; None if it is not."""
+        """Return why the whole member list of a joining push/pull must be rejected, or None to accept it."""
 
     def address_allowed(self, address: str) -> bool:
-        """Whether a member may have this IP address (the allowed CIDRs)."""
+        """Return whether a member's IP address is within the allowed CIDRs."""
 
     def same_identity(self, old_meta: bytes | None, new_meta: bytes | None) -> bool:
-        """Whether both metas carry the same, non-empty node ID."""
+        """Return whether both metas carry the same, non-empty node ID."""

@@ -29,12 +29,12 @@ class Node(Record, kw_only=True):
 
     @property
     def endpoint(self) -> Address:
-        """Where its packets go."""
+        """The address and port to send packets to."""
         return (self.address, self.port)
 
     @property
     def is_gone(self) -> bool:
-        """Dead or left."""
+        """Whether the member is dead or has left."""
         return self.state >= NodeState.DEAD
 
     @property
@@ -51,7 +51,7 @@ class StreamPurpose(enum.Enum):
 
 
 class SendPacket(Record):
-    """Send one datagram: label and encryption are the driver's, everything inside is done."""
+    """Send one datagram. It is complete except for the label and encryption, which the driver adds."""
 
     to: Address
     data: bytes
@@ -72,7 +72,7 @@ class OpenStream(Record):
 
 
 class NotifyJoin(Record):
-    """A node came (back) to life."""
+    """A node has joined, or is alive again."""
 
     node: Node
 
@@ -97,14 +97,14 @@ class NotifyConflict(Record):
 
 
 class Deliver(Record):
-    """A message of the layer above (without the type byte)."""
+    """A message for the layer above, without its type byte."""
 
     data: bytes
     source: Address
 
 
 class MergeRemoteState(Record):
-    """The other side's state of the layer above, from a push/pull whose node states are merged already."""
+    """The peer's upper-layer state, from a push/pull whose node states have already been merged."""
 
     data: bytes
     join: bool
@@ -119,7 +119,7 @@ class PingComplete(Record):
 
 
 class JoinFinished(Record):
-    """One target of `join` was merged (`error` None) or not."""
+    """The outcome for one target of `join`. `error` is None if its state was merged."""
 
     id: int
     to: Address
@@ -127,14 +127,14 @@ class JoinFinished(Record):
 
 
 class BroadcastFinished(Record):
-    """What `leave` or `update_meta` announced has had all its transmissions, or the time-out came first."""
+    """The broadcast from `leave` or `update_meta` has been fully transmitted, or has timed out."""
 
     ticket: int
     timed_out: bool
 
 
 class LogLevel(enum.Enum):
-    """As the log's method is called."""
+    """A log level. Its value is the name of the logger's method."""
 
     DEBUG = "debug"
     INFO = "info"
@@ -143,7 +143,7 @@ class LogLevel(enum.Enum):
 
 
 class LogLine(Record):
-    """Something for the operator. `event` is a name of the event table, or "" for a plain message."""
+    """A log line for the operator. `event` is a name from the event table, or "" for a plain message."""
 
     level: LogLevel
     message: str
@@ -168,10 +168,10 @@ Effect = (
 
 
 def log_line(level: LogLevel, message: str, **pairs: object) -> LogLine:
-    """A plain message."""
+    """Build a log line with a plain message."""
     return LogLine(level, message, tuple(pairs.items()))
 
 
 def log_event(name: str, /, **fields: object) -> LogLine:
-    """An event of the table in `env.log`."""
+    """Build a log line for an event from the table in `env.log`."""
     return LogLine(LogLevel.INFO, "", tuple(fields.items()), event=name)

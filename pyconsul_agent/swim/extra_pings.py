@@ -25,7 +25,7 @@ LARGE_POOL = 16
 
 
 class _Waiting(Record):
-    """A ping that waits for its answer."""
+    """A ping that is waiting for its ack."""
 
     node: Node
     sent_at: float
@@ -33,7 +33,7 @@ class _Waiting(Record):
 
 
 class ExtraPings:
-    """The extra pings of one member. Few wait at a time: an interval's worth, times the local health at most."""
+    """One member's extra pings. At most one interval's worth, scaled by the local health, is pending at once."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class ExtraPings:
         awareness: Awareness,
         ping: Callable[[Node], int],
     ) -> None:
-        """`ping` sends one to a member and tells its sequence number."""
+        """Set up the pings. `ping` sends one to a member and returns its sequence number."""
         self._config = config
         self._members = members
         self._awareness = awareness
@@ -53,11 +53,11 @@ class ExtraPings:
         """The members that have not had their turn in this round."""
 
     def next_deadline(self) -> float | None:
-        """When `unanswered` has something to tell."""
+        """Return when the first pending ping times out, if there is one."""
         return min(ping.ends_at for ping in self._waiting.values()) if self._waiting else None
 
     def start(self, now: float, but: str) -> None:
-        """Ping as many members as this pool's size asks for; `but` is probed anyway."""
+        """Ping as many members as the pool size requires, excluding `but`, which is being probed anyway."""
         count = extra_pings(len(self._members), self._config.extra_pings_max)
         if not count:
             return
@@ -79,7 +79,7 @@ class ExtraPings:
         return [] if node is None or node.is_gone or node.name == but else [node]
 
     def acknowledged(self, sequence_number: int, now: float) -> bool:
-        """Whether an ack was for one of these."""
+        """Handle an ack, and return whether it belonged to an extra ping."""
         ping = self._waiting.pop(sequence_number, None)
         if ping is None:
             return False
@@ -87,7 +87,7 @@ class ExtraPings:
         return True
 
     def unanswered(self, now: float) -> Iterator[tuple[Node, float]]:
-        """Whose time is over, as they are known now, and when they were pinged."""
+        """Yield the current record of each member whose ping has timed out, and when it was pinged."""
         if not self._waiting:
             return
         for number in [number for number, ping in self._waiting.items() if ping.ends_at <= now]:
@@ -97,5 +97,5 @@ class ExtraPings:
                 yield node, ping.sent_at
 
     def forget(self) -> None:
-        """We were deaf: silence proves nothing."""
+        """Drop the pending pings after a local stall, during which silence proves nothing."""
         self._waiting.clear()

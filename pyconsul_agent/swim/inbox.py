@@ -1,6 +1,6 @@
-"""The bounded queues of received gossip messages: newest first, alive messages before all others.
+"""The bounded queues of received gossip messages: newest first, and alive messages before all others.
 
-After a pause the newest news is worth most: it tells what the older only guessed. Protocol: docs/internals/gossip.md,
+After a pause, the newest messages matter most, because they supersede older ones. Protocol: docs/internals/gossip.md,
 section 3.3.
 """
 
@@ -14,14 +14,14 @@ from pyconsul_agent.wire.gossip import Address, Alive, PacketMessage
 
 
 class Inbox:
-    """Two bounded stacks."""
+    """Two bounded stacks: one for alive messages, and one for all others."""
 
     def __init__(self) -> None:
         self._urgent: deque[tuple[PacketMessage, Address]] = deque()
         self._others: deque[tuple[PacketMessage, Address]] = deque()
 
     def put(self, message: PacketMessage, source: Address) -> bool:
-        """Keep a message; False if there is no room and it is dropped."""
+        """Queue a message. Return False if it was dropped because the stack is full."""
         stack = self._urgent if type(message) is Alive else self._others
         if len(stack) >= HANDOFF_QUEUE_MAX:
             return False
@@ -29,6 +29,6 @@ class Inbox:
         return True
 
     def drain(self) -> Iterator[tuple[PacketMessage, Address]]:
-        """Take everything out, in the order to handle it."""
+        """Remove and yield all messages, in the order in which they must be handled."""
         while self._urgent or self._others:
             yield (self._urgent or self._others).pop()

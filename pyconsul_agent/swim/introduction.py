@@ -1,10 +1,11 @@
-"""Sends this node's alive message directly to members: after the start, and after refuting an accusation.
+"""Sends this node's alive message directly to members, after startup and after refuting an accusation.
 
-Gossip leaves out some: in a pool of 30 each rumor misses about one member in a thousand. Mostly the next probe mends
-that, but who holds a member for dead does not probe it, so one that missed a refutation may keep its error for as long
-as chance keeps the two from speaking. Larger pools send each rumor oftener and seldom miss one. So whoever has a new
-incarnation tells it to the members in turn, twice, no faster than it gossips, and is silent again after that. Our
-choice: memberlist has none of this; its members see an alive message like any.
+Gossip misses some members: in a pool of 30, each rumor misses about one in a thousand. The next probe usually fixes
+that. But a node does not probe a member that it considers dead, so one that missed a refutation stays wrong until the
+two happen to communicate. Larger pools send each rumor more often and rarely miss a member.
+
+A node with a new incarnation therefore sends it to the members in turn, twice, no faster than it gossips, and then
+stops. memberlist does not do this; its members just see ordinary alive messages.
 """
 
 from __future__ import annotations
@@ -17,21 +18,21 @@ from pyconsul_agent.wire.gossip import NodeState, encode_message
 
 
 class Introductions:
-    """Sends one member's introductions. Remembers only whom it told of its present incarnation."""
+    """Sends one member's introductions. It remembers only which members were sent the current incarnation."""
 
     def __init__(self, config: SwimConfig, *, members: Membership, sender: Sender) -> None:
         self._config = config
         self._members = members
         self._sender = sender
         self._incarnation = 0
-        """Our incarnation that is being told, or was told last. A new one starts the count of steps again."""
+        """The incarnation that is being announced, or was announced last. A new one restarts the step count."""
         self._steps_left = 0
-        """Gossip intervals left for that; from `introduction_steps` down to 0."""
+        """The gossip intervals left for the announcement, from `introduction_steps` down to 0."""
         self._told: set[str] = set()
-        """Names told in this half of the steps. Empty when no step is left."""
+        """The members notified in this half of the steps. Empty when no steps are left."""
 
     def step(self) -> None:
-        """One gossip interval has passed: tell a few, of the dead too, since they may be none."""
+        """Notify a few members, once per gossip interval. Dead members are included, since they may be alive."""
         members = self._members
         incarnation = members.local.incarnation
         if incarnation != self._incarnation:
@@ -53,7 +54,7 @@ class Introductions:
             self._told.clear()
 
     def forget(self) -> None:
-        """All have been told of the present incarnation, as after a long time."""
+        """Treat the current incarnation as fully announced, as it would be after a long time."""
         self._incarnation = self._members.local.incarnation
         self._steps_left = 0
         self._told.clear()

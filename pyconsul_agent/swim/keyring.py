@@ -14,17 +14,17 @@ KEYS_MAX = 256
 
 
 class KeyringError(ConsulError):
-    """A key operation that is refused; the text travels to the operator of the whole cluster."""
+    """A key operation was refused. The message is sent to the operator who requested it for the cluster."""
 
 
 def check_key(key: bytes) -> None:
-    """Raises KeyringError unless the key has a length of AES."""
+    """Raise KeyringError unless the key has a valid AES length."""
     if len(key) not in KEY_LENGTHS:
         raise KeyringError("key size must be 16, 24 or 32 bytes")
 
 
 class Keyring(Record):
-    """Keys, primary first. Operations return the ring that results; decrypt with every key in this order."""
+    """The gossip keys, primary first. Operations return a new keyring. To decrypt, try each key in order."""
 
     keys: tuple[bytes, ...]
 
@@ -40,7 +40,7 @@ class Keyring(Record):
         return self.keys[0]
 
     def add(self, key: bytes) -> Keyring:
-        """With `key` at the end; the same ring if it is there already."""
+        """Return a keyring with `key` appended, or this keyring if it already has the key."""
         check_key(key)
         if key in self.keys:
             return self
@@ -49,13 +49,13 @@ class Keyring(Record):
         return Keyring((*self.keys, key))
 
     def use(self, key: bytes) -> Keyring:
-        """With `key`, which must be installed, as primary; the others keep their order."""
+        """Return a keyring with the installed `key` as primary. The other keys keep their order."""
         if key not in self.keys:
             raise KeyringError("Requested key is not in the keyring")
         return Keyring((key, *(other for other in self.keys if other != key)))
 
     def remove(self, key: bytes) -> Keyring:
-        """Without `key`; an unknown one is no error, the primary is refused."""
+        """Return a keyring without `key`. An unknown key is ignored, and removing the primary key is refused."""
         if key == self.primary:
             raise KeyringError("Removing the primary key is not allowed")
         return Keyring(tuple(other for other in self.keys if other != key))

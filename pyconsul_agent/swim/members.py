@@ -43,12 +43,12 @@ from pyconsul_agent.wire.gossip import (
 
 SCAN_NODES_MAX = 32
 DRAWS_PER_NODE = 4
-"""In larger pools random members are drawn; all are looked at only if so many draws found too few."""
+"""The random draws per wanted member in a large pool. All members are scanned only if the draws find too few."""
 INCARNATION_MAX = (1 << 32) - 1
 REFUSAL_MEMORY_S = 5.0
 """How long a refusal by the host counts as evidence in a suspicion that starts later."""
 BACKDATED_PART_MAX = 0.5
-"""So much of a refused suspect's time may have passed before the suspicion is told of."""
+"""The largest fraction of a refused suspect's timeout that may have elapsed when the suspicion is announced."""
 MOVE_MEMORY_S = 30.0
 """How long a refused new address, or a refusal by the old one's host, is remembered as evidence."""
 
@@ -110,11 +110,11 @@ class Membership:
         return len(self.nodes)
 
     def others_alive(self) -> bool:
-        """Whether anybody else may hear a broadcast."""
+        """Return whether any other member could receive a broadcast."""
         return any(not node.is_gone for node in self.nodes.values() if node.name != self.name)
 
     def choose(self, count: int, fits: Callable[[Node], bool]) -> list[Node]:
-        """Up to `count` random others that fit."""
+        """Return up to `count` random other members for which `fits` is true."""
         if len(self.ring) > SCAN_NODES_MAX:
             found = self._draw(count, fits)
             if len(found) == count:
@@ -123,7 +123,7 @@ class Membership:
         return self._rng.sample(candidates, min(count, len(candidates)))
 
     def _draw(self, count: int, fits: Callable[[Node], bool]) -> list[Node]:
-        """Some that fit, without looking at everybody; in a large pool most do."""
+        """Sample matching members without scanning them all. In a large pool, most members match."""
         found: dict[str, Node] = {}
         for _ in range(DRAWS_PER_NODE * count):
             name = self.ring[int(self._rng.random() * len(self.ring))]
@@ -136,7 +136,7 @@ class Membership:
         return list(found.values())
 
     def next_deadline(self) -> float | None:
-        """When the first suspicion ends."""
+        """Return when the first suspicion expires, if there is one."""
         if not self.suspicions:
             return None
         return min((suspicion.deadline for suspicion in self.suspicions.values()), default=None)
@@ -144,12 +144,12 @@ class Membership:
     # --- ourselves ----------------------------------------------------------------------------------------------
 
     def next_incarnation(self, accused: int = 0) -> int:
-        """A number above all that we used and above `accused` (no number is above the last one of 32 bits)."""
+        """Return a new incarnation above all earlier ones and above `accused`, capped at the 32-bit maximum."""
         self._incarnation = min(max(self._incarnation, accused) + 1, INCARNATION_MAX)
         return self._incarnation
 
     def announce(self, meta: bytes, now: float, ticket: int | None = None) -> None:
-        """Become alive, or tell of new meta."""
+        """Announce that this node is alive, or that its meta has changed."""
         alive = Alive(
             incarnation=self.next_incarnation(),
             node=self.name,
@@ -161,8 +161,9 @@ class Membership:
         self.alive(alive, now, ours=True, ticket=ticket)
 
     def _refute(self, accused: int) -> None:
-        """Say that we are alive, above the accusation. The broadcast is named by address, as memberlist does, so it
-        does not cancel the queued messages about us.
+        """Broadcast an alive message with an incarnation above the accusation's.
+
+        As in memberlist, the broadcast is named by address, so it does not cancel queued messages about this node.
         """
         me = replace(self.local, incarnation=self.next_incarnation(accused))
         self.nodes[self.name] = me
@@ -172,7 +173,7 @@ class Membership:
     # --- alive --------------------------------------------------------------------------------------------------
 
     def alive(self, message: Alive, now: float, *, ours: bool = False, ticket: int | None = None) -> None:
-        """A node is said to be alive (`ours`: we say it of ourselves)."""
+        """Handle an alive message. `ours` means that this node is announcing itself."""
         local = message.node == self.name
         if (local and self.leaving) or self._is_old_news(message):
             return
@@ -205,8 +206,9 @@ class Membership:
         self._store_alive(known, claim, now)
 
     def _is_old_news(self, message: Alive) -> bool:
-        """Most of what comes says what we know: the same number from the same place. It changes nothing, whatever else
-        is in it, so nobody is asked about it.
+        """Return whether the message has a known address and no newer incarnation.
+
+        Most messages are like this. They change nothing whatever else they contain, so the delegate is not consulted.
         """
         known = self.nodes.get(message.node)
         return (
@@ -240,7 +242,7 @@ class Membership:
             self._emit(NotifyUpdate(node))
 
     def _claim(self, message: Alive, now: float, ours: bool) -> Node | None:
-        """The record that the message asks for, or None if it is not acceptable."""
+        """Return the record that the message proposes, or None if it is not acceptable."""
         versions = message.versions
         if len(versions) >= 3 and not 0 < versions[0] <= versions[1]:
             self._warn("Ignoring an alive message for invalid protocol versions", node=message.node)
@@ -283,7 +285,7 @@ class Membership:
         return True
 
     def _create(self, claim: Node, now: float) -> Node:
-        """A record in state dead, so that what follows is a join."""
+        """Add a record in the dead state, so that storing it as alive counts as a join."""
         node = replace(claim, state=NodeState.DEAD, incarnation=0, changed_at=now)
         self.nodes[node.name] = node
         self.ring.append(node.name)
@@ -292,7 +294,7 @@ class Membership:
         return node
 
     def _may_move(self, known: Node, claim: Node, message: Alive, now: float) -> bool:
-        """Whether the name may take the new address; if not, that is a conflict."""
+        """Return whether the name may move to the new address. If not, report a conflict."""
         reclaim = self._config.dead_node_reclaim_s
         if known.state == NodeState.LEFT:
             return True
@@ -317,9 +319,10 @@ class Membership:
         return False
 
     def _old_address_is_silent(self, known: Node, claim: Node, now: float) -> bool:
-        """Our choice: who restarted elsewhere, or replaces one that is gone, need not wait for the reclaim time.
+        """Return whether the old address seems dead, so that a moved or replacement node can skip the reclaim time.
 
-        With another ID it may be a stranger: a suspicion is not enough then.
+        This is an extension of memberlist. A node with a different ID may be a stranger, so a suspicion is not enough
+        then.
         """
         if known.state == NodeState.DEAD:
             return True
@@ -331,7 +334,7 @@ class Membership:
     # --- evidence about moved members ---------------------------------------------------------------------------
 
     def note_refused(self, address: Address, now: float) -> None:
-        """Nobody listens at `address`."""
+        """Record that the host at `address` reported a closed port."""
         for node in [node for node in self.nodes.values() if node.endpoint == address and node.name != self.name]:
             self._refused[node.name] = now
             suspicion = self.suspicions.get(node.name)
@@ -340,22 +343,24 @@ class Membership:
             self._accept_remembered_move(node.name, now)
 
     def note_silence(self, name: str, since: float, now: float) -> None:
-        """`name` has not answered us since then: with a refusal of its host, the suspicion counts from there; some time
-        for a refutation is left.
+        """Backdate the suspicion of `name` to the start of its silence if its host has refused us.
+
+        Some time is always left for a refutation.
         """
         suspicion = self.suspicions.get(name)
         if suspicion is not None and suspicion.is_hastened:
             suspicion.backdate(max(since, now - self._least_ns(1) * BACKDATED_PART_MAX / NANOSECONDS))
 
     def note_answer(self, node: Node, now: float) -> None:
-        """`node` as we pinged it has answered."""
+        """Record a response from `node`, provided that it still has the address that was pinged."""
         current = self.nodes.get(node.name)
         if current is not None and current.endpoint == node.endpoint:
             self.note_life(node.name, now)
 
     def note_life(self, name: str, now: float) -> None:
-        """`name` answered us from where we think it is: the claim of another to its name has no ground, and we do not
-        declare it dead for what others say; a suspicion begins anew.
+        """Record that `name` responded from its known address.
+
+        This discards other claims to its name, and restarts any suspicion so that it is not declared dead on hearsay.
         """
         suspicion = self.suspicions.get(name)
         if suspicion is not None:
@@ -371,7 +376,7 @@ class Membership:
     # --- suspect ------------------------------------------------------------------------------------------------
 
     def suspect(self, message: Suspect, now: float) -> None:
-        """A node is said not to answer."""
+        """Handle a suspect message."""
         known = self.nodes.get(message.node)
         if known is None or message.incarnation < known.incarnation:
             return
@@ -404,17 +409,19 @@ class Membership:
         return Suspicion(suspector, needed, least, config.suspicion_max_timeout_mult * least, now)
 
     def _trust_refusal(self, suspicion: Suspicion) -> None:
-        """The suspect's own host says that nobody listens: no need to hear it from more members in a large pool."""
+        """Shorten a suspicion after the suspect's host reported a closed port, which makes confirmations
+        unnecessary.
+        """
         if self._config.refusal_shortens_suspicion:
             suspicion.hasten(self._least_ns(1))
 
     def _least_ns(self, node_count: int) -> int:
-        """The least time of a suspicion in a pool of that size."""
+        """Return the minimum suspicion timeout for a pool of this size."""
         config = self._config
         return suspicion_timeout_ns(config.suspicion_mult, node_count, round(config.probe_interval_s * NANOSECONDS))
 
     def expire_suspicions(self, now: float) -> None:
-        """Declare dead whose time is over."""
+        """Declare dead all members whose suspicion has expired."""
         if not self.suspicions:
             return
         due = [name for name, suspicion in self.suspicions.items() if suspicion.deadline <= now]
@@ -422,7 +429,7 @@ class Membership:
             self.expire(name, now)
 
     def expire(self, name: str, now: float) -> None:
-        """The suspicion of `name` was not refuted."""
+        """Declare `name` dead, because it did not refute its suspicion."""
         suspicion, node = self.suspicions.get(name), self.nodes.get(name)
         if suspicion is None or node is None or node.state != NodeState.SUSPECT:
             return
@@ -430,14 +437,14 @@ class Membership:
         self.dead(Dead(node.incarnation, name, self.name), now)
 
     def postpone(self, seconds: float) -> None:
-        """We were deaf for so long: no suspicion may end for that alone."""
+        """Extend all suspicions after a local stall, so that none expires because of the stall alone."""
         for suspicion in self.suspicions.values():
             suspicion.postpone(seconds)
 
     # --- dead ---------------------------------------------------------------------------------------------------
 
     def dead(self, message: Dead, now: float, *, ticket: int | None = None) -> None:
-        """A node is said to be dead, or says of itself that it left."""
+        """Handle a dead message. If the node sent it about itself, it has left."""
         known = self.nodes.get(message.node)
         if known is None or message.incarnation < known.incarnation:
             return
@@ -460,7 +467,7 @@ class Membership:
     # --- push/pull ----------------------------------------------------------------------------------------------
 
     def states(self) -> tuple[PushNodeState, ...]:
-        """All records as they are told to others."""
+        """Return all records in their push/pull form."""
         return tuple(
             PushNodeState(
                 node.name,
@@ -475,7 +482,7 @@ class Membership:
         )
 
     def merge(self, states: Iterable[PushNodeState], now: float) -> None:
-        """What another one knows. Its dead are only suspects to us, so that they can refute."""
+        """Merge a peer's records. Members that it considers dead only become suspects, so that they can refute."""
         for state in states:
             match state.state:
                 case NodeState.ALIVE:
@@ -490,7 +497,10 @@ class Membership:
     # --- forgetting ---------------------------------------------------------------------------------------------
 
     def forget_the_dead(self, now: float) -> None:
-        """At each wrap of the ring: drop long dead and left records, shuffle the rest."""
+        """Drop records that have long been dead or left, and shuffle the rest.
+
+        Called whenever the ring wraps around.
+        """
         limit = self._config.gossip_to_the_dead_s
         old = [node for node in self.nodes.values() if node.is_gone and now - node.changed_at > limit]
         for node in old:
@@ -509,5 +519,5 @@ class Membership:
 
 
 def alive_of(node: Node) -> Alive:
-    """What says that `node` is alive as we know it."""
+    """Build the alive message for a record."""
     return Alive(node.incarnation, node.name, address_bytes(node.address), node.port, node.meta, node.versions)

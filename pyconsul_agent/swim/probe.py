@@ -1,9 +1,9 @@
-"""Probes one member after the other for failure: directly, through others, and over TCP.
+"""Probes members for failure one at a time: directly, through other members, and over TCP.
 
-One regular probe runs at a time. It ends with an acknowledgement (also a late one), or at the end of the interval,
-scaled by our own health, with a suspicion. Beside it run the probes of those who did not answer an extra ping
-(`extra_pings`). Also here: answering for others (indirect pings) and the book of awaited answers.
-Protocol: docs/internals/gossip.md, sections 3.2 and 7.4.
+One regular probe runs at a time. It ends with an ack (even a late one), or with a suspicion at the end of the interval,
+which is scaled by the local health. Follow-up probes of members that missed an extra ping (`extra_pings`) run
+concurrently. This module also relays indirect pings and tracks pending acks. Protocol: docs/internals/gossip.md,
+sections 3.2 and 7.4.
 """
 
 from __future__ import annotations
@@ -35,31 +35,31 @@ from pyconsul_agent.wire.gossip_stream import encode_stream
 SEQUENCE_NUMBERS = 1 << 32
 PROTOCOL_TCP_PING, PROTOCOL_NACK = 3, 4
 FOLLOW_UPS_MAX = 32
-"""Probes beside the regular one at a time; what does not answer beyond that is left to others."""
+"""The maximum number of concurrent follow-up probes. Further silent members are left to other nodes."""
 
 
 class _Probe(MutableRecord):
-    """One probe that has not ended."""
+    """A probe in progress."""
 
     node: Node
     """The target's record when the probe began. A suspicion names this incarnation, so a later refutation beats it."""
     sequence_number: int
     sent_at: float
     ack_by: float
-    """Until here an ack gives a round trip time; after it the others are asked."""
+    """The deadline for a direct ack that yields a round-trip time. After it, other members are asked to ping."""
     ends_at: float
     """Without an ack over UDP or TCP by then, the target is suspected, unless `was_deaf`."""
     silent_since: float
-    """When the first ping without an answer was sent: this one's, or an extra one before it."""
+    """When the first unacknowledged ping was sent: either this probe's, or an earlier extra ping."""
     asked_others: bool = False
     """The indirect pings and the TCP ping were sent. That happens once: at `ack_by`, or when our ping bounces."""
     nacks_expected: int = 0
     """How many of those asked can send a nack. If the probe fails, each missing one counts against our own health."""
     nacks: set[Address] = field(default_factory=set)
-    """Who has sent one: `len(nacks) <= nacks_expected`."""
+    """The members that have sent a nack: `len(nacks) <= nacks_expected`."""
     tcp_answered: bool = False
     was_deaf: bool = False
-    """We stood still meanwhile: silence proves nothing."""
+    """Whether this node stalled during the probe, in which case silence proves nothing."""
 
 
 class _Relay(Record):
@@ -111,7 +111,7 @@ class Prober:
         self._next_at = at
 
     def next_deadline(self) -> float | None:
-        """When `tick` has something to do."""
+        """Return when `tick` next has work to do."""
         due = self._next_at if self._regular is None else None
         for probe in self._probes.values():
             ends_at = probe.ends_at if probe.asked_others else probe.ack_by
@@ -125,7 +125,7 @@ class Prober:
         return due
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
+        """Advance the running probes and relays, and start the next probe if it is due."""
         self._end_relays(now)
         for probe in list(self._probes.values()):
             if not probe.asked_others and probe.ack_by <= now:
@@ -139,7 +139,7 @@ class Prober:
             self._probe_next(now)
 
     def postpone(self, seconds: float) -> None:
-        """We were deaf for `seconds`: what came in meanwhile is still to be read."""
+        """Extend the running probes after a local stall of `seconds`, since acks may still be waiting to be read."""
         self._extra.forget()
         for probe in self._probes.values():
             probe.ack_by += seconds
@@ -158,7 +158,7 @@ class Prober:
         self._extra.start(now, but=node.name)
 
     def _follow_up(self, node: Node, pinged_at: float, now: float) -> None:
-        """An extra ping was not answered. It may have been lost, so that alone is no ground for a suspicion."""
+        """Probe a member that missed an extra ping. The ping may have been lost, so it does not justify a suspicion."""
         for probe in self._probes.values():
             if probe.node.name == node.name:
                 probe.silent_since = min(probe.silent_since, pinged_at)
@@ -180,7 +180,7 @@ class Prober:
         if node.state == NodeState.ALIVE:
             self._sender.send(ping, node.endpoint)
         else:
-            # The suspected one hears of it at once and can refute.
+            # Include the suspicion, so that the suspect can refute it immediately.
             self._sender.send_to_node([ping, self._suspicion(node)], node)
         return number
 
@@ -278,7 +278,7 @@ class Prober:
     # --- answers ------------------------------------------------------------------------------------------------
 
     def acknowledged(self, ack: Ack, now: float) -> None:
-        """An ack came, for us or for one we asked for."""
+        """Handle an ack for one of our own pings, or for one that we relayed."""
         if self._extra.acknowledged(ack.sequence_number, now):
             return
         probe = self._probes.get(ack.sequence_number)
@@ -292,27 +292,28 @@ class Prober:
             self._sender.send(encode_message(Ack(relay.sequence_number)), relay.asker)
 
     def refused(self, sequence_number: int, source: Address) -> None:
-        """A nack came from `source`: the target did not answer it, but it heard us."""
+        """Handle a nack from `source`, which received our request but got no ack from the target."""
         probe = self._probes.get(sequence_number)
         if probe is not None and len(probe.nacks) < probe.nacks_expected:
             probe.nacks.add(source)
 
     def tcp_answered(self, sequence_number: int, ack_number: int) -> None:
-        """The TCP ping of a probe was answered."""
+        """Record the ack for a probe's TCP ping."""
         probe = self._probes.get(sequence_number)
         if probe is not None and sequence_number == ack_number:
             probe.tcp_answered = True
 
     def host_refused(self, sequence_number: int, now: float) -> None:
-        """The host of the probed member says that nobody listens: the others get their time, but no more for our own
-        bad health.
+        """Shorten a probe whose target's host refused the connection.
+
+        Indirect pings still get their timeout, but it is no longer extended for poor local health.
         """
         probe = self._probes.get(sequence_number)
         if probe is not None and probe.asked_others:
             probe.ends_at = min(probe.ends_at, now + self._config.probe_timeout_s)
 
     def unreachable(self, address: Address, now: float) -> None:
-        """Our ping bounced: no use in waiting for the direct answer."""
+        """Start the indirect pings immediately, because the direct ping bounced."""
         for probe in self._probes.values():
             if probe.node.endpoint == address and not probe.asked_others:
                 self._ask_others(probe, now)
@@ -320,7 +321,7 @@ class Prober:
     # --- for others ---------------------------------------------------------------------------------------------
 
     def ping_for(self, request: IndirectPing, source: Address, now: float) -> None:
-        """Ping the target for someone who cannot reach it. Raises DecodeError on addresses that are none."""
+        """Ping the target on behalf of a member that cannot reach it. Raises DecodeError for an invalid address."""
         asker = answer_address(request.source_address, request.source_port, source)
         target = (address_text(request.target), request.port or self._members.advertise[1])
         if len(self._relays) >= PENDING_ACKS_MAX:
@@ -352,7 +353,7 @@ class Prober:
         return Ping(number, node, address_bytes(address), port, self._members.name)
 
     def stream_ping(self, node: str, number: int | None = None) -> bytes:
-        """A ping for a stream."""
+        """Encode a ping for a stream."""
         return encode_stream(self._ping_message(self._next_sequence_number() if number is None else number, node))
 
     def _next_sequence_number(self) -> int:
@@ -361,5 +362,5 @@ class Prober:
 
 
 def answer_address(address: bytes, port: int, source: Address) -> Address:
-    """Where a ping is answered: the address it names, or its sender's. Raises DecodeError."""
+    """Return where to send a ping's ack: the address that it names, or else its sender's. Raises DecodeError."""
     return (address_text(address), port) if address and port else source

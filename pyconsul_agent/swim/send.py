@@ -47,31 +47,31 @@ class Sender:
         self._emit = emit
 
     def send(self, message: bytes, to: Address) -> None:
-        """One message to an address, with as many broadcasts as fit behind it."""
+        """Send one message to an address, with as many piggybacked broadcasts as fit."""
         space = self._space() - len(message) - COMPOUND_PART_OVERHEAD
         self._wrap_and_emit([message, *self.broadcasts(space)], to, crc=False)
 
     def send_bare(self, message: bytes, to: Address) -> None:
-        """One message to an address and nothing else."""
+        """Send one message to an address, without broadcasts."""
         self._wrap_and_emit([message], to, crc=False)
 
     def send_to_node(self, messages: Sequence[bytes], node: Node) -> None:
-        """These messages to a member whose record we hold, so a CRC can be added when it knows them."""
+        """Send messages to a known member, adding a CRC if its protocol version supports that."""
         self._wrap_and_emit(messages, node.endpoint, crc=node.protocol_max >= PROTOCOL_CRC)
 
     def gossip(self, node: Node) -> bool:
-        """One packet of broadcasts; False if there was nothing to send."""
+        """Send one packet of broadcasts. Return False if there was nothing to send."""
         messages = self.broadcasts(self._space())
         if messages:
             self.send_to_node(messages, node)
         return bool(messages)
 
     def may_have_broadcasts(self) -> bool:
-        """False when there is certainly nothing to tell."""
+        """Return False if there are certainly no broadcasts to send."""
         return len(self._queue) > 0 or self._delegate.may_have_broadcasts()
 
     def broadcasts(self, space: int) -> list[bytes]:
-        """Broadcasts for `space` bytes: ours first, the upper layer's (with their type byte) in what is left."""
+        """Return up to `space` bytes of broadcasts: SWIM's first, then the upper layer's with their type byte."""
         if not self.may_have_broadcasts():
             return []
         chosen = self._queue.get(COMPOUND_PART_OVERHEAD, space, self._node_count())

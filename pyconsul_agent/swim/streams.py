@@ -33,11 +33,11 @@ from pyconsul_agent.wire.gossip import (
 from pyconsul_agent.wire.gossip_stream import encode_stream
 
 DRIVER_GRACE_S = 5.0
-"""After its deadline a stream that the driver never reported is taken as failed, so the book cannot grow."""
+"""How long after its deadline an unreported stream is treated as failed, so that entries cannot accumulate."""
 
 
 class OpenedStream(Record):
-    """One stream of the book."""
+    """An outgoing stream whose outcome is pending."""
 
     purpose: StreamPurpose
     to: Address
@@ -48,7 +48,7 @@ class OpenedStream(Record):
 
 
 class Streams:
-    """Opens streams and merges what they bring."""
+    """Opens streams and merges the state that they return."""
 
     def __init__(
         self, config: SwimConfig, *, members: Membership, delegate: Delegate, emit: Callable[[Effect], None]
@@ -72,30 +72,30 @@ class Streams:
         join: bool = False,
         sequence: int = 0,
     ) -> int:
-        """Ask the driver for a stream; returns its id."""
+        """Ask the driver to open a stream, and return its ID."""
         self._last_id += 1
         self._book[self._last_id] = OpenedStream(purpose, to, node, deadline, join, sequence)
         self._emit(OpenStream(self._last_id, purpose, to, node, request, deadline))
         return self._last_id
 
     def push_pull_with(self, to: Address, node: str, *, join: bool, now: float) -> int:
-        """Open a stream and send everything we know."""
+        """Open a stream and send the full local state."""
         request = encode_stream(self.local_state(join))
         deadline = now + self._config.stream_timeout_s
         return self.open(StreamPurpose.PUSH_PULL, to, node, request, deadline, join=join)
 
     def close(self, id: int) -> OpenedStream | None:
-        """Take a stream out of the book; None if it is not there (any more)."""
+        """Stop tracking a stream and return it, or None if it is unknown."""
         return self._book.pop(id, None)
 
     def next_deadline(self) -> float | None:
-        """When the first stream of the book is given up."""
+        """Return when the first pending stream will be abandoned."""
         if not self._book:
             return None
         return min((stream.deadline + DRIVER_GRACE_S for stream in self._book.values()), default=None)
 
     def overdue(self, now: float) -> list[int]:
-        """Streams to be given up."""
+        """Return the IDs of the streams that must be abandoned."""
         if not self._book:
             return []
         return [number for number, stream in self._book.items() if stream.deadline + DRIVER_GRACE_S <= now]
@@ -103,11 +103,11 @@ class Streams:
     # --- push/pull ----------------------------------------------------------------------------------------------
 
     def local_state(self, join: bool) -> PushPull:
-        """Everything we know."""
+        """Return the full local state for a push/pull."""
         return PushPull(join, self._members.states(), self._delegate.local_state(join))
 
     def finish_push_pull(self, id: int, stream: OpenedStream, remote: PushPull, now: float) -> None:
-        """The other side's answer to ours. The Join flag that counts is our own."""
+        """Merge the response to our push/pull, using our own Join flag rather than the peer's."""
         error = self.merge(remote, stream.join, now)
         if error is not None:
             self._emit(log_line(LogLevel.ERROR, "Failed push/pull merge", error=error, source=stream.to[0]))
@@ -115,7 +115,7 @@ class Streams:
             self._emit(JoinFinished(id, stream.to, error))
 
     def merge(self, remote: PushPull, join: bool, now: float) -> str | None:
-        """Take over what the other side knows; an error text if the whole exchange is refused."""
+        """Merge a peer's state. Return an error message if the whole exchange is refused."""
         error = verify_protocol(self._members.states(), remote.states)
         if error is None and join:
             error = self._join_veto(remote.states)
@@ -151,10 +151,10 @@ def _node_of(state: PushNodeState, default_port: int) -> Node:
 
 
 def verify_protocol(local: Sequence[PushNodeState], remote: Sequence[PushNodeState]) -> str | None:
-    """Whether everybody on both lists can speak with all who are alive; the text of the first who cannot.
+    """Return an error for the first node on either list that is incompatible with the live nodes, or None.
 
-    Each entry's current version must be within what every *alive* entry understands. A missing version counts as 0,
-    but a remote entry without any does not narrow the range.
+    Each entry's current version must be within the range that every *alive* entry understands. A missing version counts
+    as 0, but a remote entry without any versions does not narrow the range.
     """
     understood = [
         versions

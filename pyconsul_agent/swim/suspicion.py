@@ -6,13 +6,16 @@ from pyconsul_agent.swim.timing import NANOSECONDS, suspicion_span_ns
 
 
 class Suspicion:
-    """From `suspector`, at `started` (s). With `needed` < 1 it runs the least time from the start."""
+    """A suspicion raised by `suspector` at `started` (seconds). If `needed` < 1, it starts at the minimum timeout."""
 
     def __init__(self, suspector: str, needed: int, least_ns: int, most_ns: int, started: float) -> None:
         self._seen = {suspector}
         """The first suspector and those who confirmed, so `len(_seen) == confirmations + 1`."""
         self._needed = needed
-        """With so many confirmations the suspicion lasts `_least_ns`; further ones are not counted. 0 once hastened."""
+        """The number of confirmations that reduces the timeout to `_least_ns`.
+
+        Further ones are ignored. 0 once hastened.
+        """
         self._least_ns = least_ns
         self._most_ns = most_ns
         self._started = started
@@ -29,7 +32,7 @@ class Suspicion:
         self.deadline = self._started + span / NANOSECONDS
 
     def confirm(self, suspector: str) -> bool:
-        """Count another suspector; False if it tells nothing new."""
+        """Count a confirmation. Return False if it is a duplicate or no more are needed."""
         if self.confirmations >= self._needed or suspector in self._seen:
             return False
         self._seen.add(suspector)
@@ -38,23 +41,23 @@ class Suspicion:
         return True
 
     def hasten(self, least_ns: int) -> None:
-        """There is better evidence than confirmations: run the least time, at most `least_ns`."""
+        """Use the minimum timeout, capped at `least_ns`, because there is stronger evidence than confirmations."""
         self._needed = 0
         self._least_ns = min(self._least_ns, least_ns)
         self.is_hastened = True
         self._set_deadline()
 
     def backdate(self, started: float) -> None:
-        """It could have begun earlier."""
+        """Move the start of the suspicion back to `started`, if that is earlier."""
         self._started = min(self._started, started)
         self._set_deadline()
 
     def restart(self, now: float) -> None:
-        """The suspect answered: what was heard before proves less."""
+        """Restart the timeout, because the suspect's response weakens the earlier evidence."""
         self._started = now
         self._set_deadline()
 
     def postpone(self, seconds: float) -> None:
-        """We were deaf for `seconds`: a refutation may have come and must be given time to be read."""
+        """Extend the timeout after a local stall of `seconds`, since a refutation may be waiting to be read."""
         self._started += seconds
         self._set_deadline()

@@ -10,24 +10,24 @@ from pyconsul_agent.swim.config import PUSH_PULL_SCALE_THRESHOLD
 NANOSECONDS = 1_000_000_000
 MILLISECOND = 1_000_000
 SIZES_MAX = 256
-"""Pool sizes whose number of extra pings is remembered."""
+"""The number of pool sizes for which `extra_pings` is cached."""
 LOOKED_AT_INTERVALS, OVERLOOKED_CHANCE_MAX = 3, 1e-6
-"""Within so many probe intervals somebody pings a member that died, but for this chance."""
+"""The target for detection: the chance that a dead member goes unpinged for this many intervals stays below this."""
 
 
 def retransmit_limit(mult: int, node_count: int) -> int:
-    """How often one broadcast is sent."""
+    """Return how many times each broadcast is sent."""
     return mult * math.ceil(math.log10(node_count + 1))
 
 
 def suspicion_timeout_ns(mult: int, node_count: int, interval_ns: int) -> int:
-    """The least time a node stays suspect."""
+    """Return the minimum time that a node stays suspect."""
     scale = max(1.0, math.log10(max(1, node_count)))
     return mult * int(scale * 1000) * interval_ns // 1000
 
 
 def suspicion_span_ns(confirmations: int, needed: int, least_ns: int, most_ns: int) -> int:
-    """How long a suspicion runs in all after `confirmations` of `needed` came in."""
+    """Return the total duration of a suspicion that has `confirmations` out of `needed`."""
     if needed < 1:
         return least_ns
     fraction = math.log(confirmations + 1.0) / math.log(needed + 1.0)
@@ -36,7 +36,7 @@ def suspicion_span_ns(confirmations: int, needed: int, least_ns: int, most_ns: i
 
 
 def push_pull_interval_ns(interval_ns: int, node_count: int) -> int:
-    """Large pools push/pull less often."""
+    """Return the push/pull interval, which is longer in large pools."""
     if node_count <= PUSH_PULL_SCALE_THRESHOLD:
         return interval_ns
     steps = math.ceil(math.log2(node_count) - math.log2(PUSH_PULL_SCALE_THRESHOLD)) + 1
@@ -44,8 +44,9 @@ def push_pull_interval_ns(interval_ns: int, node_count: int) -> int:
 
 
 def overlooked_chance(node_count: int, extra: int) -> float:
-    """That nobody pings one member within `LOOKED_AT_INTERVALS`: all others probe one after the other in their own
-    order, and ping `extra` random ones with each probe.
+    """Return the probability that no node pings a given member within `LOOKED_AT_INTERVALS`.
+
+    Each other node probes in its own order, and pings `extra` random members with each probe.
     """
     others = node_count - 1
     in_turn = max(0.0, 1.0 - LOOKED_AT_INTERVALS / others)
@@ -55,9 +56,9 @@ def overlooked_chance(node_count: int, extra: int) -> float:
 
 @lru_cache(maxsize=SIZES_MAX)
 def extra_pings(node_count: int, most: int) -> int:
-    """How many extra pings go with a probe: the fewest that make it unlikely enough that a dead member is overlooked.
+    """Return the fewest extra pings per probe that make overlooking a dead member sufficiently unlikely.
 
-    None where the probes alone suffice. It grows no further with the pool, since the others grow too.
+    This is 0 if the probes alone suffice. It levels off as the pool grows, since more members are then sending pings.
     """
     if node_count < 3 or most < 1:
         return 0

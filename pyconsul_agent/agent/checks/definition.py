@@ -15,7 +15,7 @@ REAP_AFTER_MIN = Duration(60_000_000_000)
 
 
 def with_ids(checks: Sequence[CheckType], service_id: str, service_name: str) -> list[CheckType]:
-    """A service's checks with the ids and names that Consul gives to those without."""
+    """Return a service's checks, filling in missing IDs and names as Consul does."""
     out = []
     for position, check in enumerate(checks, start=1):
         identity = check.check_id or (
@@ -28,9 +28,9 @@ def with_ids(checks: Sequence[CheckType], service_id: str, service_name: str) ->
 def row(
     check: CheckType, node: str, *, service_id: str = "", of_service: bool = False, from_config: bool = False
 ) -> HealthCheck:
-    """The row of a definition.
+    """Build the catalog row for a check definition.
 
-    compat: the checks in a service's definition carry no interval and time-out, the other checks of files no type.
+    compat: checks in a service's definition have no interval or timeout, and other checks from files have no type.
     """
     return HealthCheck(
         node=node,
@@ -47,6 +47,6 @@ def row(
 
 
 def timed(known: HealthCheck, check: CheckType) -> HealthCheck:
-    """The row with the interval and time-out that its definition sets."""
+    """Return the row with the interval and timeout from its definition."""
     interval, timeout = (format_duration(span) if span else "" for span in (check.interval, check.timeout))
     return replace(known, interval=interval, timeout=timeout)

@@ -1,7 +1,7 @@
-"""Checks in a container: a command run by the Docker Engine, over its HTTP API.
+"""Docker checks: a command that the Docker Engine runs in a container, through its HTTP API.
 
-The Engine cannot end a command that it has begun, nor does one end with the connection. So after a time-out no further
-one begins until the first has ended.
+The Engine cannot stop a running command, and closing the connection does not stop it either. After a timeout, no new
+command is therefore started until the previous one has finished.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
 
 CALL_S = 10.0
-"""For a call that the Engine answers by itself."""
+"""The timeout for calls that the Engine handles without waiting for a command."""
 DAY_S = 86_400.0
-"""For a command of a check without a time-out."""
+"""The timeout for the command of a check that sets none."""
 ERROR_BYTES_MAX = 512
 ANSWER_BYTES_MAX = 256 * 1024
 FRAME_HEADER_BYTES = 8
 
 
 def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
-    """Of the kind `docker`."""
+    """Create the probe for a `docker` check."""
     return tools.docker.probe(check, output_bytes_max=output_bytes_max)
 
 
 class DockerFailed(Exception):
-    """The Engine refused; the text is the check's output."""
+    """The Engine refused a request. The message becomes the check's output."""
 
 
 class Frames:
-    """Takes what a command says on both its streams out of the Engine's frames: kind, three zeros, length, bytes.
+    """Extracts a command's stdout and stderr from the Engine's frames (stream type, three zeros, length, data).
 
-    What does not begin as a frame, such as an error, is taken as it is.
+    Data that does not start like a frame, such as an error message, is passed through unchanged.
     """
 
     def __init__(self, body: Body) -> None:
@@ -49,7 +49,7 @@ class Frames:
         self._plain = False
 
     def feed(self, data: bytes) -> None:
-        """See Body."""
+        """Decode the next part of the response body. See `Body`."""
         while data:
             if self._plain or self._left:
                 piece, data = (data, b"") if self._plain else (data[: self._left], data[self._left :])
@@ -71,7 +71,7 @@ class Docker:
     def __init__(self, client: Client, host: str = "") -> None:
         self._client, self._host = client, host
         self._version: str | None = None
-        """Of the API that this Engine speaks, as the first part of paths."""
+        """The API version that this Engine speaks, as a path prefix."""
 
     def probe(self, check: CheckType, *, output_bytes_max: int) -> Probe:
         """Run the check's command in its container; the exit code is the status."""
@@ -98,7 +98,7 @@ class Docker:
         return probe
 
     async def _create(self, check: CheckType) -> str:
-        """The ID of a command that has yet to begin."""
+        """Create an exec instance without starting it, and return its ID."""
         container = check.docker_container_id
         wanted = {
             "AttachStdin": False,
@@ -115,7 +115,7 @@ class Docker:
         return quote(str(_document(said.data).get("Id", "")), safe="")
 
     async def _run(self, run: str, check: CheckType, limit: int) -> str:
-        """Its output, when it has ended."""
+        """Start an exec instance, wait for it to finish, and return its output."""
         said = Tail(limit)
         timeout_s = seconds(check.timeout) or DAY_S
         start = {"Detach": False, "Tty": False}
@@ -126,7 +126,7 @@ class Docker:
         return with_capture_note(said.data, said.total, limit)
 
     async def _inspect(self, run: str) -> dict[str, Any]:
-        """What became of a command; nothing when the Engine has forgotten it."""
+        """Return the state of an exec instance, or an empty dict if the Engine no longer knows it."""
         said = Head(ANSWER_BYTES_MAX)
         answer = await self._ask("GET", f"/exec/{run}/json", said, CALL_S)
         return _document(said.data) if answer.status == 200 else {}
@@ -134,7 +134,7 @@ class Docker:
     async def _ask(
         self, method: str, path: str, body: Body, timeout_s: float, content: dict[str, Any] | None = None
     ) -> Answer:
-        """Raises NetError, DockerFailed."""
+        """Send a request to the Engine. Raises NetError or DockerFailed."""
         from pyconsul_agent.agent.outgoing.docker_engine import BadHost, DockerEngine  # not at every agent's start
 
         engine = DockerEngine(self._client, self._host)
@@ -147,7 +147,7 @@ class Docker:
 
 
 def _expect(answer: Answer, status: int, words: str, said: bytes) -> None:
-    """Raises DockerFailed."""
+    """Raise DockerFailed unless the response has the expected status."""
     if answer.status != status:
         text = said[:ERROR_BYTES_MAX].decode("utf-8", "replace")
         raise DockerFailed(f"{words} with status {answer.status}: {text}")

@@ -19,7 +19,7 @@ GRPC_PATH = "/grpc.health.v1.Health/Check"
 
 
 class ExposedChecks:
-    """For HTTP and gRPC checks without TLS. `definitions` is the registry's table by check ID."""
+    """Assigns proxy ports to HTTP and gRPC checks without TLS. `definitions` is the registry's table by check ID."""
 
     def __init__(
         self, state: LocalState, definitions: Mapping[str, CheckType], ports: tuple[int, int], log: Log
@@ -29,13 +29,13 @@ class ExposedChecks:
         self._range = range(max(ports[0], 1), ports[1] + 1)
         self._log = log
         self._proxies: dict[str, tuple[str, str]] = {}
-        """The ID of its service and its own host, by the ID of each proxy that exposes checks."""
+        """Maps the ID of each proxy that exposes checks to its service's ID and the proxy's host."""
         self._places: dict[str, tuple[str, int]] = {}
         """Host and port by check ID; the port is 0 if none was free."""
         state.watch(self.refresh)
 
     def refresh(self, service_id: str) -> None:
-        """A service or one of its checks has changed."""
+        """Update the port assignments after a service or one of its checks has changed."""
         before, service = self._proxies.pop(service_id, None), self._state.service(service_id)
         if service is not None and service.kind == CONNECT_PROXY and service.proxy.expose.checks:
             self._proxies[service_id] = service.proxy.destination_service_id, service.address or LOOPBACK
@@ -65,7 +65,7 @@ class ExposedChecks:
                 entry.check = replace(entry.check, exposed_port=port)
 
     def paths(self, service_id: str) -> list[ExposePath]:
-        """What the proxy of a service is to expose."""
+        """Return the paths that a service's proxy must expose."""
         return [
             replace(path, listener_port=port, parsed_from_check=True)
             for identity, (_, port) in self._places.items()
@@ -75,7 +75,7 @@ class ExposedChecks:
         ]
 
     def probe(self, check: CheckType, make: Callable[[CheckType], Probe]) -> Probe:
-        """Runs the check at its own address, or at the proxy's while it is exposed."""
+        """Return a probe that targets the proxy while the check is exposed, and the check's own address otherwise."""
         if not (check.http or check.grpc):
             return make(check)
         place, probe = ("", 0), make(check)
@@ -90,7 +90,7 @@ class ExposedChecks:
 
 
 def _path(check: CheckType) -> ExposePath | None:
-    """Without its listener's port. None for a check that cannot be exposed."""
+    """Return the path to expose, without a listener port, or None if the check cannot be exposed."""
     try:
         if check.grpc and not check.grpc_use_tls:
             port = host_and_port(check.grpc.partition("/")[0])[1]

@@ -1,8 +1,9 @@
-"""External checks: the definitions in the catalog of nodes that have no agent, and the probes of such nodes.
+"""Runs external checks: the catalog's check definitions for nodes without an agent, and probes of those nodes.
 
-Four loops: one stays in the group of agents that share these nodes, one follows the catalog and runs this agent's
-share, one writes results, one reports what runs. Every write of a result is a compare-and-set of the row as it was
-read, so it never brings back or overwrites what somebody has deregistered or changed since.
+There are four loops. One maintains membership in the group of agents that share these nodes, one watches the catalog
+and runs this agent's share, one writes results, and one reports what is running. Each result is written with a
+compare-and-set against the row as it was read, so it never restores or overwrites a row that a client has since
+deregistered or changed.
 """
 
 from __future__ import annotations
@@ -38,29 +39,32 @@ from pyconsul_agent.wire.msgpack import encode
 EXTERNAL = {EXTERNAL_NODE: "true"}
 PROBED = {**EXTERNAL, EXTERNAL_PROBE: "true"}
 CHECKS_MAX = 16_384
-"""Of one agent's share."""
+"""The maximum number of checks in one agent's share."""
 NODE_PROBE = CheckType(interval=duration(10.0))
 NODE_CHECK_NAME = "External Node Status"
 FIRST_RUN_S_MAX = 5.0
-"""First runs are spread over at most this, so that a takeover is quick whatever the intervals are."""
+"""The longest period over which first runs are spread, so that a takeover is quick regardless of the intervals."""
 RENEW_S = 2.0
 CALL_S = 5.0
 LIST_WAIT_S = 15.0
-"""A change of a node's metadata does not end a blocking query for checks; it is seen after so long."""
+"""The blocking time of the query for checks.
+
+A change to node metadata does not wake that query, so it can take this long to be noticed.
+"""
 LIST_PAUSE_S = 2.0
-"""Between two lists: every change of any check in the datacenter ends the query."""
+"""The pause between list queries, which any change to any check in the datacenter wakes."""
 WRITE_PAUSE_S = 0.25
 WRITES_MAX = 32
-"""Rows in a transaction. Each may need two of the 64 operations that every version allows."""
+"""The maximum number of rows per transaction. Each may need two of the 64 operations that all versions allow."""
 WRITE_BYTES_MAX = 256 * 1024
 WARN_AGAIN_S = 300.0
 REPORT_PAUSE_S = 5.0
-"""Between two reports of a changed share."""
+"""The minimum interval between reports when this agent's share has changed."""
 REPORT_AGAIN_S = 60.0
-"""Between two reports that differ only in the times of runs."""
+"""The minimum interval between reports that differ only in when the checks last ran."""
 
 Key = tuple[str, str]
-"""Node and check ID."""
+"""A node name and a check ID."""
 
 
 class ExternalSettings(Record):
@@ -70,7 +74,7 @@ class ExternalSettings(Record):
     node: str
     session_ttl_min_s: float
     update_interval_s: float
-    """How long a new output waits while the status stays."""
+    """How long writing new output is delayed if the status has not changed."""
     output_bytes_max: int
     discards_output: bool
     success_before_passing: int = 0
@@ -108,12 +112,12 @@ class ExternalChecks:
         self._warned: dict[str, float] = {}
 
     def stats(self) -> dict[str, str]:
-        """The section of `consul info`: the size of the group, and this agent's share."""
+        """Return the section for `consul info`: the size of the group, and this agent's share."""
         nodes = {node for node, _ in self._runners}
         return {"agents": str(len(self._agents)), "checks": str(len(self._runners)), "nodes": str(len(nodes))}
 
     def _warn(self, text: str, **fields: str) -> None:
-        """Each text at most once in `WARN_AGAIN_S`."""
+        """Log a warning, but each distinct text at most once per `WARN_AGAIN_S`."""
         now = self._tools.clock.monotonic()
         if now >= self._warned.get(text, now):
             self._warned[text] = now + WARN_AGAIN_S
@@ -157,7 +161,7 @@ class ExternalChecks:
             self._follower = self._tasks.start_task(self._follow(agents), "external catalog")
 
     def _expired(self) -> None:
-        """The others may take over from now on."""
+        """Stop all checks, because the session may have expired and other agents may take them over."""
         self._log.warn("Stopping external checks: the session was not renewed in time", checks=len(self._running))
         self._agents = ()
         if self._follower is not None:
@@ -166,7 +170,7 @@ class ExternalChecks:
             self._stop(key)
 
     async def _publish_reports(self) -> None:
-        """Tell the servers what this agent runs."""
+        """Periodically report to the servers which checks this agent runs."""
         published, due = Report("", {}, {}, ()), 0.0
         while True:
             await sleep(REPORT_PAUSE_S)
@@ -193,7 +197,7 @@ class ExternalChecks:
         )
 
     def _problem(self, shared: SharedCheck) -> str:
-        """Why the catalog gets no results of a check; empty if it does."""
+        """Return why a check's results do not reach the catalog, or "" if they do."""
         if unavailable(shared.row, self._gate, ignored=()):
             return external.HELD
         return shared.problem or (external.REFUSED if shared.is_refused else "")
@@ -229,13 +233,13 @@ class ExternalChecks:
             await sleep(LIST_PAUSE_S)
 
     async def _probed_nodes(self) -> dict[str, str]:
-        """Their addresses, by name. Raises ConsulError."""
+        """Return the addresses of the nodes to probe, by node name. Raises ConsulError."""
         request = DCSpecificRequest(datacenter=self._settings.datacenter, node_meta_filters=PROBED, token=self._token())
         reply = await self._tools.caller.call(CATALOG_LIST_NODES, request)
         return {node.node: node.address or node.node for node in reply.nodes or ()}
 
     async def _ports_of(self, node: str) -> list[int]:
-        """Those of a node's services; asked for until a server answers or the session ends."""
+        """Return the ports of a node's services, retrying until a server responds or the session ends."""
         request = NodeSpecificRequest(datacenter=self._settings.datacenter, node=node, token=self._token())
         while True:
             try:
@@ -251,7 +255,10 @@ class ExternalChecks:
     def _share(
         self, rows: Sequence[HealthCheck], agents: Sequence[str], known: dict[str, bool]
     ) -> Steps[dict[str, bool]]:
-        """Run those of `rows` that are this agent's, and no others. Gives, as `known` has, which nodes are its own."""
+        """Run exactly those `rows` that are assigned to this agent.
+
+        Return which nodes it owns, in the form of `known`.
+        """
         is_own: dict[str, bool] = {}
         kept: set[Key] = set()
         expecting = self._expecting()
@@ -270,13 +277,16 @@ class ExternalChecks:
         return is_own
 
     def _expecting(self) -> set[str]:
-        """While a server is Consul, the checks that were seen with `Expect`: as a leader it lists them without."""
+        """Return the checks known to have `Expect` while a Consul server is present.
+
+        A Consul leader lists them without that field.
+        """
         if not self._gate.own_refusal("Expect"):
             return set()
         return self._group.expecting() | set(self._own_report().expecting)
 
     def _keep_running(self, row: HealthCheck, expecting: Set[str]) -> bool:
-        """Start a check, or take note of its row. False if it needs no runner."""
+        """Start a check, or update its row if it is already running. Return False if it needs no runner."""
         key = row.node, row.check_id
         shared = self._running.get(key)
         if shared is not None and shared.written_during == self._lists and row.modify_index < shared.row.modify_index:
@@ -352,7 +362,7 @@ class ExternalChecks:
             self._has_unwritten.set()
 
     async def _write_results(self) -> None:
-        """What fails is written after the check's next run, or the next list."""
+        """Write results in batches. A failed write is retried after the check's next run or the next list query."""
         while True:
             await self._has_unwritten.wait()
             await sleep(WRITE_PAUSE_S)
@@ -381,7 +391,7 @@ class ExternalChecks:
         return batch
 
     async def _write(self, batch: Sequence[tuple[Key, TxnOp]]) -> None:
-        """One transaction. If it fails, the checks that are not to blame go into the next. Raises ConsulError."""
+        """Write one transaction. If it fails, requeue the checks that did not cause the failure. Raises ConsulError."""
         request = TxnRequest(
             datacenter=self._settings.datacenter, ops=tuple(op for _, op in batch), token=self._token()
         )
@@ -412,12 +422,12 @@ class ExternalChecks:
 
 
 def _outline(report: Report) -> Report:
-    """A report with whether each check has run, instead of when."""
+    """Return the report with each run time reduced to whether the check has run."""
     return replace(report, last_runs={name: min(ran_s, 1) for name, ran_s in report.last_runs.items()})
 
 
 def _with_node_checks(rows: Sequence[HealthCheck], probed: Iterable[str]) -> list[HealthCheck]:
-    """`rows`, and one without an index for each probed node whose own check is yet to be written."""
+    """Return `rows`, plus a row without an index for each probed node whose node check has not been written yet."""
     written = {row.node for row in rows if row.check_id == external.NODE_CHECK}
     missing = (node for node in probed if node not in written)
     return [*rows, *(HealthCheck(node=node, check_id=external.NODE_CHECK, name=NODE_CHECK_NAME) for node in missing)]

@@ -13,11 +13,14 @@ from pyconsul_agent.structs.txn import TxnCheckOp, TxnOp, TxnServiceOp
 from pyconsul_agent.wire.external_checks import NODE_CHECK, NOT_RUN, digest, needs_runner
 
 INTERVAL = duration(30.0)
-"""Of a definition without one."""
+"""The interval for a definition that sets none."""
 
 
 def check_of(definition: HealthCheckDefinition) -> CheckType | None:
-    """What runs for a definition; None unless it is of the network. Only these fields count, so never a script."""
+    """Return the check to run, or None if it is not a network check.
+
+    Only the listed fields are copied, so it is never a script.
+    """
     if not (definition.http or definition.tcp or definition.udp or definition.grpc or definition.h2ping):
         return None
     return CheckType(
@@ -43,17 +46,20 @@ def check_of(definition: HealthCheckDefinition) -> CheckType | None:
 
 
 def is_node_check(row: HealthCheck) -> bool:
-    """Whether it is the row that `external-probe` asks for."""
+    """Return whether the row is the node check that `external-probe` requests."""
     return row.check_id == NODE_CHECK and not row.service_id and not needs_runner(row)
 
 
 def has_result(row: HealthCheck) -> bool:
-    """Whether its output is that of a run."""
+    """Return whether the row's output came from an actual run."""
     return bool(row.output) and not row.output.startswith(NOT_RUN)
 
 
 class SharedCheck:
-    """`row` is the catalog's, as far as it is known. `address` is that of a probed node, for its own check."""
+    """The state of one assigned check.
+
+    `row` is its last known catalog row. `address` is set for the node check of a probed node.
+    """
 
     __slots__ = (
         "address",
@@ -72,7 +78,7 @@ class SharedCheck:
         self.row = row
         self.address = address
         self.problem = problem
-        """Why it is not run: a key of `PROBLEMS`."""
+        """The reason why the check is not run, as a key of `PROBLEMS`."""
         self.name = digest(row.node, row.check_id)
         self.ran_unix_s = 0
         self.result: Result | None = None
@@ -80,12 +86,12 @@ class SharedCheck:
         """Whether the servers refused its last write."""
         self.critical_since: float | None = None
         self.output_due = 0.0
-        """From when on a result is written for its output alone."""
+        """The earliest time at which a result is written if only its output has changed."""
         self.written_during = -1
-        """The number of the list that was being fetched when it was last written: that list may be older."""
+        """The number of the list query that was in flight during the last write. Its reply may predate that write."""
 
     def is_same(self, row: HealthCheck) -> bool:
-        """Whether earlier results count for `row`. A node's own check has no index before its first write."""
+        """Return whether earlier results still apply to `row`. A node check has no index before its first write."""
         own = self.row
         return own.create_index in (0, row.create_index) and (own.service_id, own.definition) == (
             row.service_id,
@@ -93,7 +99,7 @@ class SharedCheck:
         )
 
     def take(self, result: Result, now: float) -> None:
-        """A run has given a result that counts."""
+        """Record a result that has passed the thresholds."""
         self.result = result
         if result.status != CRITICAL:
             self.critical_since = None
@@ -101,7 +107,7 @@ class SharedCheck:
             self.critical_since = now
 
     def operations(self, now: float) -> tuple[TxnOp, ...]:
-        """What is to be written now; nothing while the catalog says what it should."""
+        """Return the operations to write now, or none if the catalog is up to date."""
         row, result = self.row, self.result
         if is_node_check(row) and not self.address:
             return (TxnOp(check=TxnCheckOp(verb="delete-cas", check=row)),)

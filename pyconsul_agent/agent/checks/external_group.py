@@ -1,7 +1,7 @@
 """This agent's membership in the group that runs external checks, and the members' reports.
 
-Each holds a key below `PREFIX` with a session. The session ends when gossip finds the agent dead, or at the earliest
-`ttl_s` after its last renewal; the agent itself stops at that earliest time.
+Each member locks a key under `PREFIX` with a session. The session ends when gossip declares the agent dead, or no
+earlier than `ttl_s` after its last renewal. The agent stops its checks at that earliest time.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ TTL_S_MIN = 10.0
 
 
 class Group:
-    """This agent's membership."""
+    """This agent's membership in the group that shares the external checks."""
 
     def __init__(self, caller: Caller, *, datacenter: str, node: str, token: Callable[[], str], ttl_s: float) -> None:
-        """`ttl_s` is the least that servers allow."""
+        """Set up the membership. `ttl_s` is the minimum session TTL that the servers allow."""
         self._caller = caller
         self._datacenter = datacenter
         self._node = node
@@ -43,7 +43,7 @@ class Group:
 
     @property
     def session(self) -> str:
-        """With which this agent holds its key."""
+        """The ID of the session that locks this agent's key."""
         return self._session
 
     async def publish(self, report: Report) -> None:
@@ -53,7 +53,7 @@ class Group:
         await self._caller.call(methods.KVS_APPLY, request)
 
     def expecting(self) -> set[str]:
-        """The checks that have `Expect` by any agent's report, as of the last renewal."""
+        """Return the checks that any agent has reported as having `Expect`, as of the last renewal."""
         found: set[str] = set()
         for entry in self._entries:
             if entry.key.startswith(REPORTS):
@@ -64,7 +64,7 @@ class Group:
         return found
 
     async def renew(self) -> tuple[str, ...]:
-        """Become or stay a member for `ttl_s`; the names of all members. Raises ConsulError."""
+        """Join the group or extend the membership by `ttl_s`, and return all members' names. Raises ConsulError."""
         if not (self._session and await self._renewed()):
             self._session = ""
             await self._end_earlier_sessions()
@@ -89,7 +89,10 @@ class Group:
         return bool((await self._caller.call(methods.SESSION_RENEW, request)).sessions)
 
     async def _end_earlier_sessions(self) -> None:
-        """That of an earlier process would keep the key, and its share unchecked, until it expires."""
+        """Destroy sessions left by an earlier process.
+
+        Until they expired, they would hold the key and leave its share unchecked.
+        """
         request = NodeSpecificRequest(datacenter=self._datacenter, node=self._node, token=self._token())
         for session in (await self._caller.call(methods.SESSION_NODE_SESSIONS, request)).sessions or ():
             if session.name == SESSION_NAME:
@@ -100,7 +103,7 @@ class Group:
         return await self._caller.call(methods.SESSION_APPLY, request)
 
     async def _held(self) -> dict[bytes, str]:
-        """The locked keys, with their sessions. Reports may be large, so values are read only after a change."""
+        """Return the locked keys and their sessions. Reports may be large, so values are read only after a change."""
         listing = KeyListRequest(datacenter=self._datacenter, prefix=PREFIX, token=self._token())
         names = await self._caller.call(methods.KVS_LIST_KEYS, listing)
         if (names.index, names.keys) != self._listed:

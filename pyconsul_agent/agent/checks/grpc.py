@@ -1,7 +1,7 @@
-"""gRPC checks: the health protocol, one unary call `grpc.health.v1.Health/Check`.
+"""gRPC checks: the health protocol, which is one unary call to `grpc.health.v1.Health/Check`.
 
-Request and reply are a byte 0, the length in four, and a message: field 1 is the service's name there, the serving
-status here.
+The request and the response each consist of a zero byte, a four-byte length and a message. Field 1 is the service name
+in the request, and the serving status in the response.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ CODES = (
 
 
 class RPCFailed(Exception):
-    """The call ended with this gRPC status; its text is gRPC's."""
+    """The call ended with a gRPC error status. The message is formatted as gRPC formats it."""
 
     def __init__(self, code: str, text: str) -> None:
         super().__init__(f"rpc error: code = {code} desc = {text}")
 
 
 def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
-    """Of the kind `grpc`: ask a server for the health of a service, or of itself."""
+    """Create the probe for a `grpc` check, which queries the health of a service or of the whole server."""
     timeout_s = seconds(check.timeout) or TIMEOUT_S
     target = check.grpc
 
@@ -78,7 +78,7 @@ def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
 
 
 async def _health(wire: Wire, service: str, target: str) -> int:
-    """The serving status. Raises RPCFailed."""
+    """Call the health service and return the serving status. Raises RPCFailed."""
     name = service.encode()
     message = bytes_field(1, name) if name else b""
     stream = wire.h2.get_next_available_stream_id()
@@ -113,7 +113,7 @@ async def _health(wire: Wire, service: str, target: str) -> int:
 
 
 def _status(told: dict[str, str], body: bytes) -> int:
-    """What headers, trailers and body say. Raises RPCFailed."""
+    """Return the serving status from a response's headers, trailers and body. Raises RPCFailed."""
     if told.get(":status", "200") != "200":
         raise RPCFailed("Unavailable", f"unexpected HTTP status code received from server: {told[':status']}")
     code = told.get("grpc-status", "2")
@@ -128,7 +128,7 @@ def _status(told: dict[str, str], body: bytes) -> int:
 
 
 def serving_status(body: bytes) -> int:
-    """The status in a reply: one message, plain, field 1 a varint (0 if absent). Raises DecodeError."""
+    """Decode the status (varint field 1, or 0 if absent) from one uncompressed message. Raises DecodeError."""
     if len(body) < 5 or body[0] != 0 or int.from_bytes(body[1:5], "big") != len(body) - 5:
         raise DecodeError("not one plain message")
     return next((value for number, kind, value in reversed(fields_of(body[5:])) if (number, kind) == (1, VARINT)), 0)

@@ -16,7 +16,7 @@ PING = b"consul\0\0"
 
 
 def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
-    """Of the kind `h2ping`: send an HTTP/2 PING, over TLS unless `h2ping_use_tls` is false, and wait for its answer."""
+    """Create the probe for an `h2ping` check: an HTTP/2 PING, over TLS unless `h2ping_use_tls` is false."""
     timeout_s = seconds(check.timeout) or TIMEOUT_S
     target = check.h2ping
 

@@ -1,4 +1,4 @@
-"""HTTP checks: one request, judged by its status code and by the definition's expectations."""
+"""HTTP checks: one request, evaluated by its status code and the definition's expectations."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from pyconsul_agent.wire.redaction import redacted_url
 
 DEFAULT_HEADERS = (("User-Agent", "Consul Health Check"), ("Accept", "text/plain, text/*, */*"))
 SEARCHED_INLINE_BYTES_MAX = 16 * 1024
-"""A longer body is searched on a thread: at the worst that takes seconds."""
+"""The largest body that is searched on the event loop. Longer ones use a thread, as a search can take seconds."""
 
 
 class _HeadAndTail:
@@ -34,12 +34,12 @@ class _HeadAndTail:
 
 
 def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
-    """Of the kind `http`."""
+    """Create the probe for an `http` check."""
     return http_probe(check, tools.http, output_bytes_max=output_bytes_max, blocking=tools.blocking)
 
 
 def http_probe(check: CheckType, client: Client, *, output_bytes_max: int, blocking: Blocking | None = None) -> Probe:
-    """Ask; the output ends with the end of the body, as far as there is one."""
+    """Create a probe that sends the check's request. Its output ends with the tail of the response body, if any."""
     timeout_s = seconds(check.timeout) or TIMEOUT_S
     request = request_of(check)
     shown = redacted_url(request.url)
@@ -62,7 +62,7 @@ def http_probe(check: CheckType, client: Client, *, output_bytes_max: int, block
 
 
 def _judged(expect: Expectation, answer: Answer, body: Head, *, follows: bool) -> tuple[str, list[str]]:
-    """The check's status, and the expectations that failed. The body counts only where the status code passes."""
+    """Return the check's status and the failed expectations. The body is evaluated only if the status code passes."""
     if expect.status:
         if failure := expectations.status_failure(expect.status, answer.status, follows=follows):
             return CRITICAL, [failure]
@@ -77,7 +77,7 @@ def _judged(expect: Expectation, answer: Answer, body: Head, *, follows: bool) -
 
 
 def request_of(check: CheckType) -> Request:
-    """What a definition asks for."""
+    """Build the HTTP request for a check definition."""
     headers = [(name, value) for name, values in (check.header or {}).items() for value in values or ()]
     given = {name.lower() for name, value in headers if value}
     headers += [(name, value) for name, value in DEFAULT_HEADERS if name.lower() not in given]

@@ -28,13 +28,13 @@ GOAWAY_BYTES = FRAME_HEADER_BYTES + 8
 
 
 def split_target(target: str) -> tuple[str, str, int]:
-    """`host:port[/service]` as (service, host, port). Raises ValueError."""
+    """Split `host:port[/service]` into (service, host, port). Raises ValueError."""
     address, _, service = target.partition("/")
     return service, *host_and_port(address)
 
 
 class Wire:
-    """An HTTP/2 connection over a pair of streams; `events` waits for what the other side says."""
+    """An HTTP/2 connection over a pair of streams. `events` waits for data from the server."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, scheme: str) -> None:
         self.scheme = scheme
@@ -45,15 +45,15 @@ class Wire:
         self.h2 = h2.connection.H2Connection(config)
         self.h2.initiate_connection()
         self.last_stream = 2**31 - 1
-        """The last call that the server will answer."""
+        """The highest stream ID that the server will respond to."""
 
     async def flush(self) -> None:
-        """Send what the connection has to say."""
+        """Send the connection's pending data."""
         self._writer.write(self.h2.data_to_send())
         await self._writer.drain()
 
     async def events(self) -> list[h2.events.Event]:
-        """The next events. Raises ConnectionLost when there will be none, also for what is no HTTP/2."""
+        """Read the next events. Raises ConnectionLost if the connection is closed or the data is not HTTP/2."""
         data = await self._reader.read(READ_BYTES)
         if not data:
             raise ConnectionLost("unexpected EOF")
@@ -65,7 +65,9 @@ class Wire:
         return list(found)
 
     def _without_goaway(self, data: bytes) -> bytes:
-        """Whole frames for h2, which takes none after a GOAWAY, though begun calls may still be answered then."""
+        """Return the complete frames except GOAWAY. h2 rejects all frames after a GOAWAY, although calls in progress
+        may still get a response.
+        """
         frames, kept = self._frames, bytearray()
         frames += data
         while len(frames) >= FRAME_HEADER_BYTES:
@@ -88,7 +90,7 @@ class Wire:
 async def over_http2(
     tools: Tools, host: str, port: int, check: CheckType, work: Callable[[Wire], Awaitable[T]], *, tls: bool
 ) -> T:
-    """Connect, work, close. Raises NetError."""
+    """Open a connection, run `work` on it, and close it. Raises NetError."""
     context, name = await tls_of(check, host, tools, "h2") if tls else (None, "")
     reader, writer = await open_by_name(
         tools.net,

@@ -1,7 +1,7 @@
-"""The check of a node with the metadata `external-probe`: whether its address answers at all.
+"""The reachability check for a node with the metadata `external-probe`.
 
-consul-esm pings, which takes a privilege. Here any answer counts, also a refusal: to a connection to a port of one of
-the node's services, or to a datagram to the port of traceroute.
+consul-esm uses ping, which requires privileges. This probe connects to the ports of the node's services and sends a
+datagram to the traceroute port. Any response counts, including a refusal.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ TIMEOUT_S = 5.0
 PORTS_MAX = 8
 ADDRESSES_MAX = 2
 USUAL_PORTS = (80, 443)
-"""For a node whose services name none."""
+"""The ports to try if none of the node's services has one."""
 TRACEROUTE_PORT = 33434
 
 
 def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], tools: Tools) -> Probe:
-    """`ports_of` gives the ports of the node's services; it is asked at first, and after a failure."""
+    """Create the probe. `ports_of` returns the node's service ports; it is called first and after each failure."""
     ports: Sequence[int] = ()
 
     async def probe() -> Result:

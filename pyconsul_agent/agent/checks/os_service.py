@@ -12,12 +12,12 @@ STATE_BYTES_MAX = 256
 
 
 def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
-    """Of the kind `os_service`."""
+    """Create the probe for an `os_service` check."""
     return os_service_probe(check, tools.process)
 
 
 def os_service_probe(check: CheckType, process: Process) -> Probe:
-    """Ask systemd for a unit. No command of the definition's author is run, so no option has to allow it."""
+    """Create a probe that queries a systemd unit. It runs no user-supplied command, so no option has to allow it."""
     timeout_s = seconds(check.timeout) or TIMEOUT_S
 
     async def probe() -> Result:

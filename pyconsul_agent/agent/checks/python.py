@@ -11,11 +11,13 @@ from pyconsul_agent.structs.checks import CheckType
 
 
 def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
-    """Of the kind `python`."""
+    """Create the probe for a `python` check."""
     return python_probe(check, tools.process, output_bytes_max=output_bytes_max)
 
 
 def python_probe(check: CheckType, process: Process, *, output_bytes_max: int = OUTPUT_BYTES_MAX) -> Probe:
-    """Call a function in a process of its own (`python_worker`), under the rules, limits and texts of scripts."""
+    """Create a probe that calls a function in a separate process (`python_worker`), with the rules, limits and messages
+    of script checks.
+    """
     arguments = (*package_files.command(package_files.PYTHON_WORKER), check.python)
     return command_probe(check, arguments, process, output_bytes_max=output_bytes_max)

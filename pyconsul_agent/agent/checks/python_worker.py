@@ -25,7 +25,7 @@ CODES = {"passing": 0, "warning": 1, "critical": 2}
 
 
 def called(target: str) -> object:
-    """What the function named by `module:function` returns."""
+    """Call the function named by `module:function`, and return its result."""
     module, _, name = target.partition(":")
     function: object = importlib.import_module(module)
     for part in name.split("."):
@@ -44,7 +44,7 @@ def called(target: str) -> object:
 
 
 def judged(result: object) -> tuple[str, str]:
-    """(status, output) of what a function returned. Raises TypeError for what is no result."""
+    """Convert a function's return value to (status, output). Raises TypeError for an unsupported value."""
     if result is None or result is True:
         return "passing", ""
     if result is False:
@@ -57,7 +57,7 @@ def judged(result: object) -> tuple[str, str]:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run it; the exit code."""
+    """Run the check and return its exit code."""
     try:
         status, output = judged(called(arguments[0]))
     except (Exception, SystemExit) as error:  # the edge of the process: whatever it was, the check has failed

@@ -24,7 +24,7 @@ PATIENT_FAILURES = 3
 async def run_remote_alias(
     check: CheckType, caller: Caller, report: Report, *, datacenter: str, token: Callable[[], str]
 ) -> NoReturn:
-    """Ask, report, wait for a change, until cancelled. A single failure is forgiven."""
+    """Report the aliased health after each change, until cancelled. A single failed query is ignored."""
     index, failures = 0, 0
     while True:
         try:
@@ -41,7 +41,7 @@ async def run_remote_alias(
 
 
 def pause_s(failures: int) -> float:
-    """How long to wait after so many failures in a row."""
+    """Return how long to wait after the given number of consecutive failures."""
     return RETRY_S if failures <= PATIENT_FAILURES else backoff_s(failures, 1.0, ALIAS_REFRESH_S)
 
 
@@ -63,5 +63,5 @@ async def _ask(check: CheckType, caller: Caller, index: int, datacenter: str, to
         listed = (await caller.call(CATALOG_NODE_SERVICE_LIST, now)).node_services
         exists = any(service.id == check.alias_service for service in listed.services or ())
     result = alias_result(check.alias_service, exists, rows, node=check.alias_node)
-    # An index that went backwards means another past: begin anew. A reply without one must not make us spin.
+    # If the index went backwards, the history has changed: start over. A reply without one must not cause a busy loop.
     return result, reply.index if reply.index > index or index == 0 else (index if reply.index == index else 0)

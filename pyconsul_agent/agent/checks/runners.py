@@ -1,7 +1,7 @@
-"""The runners of checks: each a coroutine that reports results until it is cancelled.
+"""Check runners: coroutines that report results until they are cancelled.
 
-What runs again and again is a probe: `probe(check, tools, output_bytes_max)` in the module that has the name of the
-check's kind (`structs.checks.KINDS`), imported when the first such check is registered.
+A periodic check runs a probe, which is created by `probe(check, tools, output_bytes_max)` in the module named after the
+check's kind (`structs.checks.KINDS`). That module is imported when the first such check is registered.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from pyconsul_agent.structs.health import HealthCheck
 TIMEOUT_S = 10.0
 INTERVAL_S_MIN = 1.0
 FIRST_RUN = 0.5
-"""First runs are spread over this part of the interval, so that each has a result when the interval is over."""
+"""The fraction of the interval over which first runs are spread, so that each has a result after one interval."""
 ALIAS_REFRESH_S = 60.0
 
 
 class Result(Record):
-    """`at_once` results show past any threshold."""
+    """The result of one run. If `at_once` is set, it bypasses the success and failure thresholds."""
 
     status: str
     output: str
@@ -48,19 +48,19 @@ class Result(Record):
 
 
 Report = Callable[[str, str, str], None]
-"""report(check_id, status, output)"""
+"""A callback that is invoked as `report(check_id, status, output)`."""
 
 Probe = Callable[[], Awaitable[Result]]
 
 
 class DockerClient(Protocol):
-    """The Docker Engine of a check."""
+    """The Docker Engine client that creates probes for Docker checks."""
 
     def probe(self, check: CheckType, *, output_bytes_max: int) -> Probe: ...
 
 
 class Tools(Record):
-    """What checks need of the world."""
+    """The external dependencies of checks."""
 
     clock: Clock
     random: random.Random
@@ -78,13 +78,13 @@ MakeProbe = Callable[[CheckType, Tools, int], Probe]
 
 
 def probe_of(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
-    """What runs a check of a kind that repeats."""
+    """Create the probe for a periodic check."""
     module = import_module(f"{__package__}.{kinds_of(check)[0].name}")
     return cast(MakeProbe, module.probe)(check, tools, output_bytes_max)
 
 
 def thresholds_of(check: CheckType) -> Thresholds:
-    """Those of a definition, with nothing counted."""
+    """Return new threshold counters for a check definition."""
     return Thresholds(check.success_before_passing, check.failures_before_critical, check.failures_before_warning)
 
 
@@ -97,7 +97,10 @@ async def run_probe(
     first_s_max: float = math.inf,
     thresholds: Thresholds | None = None,
 ) -> None:
-    """Probe within the first interval, then an interval after the end of each run. `thresholds` go on counting."""
+    """Run the probe within the first interval, and then one interval after each run ends.
+
+    If `thresholds` is given, its counts are continued.
+    """
     interval_s = max(seconds(check.interval), INTERVAL_S_MIN)
     thresholds = thresholds or thresholds_of(check)
     await sleep(rng.uniform(0, min(FIRST_RUN * interval_s, first_s_max)))
@@ -122,11 +125,11 @@ class DetachedProbes:
         self._tasks: dict[str, tuple[str, asyncio.Task[None]]] = {}
 
     def put(self, identity: str, definition: str, task: asyncio.Task[None]) -> None:
-        """`definition` is a digest."""
+        """Set a running probe aside. `definition` is the digest of its definition."""
         self._tasks[identity] = definition, task
 
     def take(self, identity: str, definition: Callable[[], str]) -> asyncio.Task[None] | None:
-        """The task of a check, if it was set aside with this definition; with another it is cancelled."""
+        """Return a check's task if it was set aside with the same definition. If the definition differs, cancel it."""
         if (found := self._tasks.pop(identity, None)) is None:
             return None
         if found[0] == definition() and not found[1].done():
@@ -135,18 +138,18 @@ class DetachedProbes:
         return None
 
     def cancel(self) -> None:
-        """End those that were not taken."""
+        """Cancel the probes that were not taken back."""
         while self._tasks:
             self._tasks.popitem()[1][1].cancel()
 
 
 def output_limit(check: CheckType, agent_limit: int) -> int:
-    """The agent's limit, lowered by the check's own."""
+    """Return the output limit: the agent's, or the check's if that is lower."""
     return min(check.output_max_size, agent_limit) if check.output_max_size > 0 else agent_limit
 
 
 def host_and_port(target: str) -> tuple[str, int]:
-    """`host:port` or `[v6]:port`, taken apart. Raises ValueError with Go's text."""
+    """Split `host:port` or `[v6]:port`. Raises ValueError with Go's text."""
     host, colon, port = target.rpartition(":")
     if not colon:
         raise ValueError(f"address {target}: missing port in address")
@@ -156,14 +159,14 @@ def host_and_port(target: str) -> tuple[str, int]:
 
 
 async def tls_of(check: CheckType, host: str, tools: Tools, protocol: str) -> tuple[ssl.SSLContext, str]:
-    """How a check speaks TLS with `host`, and the name it expects; `protocol` is ALPN's name, "" for none."""
+    """Return a check's TLS context and expected server name for `host`. `protocol` is the ALPN name, or ""."""
     rules = tools.tls.now.checks
     context = await tools.blocking(lambda: rules.context(protocol, verify=not check.tls_skip_verify))
     return context, rules.name(check.tls_server_name, host)
 
 
 class TTLTimer:
-    """A TTL check: critical when nobody has spoken for it in time."""
+    """The timer of a TTL check, which turns critical if no update arrives in time."""
 
     def __init__(self, check: CheckType, report: Report, *, output_bytes_max: int = OUTPUT_BYTES_MAX) -> None:
         self._check = check
@@ -174,16 +177,16 @@ class TTLTimer:
 
     @property
     def ttl_s(self) -> float:
-        """Seconds until silence is critical."""
+        """The number of seconds without an update after which the check turns critical."""
         return seconds(self._check.ttl)
 
     @property
     def last_output(self) -> str:
-        """What was said last."""
+        """The output of the last update."""
         return self._last_output
 
     def update(self, status: str, output: str) -> str:
-        """Somebody spoke: report it and restart the timer. Returns the output as it was kept."""
+        """Report an update and restart the timer. Return the output as stored, which may be truncated."""
         output = cut_head(output, self._limit)
         self._last_output = output
         self._spoken.set()
@@ -191,11 +194,11 @@ class TTLTimer:
         return output
 
     def restore(self, output: str) -> None:
-        """The output that an earlier process of this agent had."""
+        """Restore the last output from before a restart or reload."""
         self._last_output = output
 
     async def run(self) -> None:
-        """Expire once after each silence, until cancelled."""
+        """Report the check as critical once each time its TTL expires, until cancelled."""
         while True:
             self._spoken.clear()
             try:
@@ -212,7 +215,7 @@ class TTLTimer:
 
 
 def alias_result(service_id: str, exists: bool, checks: Sequence[HealthCheck], *, node: str = "") -> Result:
-    """The status of an alias from the checks of its service and of the node; `node` only if it is another one."""
+    """Compute an alias's status from the checks of its service and node. Pass `node` only for a remote node."""
     if service_id and not exists:
         return Result(CRITICAL, f"Service {service_id} could not be found on node {node}")
     worst = None
@@ -228,7 +231,7 @@ def alias_result(service_id: str, exists: bool, checks: Sequence[HealthCheck], *
 
 
 async def run_alias(check_id: str, evaluate: Callable[[], Result], changed: asyncio.Event, report: Report) -> None:
-    """Evaluate now, at each change of what is aliased, and every minute."""
+    """Evaluate the alias immediately, whenever its target changes, and every minute."""
     while True:
         changed.clear()
         result = evaluate()

@@ -1,10 +1,10 @@
-"""Persists check statuses across a quick restart of the agent, so that its instances stay in the answers.
+"""Persists check statuses across a quick restart of the agent, so that its instances stay in query results.
 
-A file has the status of each check that is not critical, a digest of its definition, and the time of writing. It is
-written after each change, every `REFRESH_S` for the sake of a kill, and at a stop. Only a status that a run or a word
-has given in the life of the writer is in it, so restarts in a row cannot hand one on.
+The file holds the status of each non-critical check, a digest of its definition, and the time of writing. It is written
+after each change, at shutdown, and every `REFRESH_S` in case the agent is killed. It includes only statuses that a run
+or a TTL update produced in the current process, so repeated restarts cannot carry one forward.
 
-compat: in Consul every check but a TTL check begins critical.
+compat: in Consul, every check except a TTL check starts as critical.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.wire.go import gojson
 
 AGE_S_MAX = 30.0
-"""An older file says nothing."""
+"""The age beyond which the file is ignored."""
 REFRESH_S = 10.0
 PAUSE_S = 0.25
-"""Between two writes."""
+"""The minimum interval between writes."""
 FIRST_RUN_S = 1.0
-"""Checks with a kept status have their first runs spread over this time."""
+"""The period over which the first runs of checks with a restored status are spread."""
 OUTPUT = "Status from before the agent's restart; the check is running"
 
 
 def digest(check: CheckType, row: HealthCheck) -> str:
-    """Equal for equal definitions of a check of the same service, also after a round trip through its file."""
+    """Return a digest of a check's definition and service. It is unchanged by saving and loading the check."""
     return hashlib.sha256(gojson.encode([row.service_id, replace(check, check_id=row.check_id)])).hexdigest()[:32]
 
 
@@ -51,9 +51,9 @@ class SavedStatuses:
         self._persistence = persistence
         self._clock = clock
         self._before: dict[str, str] = {}
-        """Digest -> status, as the file was found, while the agent loads its checks."""
+        """The statuses from the file, by digest. Used only while the agent loads its checks."""
         self._unconfirmed: dict[str, tuple[str, str]] = {}
-        """Digest and kept status of the checks that have given no result yet."""
+        """The digest and restored status of each check that has not produced a result yet."""
         self._loaded_at = 0.0
         self._confirmed: dict[str, tuple[CheckType, str]] = {}
         """The definition, with its digest, under which each check gave its last result."""
@@ -63,18 +63,18 @@ class SavedStatuses:
     # --- at the start -------------------------------------------------------------------------------------------
 
     def load(self) -> None:
-        """Before the checks of the configuration and of the data directory are added."""
+        """Read the file. Call this before adding the configured and persisted checks."""
         self._loaded_at = self._clock.boottime()
         written_ns, self._written = self._persistence.load_statuses()
         if 0 <= self._clock.wall_ns() - written_ns <= AGE_S_MAX * NANOSECONDS_PER_SECOND:
             self._before = {key: status for key, status in self._written.items() if status in (PASSING, WARNING)}
 
     def knows(self, check: CheckType, row: HealthCheck) -> bool:
-        """Whether the file has a status for a check that is defined so."""
+        """Return whether the file has a status for a check with this definition."""
         return bool(self._before) and digest(check, row) in self._before
 
     def restored(self, check: CheckType, row: HealthCheck) -> HealthCheck:
-        """The row of a check that the agent runs itself, with its kept status if there is one."""
+        """Return the row of a check that the agent runs, with its saved status applied if there is one."""
         kept = self._unconfirmed.pop(row.check_id, None)
         if kept is None and not self._before:
             return row
@@ -86,13 +86,13 @@ class SavedStatuses:
         return replace(row, status=status, output=OUTPUT)
 
     def is_unconfirmed(self, identity: str) -> bool:
-        """Whether a check has a kept status, and no result yet."""
+        """Return whether a check has a restored status but no result of its own yet."""
         return identity in self._unconfirmed
 
     # --- while the agent runs -----------------------------------------------------------------------------------
 
     def confirm(self, identity: str) -> None:
-        """A check has given a result."""
+        """Record that a check has produced a result."""
         self._unconfirmed.pop(identity, None)
         check, row = self._definitions.get(identity), self._state.check(identity)
         if check is None or row is None:
@@ -103,12 +103,12 @@ class SavedStatuses:
             self._changed.set()
 
     def forget(self, identity: str) -> None:
-        """A check is gone, or is another one now."""
+        """Forget a check that was removed or replaced."""
         self._unconfirmed.pop(identity, None)
         self._confirmed.pop(identity, None)
 
     async def run(self) -> None:
-        """Keep the file current, until cancelled. What is registered from now on gets no status from it."""
+        """Keep the file up to date until cancelled. Checks that are registered from now on get no restored status."""
         loop = asyncio.get_running_loop()
         self._before, refresh_at = {}, loop.time() + REFRESH_S
         self._state.watch(self._wake)
@@ -128,7 +128,7 @@ class SavedStatuses:
         self._changed.set()
 
     async def write(self, *, is_due: bool = True) -> bool:
-        """Write the file if its statuses have changed, or else if its time `is_due` to be renewed; whether it did."""
+        """Write the file if the statuses have changed or a refresh `is_due`. Return whether it was written."""
         statuses = {}
         for identity, (check, key) in list(self._confirmed.items()):
             row = self._state.check(identity)

@@ -15,17 +15,17 @@ SCRIPT_TIMEOUT_S = 30.0
 
 
 def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
-    """Of the kind `script`."""
+    """Create the probe for a `script` check."""
     return script_probe(check, tools.process, output_bytes_max=output_bytes_max)
 
 
 def script_probe(check: CheckType, process: Process, *, output_bytes_max: int = OUTPUT_BYTES_MAX) -> Probe:
-    """Run a command; its exit code is the status."""
+    """Create a probe that runs the check's command and maps its exit code to a status."""
     return command_probe(check, check.script_args or (), process, output_bytes_max=output_bytes_max)
 
 
 def command_probe(check: CheckType, arguments: Sequence[str], process: Process, *, output_bytes_max: int) -> Probe:
-    """As `script_probe`, with the arguments given."""
+    """Like `script_probe`, but with explicit arguments."""
     timeout_s = seconds(check.timeout) or SCRIPT_TIMEOUT_S
 
     async def probe() -> Result:

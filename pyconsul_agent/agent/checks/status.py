@@ -9,15 +9,15 @@ OUTPUT_BYTES_MAX = 4096
 
 
 class Thresholds:
-    """Counts consecutive results; a new status shows only when its count is reached.
+    """Counts consecutive results, so that a new status is reported only once its threshold is reached.
 
-    The counters start full, so that the first result always shows. Warning counts as success.
+    The counters start at their thresholds, so the first result is always reported. A warning counts as a success.
     """
 
     def __init__(
         self, success_before_passing: int = 0, failures_before_critical: int = 0, failures_before_warning: int = 0
     ) -> None:
-        """Without `failures_before_warning` failures never show as a warning."""
+        """Set the thresholds. Without `failures_before_warning`, failures are never reported as a warning."""
         self._success_before = success_before_passing
         self._failures_before = failures_before_critical
         self._warning_before = failures_before_warning
@@ -25,11 +25,11 @@ class Thresholds:
         self._failures = failures_before_critical
 
     def resume(self) -> None:
-        """Count from nothing, for a check that has a status from earlier runs."""
+        """Reset the counters to zero, for a check that already has a status from earlier runs."""
         self._successes = self._failures = 0
 
     def count(self, status: str) -> str:
-        """Count a result; the status to report, empty when the last one stays."""
+        """Count a result and return the status to report, or "" to keep the previous one."""
         if status in (PASSING, WARNING):
             self._successes += 1
             self._failures = 0
@@ -42,13 +42,13 @@ class Thresholds:
 
 
 def is_first_reason(status: str, before: str, output: str) -> bool:
-    """Whether an output that comes without a new status must not wait: it says why, and the one `before` did not."""
+    """Return whether an output-only change is urgent: it explains a failure, and the output `before` did not."""
     is_expectation = output.startswith("Expect.") and not before.startswith("Expect.")
     return status != PASSING and (not before or is_expectation)
 
 
 def cut_head(output: str, bytes_max: int) -> str:
-    """A TTL check's note: its first bytes, with a mark where it was cut."""
+    """Truncate a TTL check's output to its first bytes, and append a notice if it was truncated."""
     data = output.encode("utf-8", "surrogateescape")
     if len(data) <= bytes_max:
         return output
@@ -57,7 +57,7 @@ def cut_head(output: str, bytes_max: int) -> str:
 
 
 def with_capture_note(tail: bytes, total: int, bytes_max: int) -> str:
-    """A script's output: its last bytes, with a line in front where it was cut."""
+    """Format the tail of a script's output, preceded by a notice if it was truncated."""
     text = tail.decode("utf-8", "replace")
     if total <= bytes_max:
         return text
@@ -65,12 +65,12 @@ def with_capture_note(tail: bytes, total: int, bytes_max: int) -> str:
 
 
 def script_status(exit_code: int) -> str:
-    """0 passes, 1 warns, anything else is critical."""
+    """Map an exit code to a status: 0 is passing, 1 is warning, and anything else is critical."""
     return {0: PASSING, 1: WARNING}.get(exit_code, CRITICAL)
 
 
 def http_status(code: int) -> str:
-    """2xx passes, 429 warns, anything else is critical."""
+    """Map an HTTP status code to a check status: 2xx is passing, 429 is warning, and anything else is critical."""
     if 200 <= code <= 299:
         return PASSING
     return WARNING if code == 429 else CRITICAL

@@ -11,7 +11,10 @@ from pyconsul_agent.structs.checks import CheckType
 
 
 def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
-    """Of the kind `tcp`: connect, with `tcp_use_tls` shake hands, and close; of several addresses any will do."""
+    """Create the probe for a `tcp` check.
+
+    It connects to any of the host's addresses, performs a handshake if `tcp_use_tls` is set, and closes the connection.
+    """
     timeout_s = seconds(check.timeout) or TIMEOUT_S
 
     async def run() -> Result:

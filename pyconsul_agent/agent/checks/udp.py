@@ -14,12 +14,12 @@ from pyconsul_agent.structs.checks import CheckType
 
 
 def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
-    """Of the kind `udp`."""
+    """Create the probe for a `udp` check."""
     return udp_probe(check, tools.net, tools.resolver)
 
 
 def udp_probe(check: CheckType, net: Net, resolver: Resolver) -> Probe:
-    """Send an empty datagram. An answer is as good as silence; bad is only to hear that nobody listens."""
+    """Create a probe that sends an empty datagram. A reply or silence passes; an error such as a closed port fails."""
     timeout_s = seconds(check.timeout) or TIMEOUT_S
 
     async def probe() -> Result:
@@ -38,7 +38,7 @@ def udp_probe(check: CheckType, net: Net, resolver: Resolver) -> Probe:
 
 
 async def _heard(net: Net, peer: Address, timeout_s: float) -> str:
-    """What is bad about a peer, "" if nothing."""
+    """Send a datagram to the peer, and return the resulting error, or "" if there is none."""
     outcome: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     def end(problem: str) -> None:

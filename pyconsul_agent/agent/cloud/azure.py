@@ -17,7 +17,7 @@ API_VERSION = "2018-10-01"
 """The version in which Azure offers the interfaces of scale sets."""
 LOGIN = Service(name="Microsoft Entra ID")
 METADATA = Service(name="the instance metadata service", is_metadata=True, transient=TRANSIENT | {404, 410})
-"""It responds with 404 or 410 while it is being updated."""
+"""The instance metadata service, which responds with 404 or 410 while it is being updated."""
 METADATA_URL = "http://169.254.169.254"
 VARIABLES = {
     "tenant_id": ("ARM_TENANT_ID", "AZURE_TENANT_ID"),
@@ -25,9 +25,12 @@ VARIABLES = {
     "subscription_id": ("ARM_SUBSCRIPTION_ID", "AZURE_SUBSCRIPTION_ID"),
     "secret_access_key": ("ARM_CLIENT_SECRET", "AZURE_CLIENT_SECRET"),
 }
-"""The environment variables that stand in for each key, in their order."""
+"""The environment variables that each key falls back to, in order of precedence."""
 UNSUPPORTED_VARIABLES = ("AZURE_CERTIFICATE_PATH", "AZURE_USERNAME")
-"""Consul would log in with these. Using the managed identity instead would hide the mistake."""
+"""Variables that Consul would log in with.
+
+They are rejected, because silently using the managed identity would hide the mistake.
+"""
 
 
 class Cloud(Record):
@@ -45,7 +48,7 @@ CLOUDS = {
 
 
 class Interfaces:
-    """A `discovery.Provider`."""
+    """The `discovery.Provider` that lists Azure network interfaces."""
 
     def __init__(self, environ: Mapping[str, str], rest: Rest) -> None:
         self._environ = environ

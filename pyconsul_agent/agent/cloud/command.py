@@ -51,7 +51,7 @@ def _possible_secrets(arguments: Sequence[str]) -> list[str]:
 
 
 def _is_address(text: str) -> bool:
-    """Whether a text is an IP address, with or without a port."""
+    """Return whether `text` is an IP address, with or without a port."""
     host, port = split(text, PORT_MAX)
     try:
         ipaddress.ip_address(host)

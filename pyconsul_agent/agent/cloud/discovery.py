@@ -16,24 +16,27 @@ from pyconsul_agent.errors import NetError
 from pyconsul_agent.wire.cloud_join import is_cloud, without_secrets
 
 LOOKUP_S = 90.0
-"""For all pages and retries of one string."""
+"""The timeout for resolving one string, including all pages and retries."""
 OUTPUT_BYTES_MAX = 4 * 1024 * 1024
 
 Provider = Callable[[Settings], Awaitable[list[str]]]
-"""Gives addresses to join. Raises NetError."""
+"""A function that returns addresses to join. Raises NetError."""
 
 
 class Discovery:
-    """Resolves the configuration's auto-join strings, and no others: one names files to read and programs to run."""
+    """Resolves auto-join strings, but only configured ones, because they can name files to read and programs to run."""
 
     def __init__(self, configured: Iterable[str], providers: Mapping[str, Provider], log: Log) -> None:
-        """Raises ValueError for a string that cannot be used."""
+        """Parse the configured strings. Raises ValueError for an invalid one."""
         self._settings = {text: settings_of(text) for text in configured if is_cloud(text)}
         self._providers = providers
         self._log = log
 
     async def addresses(self, given: Sequence[str]) -> list[str]:
-        """The plain ones and those that are found now, each once. Raises NetError when there is none."""
+        """Return the plain and the newly discovered addresses, without duplicates.
+
+        Raises NetError if there are none.
+        """
         answers = await asyncio.gather(*map(self._find, given))
         found = [address for addresses, _ in answers for address in addresses]
         if not found:
@@ -41,7 +44,7 @@ class Discovery:
         return list(dict.fromkeys(found))
 
     async def _find(self, text: str) -> tuple[list[str], str]:
-        """The addresses, and the reason in case that there is none."""
+        """Return the addresses for one string, and the reason to report if there are none."""
         if (settings := self._settings.get(text)) is None:
             return [text], ""
         shown = without_secrets(text)
@@ -57,7 +60,7 @@ class Discovery:
 
 
 async def aws_addresses(process: Process, environ: Mapping[str, str], settings: Settings) -> list[str]:
-    """The provider `aws`, which is the program `env.aws_lookup`. Secrets reach it by its standard input."""
+    """Look up addresses for the `aws` provider by running `env.aws_lookup`. Secrets are passed on standard input."""
     asked = json.dumps({**settings, **{key: choice(settings, key) for key in CHOICES}}).encode()
     try:
         result = await process.run(

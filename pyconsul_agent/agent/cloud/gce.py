@@ -24,7 +24,7 @@ NOT_RUNNING = ("STOPPING", "STOPPED", "SUSPENDING", "SUSPENDED", "TERMINATED")
 
 
 class Instances:
-    """A `discovery.Provider`. One listing covers all zones, where Consul makes one for each."""
+    """The `discovery.Provider` for Compute Engine. It lists all zones at once, whereas Consul lists each one."""
 
     def __init__(self, env: Env, rest: Rest) -> None:
         self._rest = rest

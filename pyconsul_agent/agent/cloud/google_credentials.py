@@ -31,7 +31,7 @@ GCLOUD_FILE = ".config/gcloud/application_default_credentials.json"
 
 
 class GoogleCredentials:
-    """Searches in the order of Google's Application Default Credentials."""
+    """Looks for credentials in the same order as Google's Application Default Credentials."""
 
     def __init__(self, env: Env, rest: Rest) -> None:
         self._env = env
@@ -43,7 +43,7 @@ class GoogleCredentials:
         return Call(url=f"http://{host}/computeMetadata/v1/{path}", headers=(("Metadata-Flavor", "Google"),))
 
     async def token(self, credentials_file: str) -> str:
-        """Return a new access token, by this file if one is named. Raises NetError."""
+        """Return a new access token, using `credentials_file` if it is set. Raises NetError."""
         call = await self._env.blocking(lambda: self._call_of_file(credentials_file))
         if call is not None:
             return await self._rest.access_token(LOGIN, call)

@@ -1,6 +1,6 @@
-"""Finds the address of Kubernetes' API server and credentials: in a kubeconfig, else the pod's service account.
+"""Finds the Kubernetes API server's address and credentials, in a kubeconfig or else the pod's service account.
 
-Everything is read anew each time, since tokens expire and their files are replaced. Errors quote no file's content.
+Everything is reread each time, because tokens expire and their files are replaced. Errors never quote file contents.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ PLUGIN_S = 30.0
 PLUGIN_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 300
 PATHS = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
-"""Keys whose values are relative to their kubeconfig."""
+"""The keys whose values are paths relative to their kubeconfig."""
 STATIC = ("token", "tokenFile", "username", "client-certificate", "client-certificate-data")
-"""Beside any of these client-go runs no plugin."""
+"""The keys of static credentials. If any is set, client-go does not run a plugin."""
 BRACES_MAX = 1000
-"""Places in a plugin's output at which its ExecCredential is looked for."""
+"""The maximum number of positions in a plugin's output that are tried as the start of its ExecCredential."""
 UNSUPPORTED = ("auth-provider", "as", "as-uid", "as-groups", "proxy-url")
 OMITTED = ("DATA+OMITTED", "REDACTED")
 """What `kubectl config view` prints for certificates and secrets."""
 
 Entry = dict[str, Any]
-"""A context's cluster and user in one, with a kubeconfig's keys."""
+"""A context's cluster and user merged into one dict, with the keys of a kubeconfig."""
 
 
 class Access(Record):
-    """`authorization` is the header's value, or empty."""
+    """The address and credentials for an API server. `authorization` is the header's value, or empty."""
 
     server: str
     material: TLSMaterial
@@ -52,7 +52,7 @@ class Access(Record):
 
 
 class Credentials:
-    """Finds them on this host."""
+    """Finds Kubernetes credentials on this host."""
 
     def __init__(self, files: Files, blocking: Blocking, process: Process, environ: Mapping[str, str]) -> None:
         self._files = files
@@ -62,7 +62,7 @@ class Credentials:
         self._environ = environ
 
     async def access(self, kubeconfig: str) -> Access:
-        """By this file, if one is named. Raises NetError."""
+        """Return the address and credentials, from `kubeconfig` if it is set. Raises NetError."""
         try:
             entry = await self._blocking(lambda: self._entry(kubeconfig))
             if entry.get("exec") and not any(entry.get(key) for key in STATIC):
@@ -127,7 +127,7 @@ class Credentials:
         return ""
 
     async def _of_plugin(self, entry: Entry) -> Entry:
-        """The credentials that the user's program gives, such as `aws eks get-token`."""
+        """Run the user's credential plugin, such as `aws eks get-token`, and return its credentials."""
         plugin = entry["exec"]
         spec: dict[str, Any] = {"interactive": False}
         if plugin.get("provideClusterInfo"):
@@ -152,7 +152,7 @@ class Credentials:
 
 
 def _status(output: str) -> Any:
-    """That of the ExecCredential in a plugin's output, which includes its standard error; None without one."""
+    """Return the status of the ExecCredential in a plugin's output (which includes stderr), or None."""
     for brace in islice(re.finditer(r"\{", output), BRACES_MAX):
         with suppress(ValueError, RecursionError):
             found = json.JSONDecoder().raw_decode(output, brace.start())[0]
@@ -177,7 +177,7 @@ def _document(path: str, data: bytes) -> Mapping[str, Any]:
 
 
 def _current(documents: list[tuple[str, Mapping[str, Any]]]) -> Entry:
-    """The current context of several files; the first that has a name or a value wins."""
+    """Return the current context of several files. The first file that defines a name or a value wins."""
     where = ", ".join(path for path, _ in documents)
 
     def named(kind: str, name: str) -> Entry:

@@ -22,16 +22,16 @@ from pyconsul_agent.wire.go.gotypes import parse_bool
 
 PORT_ANNOTATION = "consul.hashicorp.com/auto-join-port"
 PODS_PER_PAGE = 100
-"""About a megabyte, which is decoded within a turn of the loop."""
+"""The page size. A page is about a megabyte, which can be decoded in one iteration of the event loop."""
 PAGE_BYTES_MAX = 8 * 1024 * 1024
 ANSWER_S = 20.0
 RETRIES_MAX = 5
-"""Of one listing, for all causes together."""
+"""The maximum number of retries for one listing, across all causes."""
 PAUSE_S_MAX = 30.0
 
 
 class Pods:
-    """A `discovery.Provider`. `access` gives fresh credentials by the path of a kubeconfig."""
+    """The `discovery.Provider` that lists pods. `access` returns fresh credentials for a kubeconfig path."""
 
     def __init__(self, access: Callable[[str], Awaitable[Access]], client: Callable[[AgentTLS], Client]) -> None:
         self._access = access
@@ -87,7 +87,7 @@ class Pods:
 
 
 def _read_page(body: bytes, *, on_host: bool) -> tuple[list[str], str]:
-    """Its addresses, and the token of the next page. Raises NetError."""
+    """Return a page's addresses and the continuation token. Raises NetError."""
     try:
         page = json.loads(body)
         addresses = [address_of(pod, on_host=on_host) for pod in page["items"] or ()]
@@ -97,7 +97,7 @@ def _read_page(body: bytes, *, on_host: bool) -> tuple[list[str], str]:
 
 
 def address_of(pod: Mapping[str, Any], *, on_host: bool) -> str:
-    """Where to join a pod; empty if it is not running, not ready, or lacks the address or the annotated port."""
+    """Return a pod's join address, or "" if it is not running, not ready, or lacks an IP or the annotated port."""
     status = pod.get("status") or {}
     is_ready = all(each["status"] == "True" for each in status.get("conditions") or () if each["type"] == "Ready")
     ip = str(status.get("hostIP" if on_host else "podIP") or "")

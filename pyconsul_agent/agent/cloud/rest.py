@@ -24,13 +24,16 @@ RETRIES_MAX = 5
 FIRST_PAUSE_S, PAUSE_S_MAX = 2.0, 30.0
 """The pauses of one request add up to at least a minute, after which Google has refilled a quota."""
 WAIT_S_MAX = 60.0
-"""A lookup waits this long for a `Retry-After`. With a longer one it fails, and so do the lookups until then."""
+"""The longest `Retry-After` that a lookup waits for.
+
+With a longer one, this and later lookups fail while more than this much of it remains.
+"""
 RETRY_AFTER_S_MAX = 3600.0
 TRANSIENT = frozenset({408, 429, 500, 502, 503, 504})
 RATE_LIMITS = ("rateLimitExceeded", "userRateLimitExceeded")
 """Google reports these reasons with the status 403."""
 MALFORMED = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
-"""What reading a JSON document of the wrong shape raises."""
+"""The exceptions raised by reading a JSON document with an unexpected structure."""
 
 Document = dict[str, Any]
 
@@ -62,14 +65,14 @@ class Call(Record, kw_only=True):
 
 
 class Rest:
-    """`direct` is a client that uses no proxy. `jitter` returns a number between 0 and 1."""
+    """Sends requests with retries. `direct` is a client without a proxy. `jitter` returns a number from 0 to 1."""
 
     def __init__(self, client: Client, direct: Client, jitter: Callable[[], float]) -> None:
         self._client = client
         self._direct = direct
         self._jitter = jitter
         self._not_before: dict[str, float] = {}
-        """By a service's name, the loop's time until which it has asked for no requests."""
+        """The loop time before which each service has asked not to receive requests, by service name."""
 
     async def fetch(self, service: Service, call: Call) -> bytes:
         """Return the body of a successful response. Raises NetError."""
@@ -162,7 +165,7 @@ class Session:
 
 
 def hiding(text: str, secrets: Iterable[str]) -> str:
-    """Return a text from outside as one short line, without the secrets."""
+    """Return untrusted text as one short line, with the secrets removed."""
     for secret in sorted(filter(None, secrets), key=len, reverse=True):
         text = text.replace(secret, "hidden")
     return " ".join(text.split())[:REASON_CHARS_MAX]

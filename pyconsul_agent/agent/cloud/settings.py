@@ -13,13 +13,16 @@ from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 Settings = Mapping[str, str]
 
 CHOICES = {"service": ("ec2", "ecs"), "addr_type": ("private_v4", "public_v4", "public_v6")}
-"""Of `provider=aws`. The first is the default, and stands in for an unknown one."""
+"""The allowed values for `provider=aws`. The first is the default, and also replaces an unknown value."""
 EXTRAS = {"aws": "botocore", "k8s": "yaml"}
-"""The module that each extra brings."""
+"""The module that each extra installs."""
 
 
 def parse(text: str) -> dict[str, str]:
-    """`key=value key="a value"`. Raises ValueError, which counts pairs: a stray word may be half of a secret."""
+    """Parse `key=value key="a value"`.
+
+    Raises ValueError, which identifies a pair by number because a stray word may be part of a secret.
+    """
     found, settings = words(text), {}
     for number, at in enumerate(range(0, len(found), 3), 1):
         key, equals, value = [*found[at : at + 3], "", ""][:3]
@@ -50,7 +53,7 @@ def _text(word: str) -> str:
 
 
 def settings_of(text: str) -> Settings:
-    """Those of a string with which servers can be found here. Raises ValueError."""
+    """Parse an auto-join string and verify that it can be used on this host. Raises ValueError."""
     if text.startswith(EXEC):
         return _settings_of_command(text.removeprefix(EXEC))
     settings = parse(text)
@@ -110,19 +113,19 @@ def zone_matcher(settings: Settings) -> Callable[[str], bool]:
 
 
 def require_extra(provider: str) -> None:
-    """Raises ValueError if the provider's extra is not installed. Nothing is imported."""
+    """Raise ValueError if the provider's extra is not installed. Nothing is imported."""
     if find_spec(EXTRAS[provider]) is None:
         who = "provider=aws" if provider == "aws" else "a kubeconfig of provider=k8s"
         raise ValueError(f"{who} needs the extra '{provider}': pip install 'pyconsul-agent[{provider}]'")
 
 
 def choice(settings: Settings, key: str) -> str:
-    """The value in effect of a key of `CHOICES`."""
+    """Return the effective value of a key in `CHOICES`."""
     return settings[key] if settings.get(key) in CHOICES[key] else CHOICES[key][0]
 
 
 def ignored_settings(settings: Settings) -> Iterator[str]:
-    """What is passed over, as Consul passes it over."""
+    """Yield a warning for each setting that is ignored, as in Consul, or is probably a mistake."""
     provider = settings["provider"]
     if provider == "exec":
         if any(character in settings["command"] for character in "\"'|$"):

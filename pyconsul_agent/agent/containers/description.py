@@ -1,8 +1,8 @@
 """Derives service definitions from a container's labels and environment, by registrator's conventions. Pure.
 
-`SERVICE_NAME`, `SERVICE_TAGS`, ... hold for all ports of a container, `SERVICE_80_NAME` for one. A label wins over a
-variable, and what names a port over what does not. Fields that mean nothing here become the service's metadata,
-which everybody reads; so variables that may be secrets, as `SERVICE_ACCOUNT_PASSWORD` is, do not.
+`SERVICE_NAME`, `SERVICE_TAGS` and so on apply to all ports of a container, and `SERVICE_80_NAME` to one. A label
+overrides a variable, and a port-specific setting overrides a general one. Unknown fields become service metadata, which
+is widely readable, so variables that may be secrets, such as `SERVICE_ACCOUNT_PASSWORD`, are left out.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration
 from pyconsul_agent.wire.redaction import is_secret_name, redacted
 
 Which = Literal["published", "internal"]
-"""Ports of the host with the node's address, or ports and address of the container itself."""
+"""The ports to register: host ports with the node's address, or the container's own ports and address."""
 
 SOURCE = {"external-source": "docker"}
-"""Metadata by which these services are known again."""
+"""The metadata that marks a service as registered from a container."""
 PREFIX = "SERVICE_"
 OF_PORT = patterns.pattern(r"(\d+)_(.+)")
 NAME = patterns.pattern(r"(?:\d+_)?NAME")
@@ -51,7 +51,7 @@ COMMA = patterns.pattern(r"(?<!\\),")
 
 
 class Port(Record):
-    """One port of a container, and where it is reached. `address` is empty for the node's own."""
+    """One port of a container, and where it can be reached. An empty `address` means the node's address."""
 
     inside: int
     protocol: str
@@ -60,7 +60,7 @@ class Port(Record):
 
 
 class ContainerService(Record):
-    """A service with its checks. `ignored` are labels about checks that have no effect."""
+    """A service with its checks. `ignored` lists the check labels that have no effect."""
 
     service: NodeService
     checks: tuple[CheckType, ...]
@@ -68,9 +68,10 @@ class ContainerService(Record):
 
 
 def services_of(container: Mapping[str, Any], which: Which, *, node: str, address: str) -> list[ContainerService]:
-    """The services of a running container, as `GET /containers/{id}/json` tells of it. Raises ValueError.
+    """Return the services of a running container, given its `GET /containers/{id}/json`. Raises ValueError.
 
-    `node` and `address` are this agent's: the one makes IDs unique in the cluster, at the other published ports answer.
+    `node` is this agent's name, which makes IDs unique in the cluster. `address` is where published ports are
+    reachable.
     """
     given = _given(container)
     state = container.get("State") or {}
@@ -85,7 +86,7 @@ def services_of(container: Mapping[str, Any], which: Which, *, node: str, addres
 
 
 def ports_of(container: Mapping[str, Any], which: Which, address: str) -> list[Port]:
-    """What is published, or exposed. `address` is the node's."""
+    """Return a container's published or exposed ports. `address` is the node's address."""
     host, network = container["HostConfig"], container["NetworkSettings"]
     if host.get("NetworkMode") == "host":  # nothing is mapped: every port is the host's
         named = {**(container["Config"].get("ExposedPorts") or {}), **(host.get("PortBindings") or {})}
@@ -103,7 +104,7 @@ def ports_of(container: Mapping[str, Any], which: Which, address: str) -> list[P
 
 
 def _published(inside: int, protocol: str, bindings: Sequence[Mapping[str, str]], node: str) -> Port:
-    """The binding that others reach best. A port that is published on one address of the host answers only there."""
+    """Choose the most reachable binding. A port that is published on one host address is reachable only there."""
 
     def rank(binding: Mapping[str, str]) -> tuple[bool, bool, bool]:
         ip = binding.get("HostIp") or node
@@ -115,13 +116,13 @@ def _published(inside: int, protocol: str, bindings: Sequence[Mapping[str, str]]
 
 
 def _numbers(named: Mapping[str, Any] | None) -> Iterator[tuple[int, str]]:
-    """(80, "tcp") of "80/tcp", in order."""
+    """Yield the number and protocol of each port in sorted order, for example (80, "tcp") for "80/tcp"."""
     for number, _, protocol in sorted(name.partition("/") for name in named or ()):
         yield int(number), protocol or "tcp"
 
 
 def _given(container: Mapping[str, Any]) -> dict[str, str]:
-    """The container's own words without their prefix."""
+    """Return the container's `SERVICE_` labels and variables, without that prefix."""
     config = container["Config"]
     variables = dict(line.split("=", 1) for line in config.get("Env") or () if "=" in line)
     public = {name: text for name, text in variables.items() if name.startswith(PREFIX) and _is_public(name, text)}
@@ -130,7 +131,10 @@ def _given(container: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _is_public(variable: str, text: str) -> bool:
-    """Whether a variable is meant for the catalog. Unlike a label it may as well be meant for the program inside."""
+    """Return whether a variable may go into the catalog.
+
+    Unlike a label, it may be meant for the container's program.
+    """
     key = variable.removeprefix(PREFIX)
     if of_port := OF_PORT.fullmatch(key):
         key = of_port[2]
@@ -141,7 +145,7 @@ def _is_public(variable: str, text: str) -> bool:
 
 
 def _of(given: Mapping[str, str], port: Port, *, several: bool) -> dict[str, str]:
-    """Those that hold for a port. The name for all of several ports gets the port's number."""
+    """Return the settings for one port. A name that is shared by several ports gets the port number appended."""
     shared, own = {}, {}
     for name, text in given.items():
         found = OF_PORT.fullmatch(name)
@@ -185,7 +189,7 @@ def _described(
 
 
 def _check(words: Mapping[str, str], kind: str, address: str, port: int) -> CheckType | None:
-    """The check that a container asks for. Raises ValueError for a label that cannot be read."""
+    """Build the check that a container requests. Raises ValueError for an invalid label."""
     if words.get("CHECK_EXPECT") and "HTTP" not in kind:
         raise ValueError("SERVICE_CHECK_EXPECT needs SERVICE_CHECK_HTTP or SERVICE_CHECK_HTTPS")
     if not kind:
@@ -229,7 +233,7 @@ def _duration(words: Mapping[str, str], key: str, default: str = "0") -> Duratio
 
 
 def _expectation(words: Mapping[str, str]) -> Expectation | None:
-    """`SERVICE_CHECK_EXPECT`, a JSON object as the HTTP API takes it. Raises ValueError."""
+    """Parse `SERVICE_CHECK_EXPECT`, a JSON object in the format of the HTTP API. Raises ValueError."""
     if not (text := words.get("CHECK_EXPECT")):
         return None
     try:

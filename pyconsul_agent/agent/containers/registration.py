@@ -25,7 +25,7 @@ from pyconsul_agent.structs.checks import CheckType
 CHANGES = ("start", "die", "rename", "connect", "disconnect")
 EVENTS = f"/events?filters={quote(json.dumps({'type': ['container', 'network'], 'event': list(CHANGES)}))}"
 BURST_S = 0.05
-"""Containers come and go together; one look is enough for all."""
+"""The delay that batches events. Containers often start and stop together, and one scan covers them all."""
 LOOK_AGAIN_S = 60.0
 NAMED_MAX = 10_000
 RETRY_MIN_S, RETRY_MAX_S = 1.0, 30.0
@@ -56,18 +56,18 @@ class Registry(Protocol):
 
 
 Judge = Callable[[NodeService, Iterable[CheckType]], None]
-"""Raises PermissionDenied where a token may not write this service and these checks, and what they would replace."""
+"""A function that raises PermissionDenied if a token may not write a service, its checks, or what they replace."""
 
 
 class _Changes:
-    """The containers that events have named since the last look. Events are read while a look goes on."""
+    """The containers named in events since the last scan. Events continue to be read during a scan."""
 
     def __init__(self) -> None:
         self.news = asyncio.Event()
         self._named: set[str] | None = set()
 
     async def read(self, events: AsyncIterator[Any]) -> None:
-        """Until their end, which is news too. Raises NetError."""
+        """Read events until the stream ends, which also sets `news`. Raises NetError."""
         try:
             async for event in events:
                 actor = event.get("Actor") or {}
@@ -82,14 +82,14 @@ class _Changes:
             self.news.set()
 
     def take(self) -> set[str] | None:
-        """Their IDs; None if any may have changed."""
+        """Return and reset the IDs of the changed containers. None means that any container may have changed."""
         named, self._named = self._named, set()
         self.news.clear()
         return named
 
 
 class Containers:
-    """The services of containers among those of `registry`."""
+    """Maintains the containers' services in `registry`."""
 
     def __init__(
         self,
@@ -103,22 +103,26 @@ class Containers:
         token: Callable[[], str] = lambda: "",
         judge_of: Callable[[str], Awaitable[Judge]] | None = None,
     ) -> None:
-        """`token` gives the secret that the services are registered with.
+        """Set up the registration. `token` returns the secret that the services are registered with.
 
-        `judge_of` gives the judge of a secret, or raises RPCError or NetError; None: ACLs are off.
+        `judge_of` returns the authorization function for a secret, or raises RPCError or NetError. It is None if ACLs
+        are disabled.
         """
         self._judge_of = judge_of
         self._refusals = 0
-        """Until the next look without an event; shorter while a right is missing, which may come soon."""
+        """The number of consecutive scans with a missing permission.
+
+        It may be granted soon, so scans are then more frequent.
+        """
         self._token = token
         self._tokens_used: dict[str, str] = {}
         self._engine, self._registry, self._log = engine, registry, log
         self._which, self._node, self._address = which, node, address
         self._known: dict[str, ContainerService] = {}
         self._inspected: dict[str, Any] = {}
-        """The engine's last answer about each running container."""
+        """The engine's last response for each running container."""
         self._refused: dict[str, str] = {}
-        """What was wrong with a container, so that it is told once."""
+        """The last error for each container, so that it is logged only once."""
 
     async def run(self) -> None:
         """Follow the engine until cancelled."""
@@ -139,7 +143,7 @@ class Containers:
             failures += 1
 
     async def _follow(self, events: AsyncIterator[Any]) -> None:
-        """Look after each burst of events, and now and then without one. Returns at their end."""
+        """Scan after each burst of events, and periodically without one. Return when the event stream ends."""
         loop, changes = asyncio.get_running_loop(), _Changes()
         reading = asyncio.ensure_future(changes.read(events))
         try:
@@ -161,7 +165,10 @@ class Containers:
             await asyncio.gather(reading, return_exceptions=True)
 
     async def look(self, changed: Set[str] | None = None) -> None:
-        """Ask what runs, and register just that; with `changed`, inspect only those and new ones. Raises NetError."""
+        """Sync the services with the running containers.
+
+        With `changed`, inspect only those and new ones. Raises NetError.
+        """
         found: dict[str, ContainerService] = {}
         refused: dict[str, str] = {}
         self._inspected = await self._inspect(changed)
@@ -179,7 +186,7 @@ class Containers:
         await self._keep(found)
 
     async def _inspect(self, changed: Set[str] | None) -> dict[str, Any]:
-        """The running containers, by ID. Raises NetError."""
+        """Return the details of the running containers, by ID. Raises NetError."""
         found = {}
         for row in await self._engine.get("/containers/json"):
             identity = row["Id"]
@@ -194,7 +201,7 @@ class Containers:
         return found
 
     async def _keep(self, found: Mapping[str, ContainerService]) -> None:
-        """Make the registry hold these and no other services of containers, as far as the token may."""
+        """Make the registry's container services match `found`, as far as the token permits."""
         token = self._token()
         judge = await self._judge(token)
         registered = {
@@ -228,7 +235,7 @@ class Containers:
         self._refusals = self._refusals + 1 if lacks_right else 0
 
     async def _judge(self, token: str) -> Judge:
-        """The token's judge; one that refuses everything while its rights cannot be known."""
+        """Return the token's authorization function, which denies everything if the token cannot be resolved."""
         try:
             return await self._judge_of(token) if self._judge_of else lambda service, checks: None
         except (RPCError, NetError) as error:

@@ -11,15 +11,16 @@ from pyconsul_agent.record import Record
 
 HOLD_S = 4.0
 RENEWAL_HOLD_S = 15.0
-"""Longer than an election or the restart of a server."""
+"""How long a renewal must fail to be reported: longer than an election or a server restart."""
 HANDOVER_S = 12.0
-"""A former leader answers as one until its next look."""
+"""How long two leaders are tolerated. A former leader still reports itself as leader until its next check."""
 
 
 class Kind(Record):
-    """`hold_s`: how long it must last to count, since a healthy cluster has it for moments.
+    """A kind of finding, and its remedy.
 
-    `public`: what other agents are told instead of a summary that names services, checks or nodes outside the pool.
+    `hold_s` is how long the condition must last to be reported, since it can occur briefly in a healthy cluster.
+    `public` is sent to other agents in place of a summary that names services, checks or nodes outside the pool.
     """
 
     action: str
@@ -201,7 +202,7 @@ KINDS: Mapping[str, Kind] = {
 }
 
 OTHER = Kind("Run `troubleshoot` on that machine.")
-"""Of a kind that only a later release knows."""
+"""The fallback for kinds that only a later release knows."""
 
 _RENEWS = (
     "An enrolled agent renews its certificate automatically. Check its clock, its connection to port 8300 of the "
@@ -223,4 +224,4 @@ ENROLLED_ACTIONS: Mapping[str, str] = {
     "server-missing": f"Read that server's log and start it. {_OR_REMOVE}",
     "agent-failed": f"Start that agent. {_OR_REMOVE}",
 }
-"""In place of actions that an enrolled cluster refuses, or that would leave a machine enrolled."""
+"""The remedies for an enrolled cluster, where the usual ones would be refused or leave a machine enrolled."""

@@ -1,4 +1,4 @@
-"""Tracks one agent's findings over time: since when each holds, which are reported, and those of other agents."""
+"""Tracks one agent's findings over time: when each began, which are reported, and those of other agents."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from pyconsul_agent.structs.observations import Observations, Report, ReportedFa
 from pyconsul_agent.wire.go.gotime import format_time
 
 TEXT_MAX = 400
-"""Characters of a text: some come from peers."""
+"""The maximum length of a text in characters, since some texts come from peers."""
 AGE_S_MAX = 10 * 365 * 86_400
 SETTLING_KINDS = ("no-leader", "not-observed", "servers-unreachable", "join-failed")
 SETTLING_S = 20
-"""These are there at each start or election, and for no longer than this."""
+"""How long the `SETTLING_KINDS`, which appear at every start or election, normally last at most."""
 SIGNS_OF_SILENCE = ("agent-silent", "link-broken")
-"""These add nothing to `server-silent` for the same node."""
+"""The kinds that are redundant when the same node has `server-silent`."""
 ORDER = {kind: place for place, kind in enumerate(KINDS)}
 
 Key = tuple[str, str, str]
 
 
 class FindingTracker:
-    """`findings` and `told` are those of the last `take`."""
+    """Tracks findings across observations. `findings` and `told` hold the results of the last `take`."""
 
     def __init__(self) -> None:
         self._own_since: dict[Key, float] = {}
@@ -36,10 +36,10 @@ class FindingTracker:
         self._seen = Observations(node="")
         self.findings: tuple[Finding, ...] = ()
         self.told: tuple[ReportedFault, ...] = ()
-        """For other agents, the gravest first."""
+        """The faults to report to other agents, most severe first."""
 
     def take(self, seen: Observations, now: float) -> None:
-        """Judge one look; `now` is monotonic."""
+        """Evaluate one set of observations. `now` is monotonic time."""
         self._seen, faults = seen, own_faults(seen)
         self._own_since = since = _continued(self._own_since, faults, now)
         aged = [replace(fault, age_s=now - since[_key(fault)]) for fault in faults]
@@ -51,11 +51,14 @@ class FindingTracker:
 
     @property
     def is_settling(self) -> bool:
-        """Whether others are told of something that is likely to end within seconds."""
+        """Whether a fault that is reported to other agents is likely to clear within seconds."""
         return any(each.kind in SETTLING_KINDS and each.age_s < SETTLING_S for each in self.told)
 
     def visible(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
-        """The findings for somebody who may read this agent and such nodes. What is hidden is said to be unknown."""
+        """Return the findings for a caller who may read this agent and the nodes that `may_read` accepts.
+
+        If anything is hidden, a finding of unknown severity says so.
+        """
         seen = self._seen
         shown = tuple(each for each in self.findings if each.node in ("", seen.node) or may_read(each.node))
         if len(shown) == len(self.findings) and all(may_read(peer.name) for peer in seen.peers):
@@ -90,13 +93,13 @@ def _finding(fault: Fault, seen: Observations, age_s: float = 0.0) -> Finding:
 
 
 def _line(text: str) -> str:
-    """A text that is safe to print."""
+    """Return `text` as one truncated line that is safe to print."""
     line = "".join(letter if letter.isprintable() else " " for letter in text[: TEXT_MAX + 1])
     return line if len(line) <= TEXT_MAX else f"{line[: TEXT_MAX - 3]}..."
 
 
 def _public(own: Sequence[Fault], seen: Observations) -> tuple[ReportedFault, ...]:
-    """Gossip knows no ACLs, so it carries no name but those of its members."""
+    """Return the faults to share with other agents. Gossip has no ACLs, so they may name only its members."""
     told: dict[tuple[str, str, str], ReportedFault] = {}
     for fault in own:
         public = KINDS[fault.kind].public
@@ -109,7 +112,7 @@ def _public(own: Sequence[Fault], seen: Observations) -> tuple[ReportedFault, ..
 
 
 def _merged(own: Sequence[Fault], seen: Observations) -> list[Fault]:
-    """Of a kind and node, what the best source says: this agent, the leader, the others, then gossip."""
+    """Merge faults, using the best source for each kind and node: this agent, the leader, other agents, gossip."""
     reports = sorted((peer.report for peer in seen.peers if peer.report), key=lambda report: not report.leads)
     merged = list(own)
     known = {(fault.kind, fault.node) for fault in own} | {(each.kind, "") for each in own if KINDS[each.kind].public}
@@ -120,7 +123,7 @@ def _merged(own: Sequence[Fault], seen: Observations) -> list[Fault]:
     merged = [
         fault for fault in merged if fault.kind not in SIGNS_OF_SILENCE or ("server-silent", fault.node) not in known
     ]
-    # A server of another cluster runs, so the advice to start it would mislead.
+    # A server from another cluster is already running, so advice to start it would be misleading.
     merged = [fault for fault in merged if fault.kind != "server-silent" or ("foreign-log", fault.node) not in known]
     if ("no-leader", seen.node) in known and _nobody_leads(seen):
         return _one_lack_of_leader(merged, seen)
@@ -128,7 +131,7 @@ def _merged(own: Sequence[Fault], seen: Observations) -> list[Fault]:
 
 
 def _nobody_leads(seen: Observations) -> bool:
-    """Whether every living server says so. One that is silent may lead or follow, beyond a broken link."""
+    """Return whether every live server reports no leader. A silent one may have a leader behind a broken link."""
     servers = [peer for peer in seen.peers if peer.is_server]
     living = [peer.report for peer in servers if peer.status is MemberStatus.ALIVE]
     return bool(seen.is_server or servers) and all(
@@ -146,7 +149,7 @@ def _heard(report: Report) -> Iterator[Fault]:
 
 
 def _one_lack_of_leader(faults: Sequence[Fault], seen: Observations) -> list[Fault]:
-    """Nobody leads: that is one finding of the cluster, in a server's words if there are any."""
+    """Collapse all `no-leader` faults into one for the cluster, preferring a server's wording."""
     servers = {peer.name for peer in seen.peers if peer.is_server} | ({seen.node} if seen.is_server else set())
     best = max((fault for fault in faults if fault.kind == "no-leader"), key=lambda fault: fault.node in servers)
     return [*(fault for fault in faults if fault.kind != "no-leader"), replace(best, node="")]

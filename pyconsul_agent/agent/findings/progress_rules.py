@@ -9,16 +9,16 @@ from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING
 from pyconsul_agent.structs.observations import BrokenLink, Observations
 
 ELECTIONS_WARNED = 4
-"""A rolling restart of three servers causes fewer."""
+"""The number of recent elections that triggers a warning. A rolling restart of three servers causes fewer."""
 CONNECTION_LIMITS = ("limits.http_max_conns_per_client", "limits.rpc_max_conns_per_client")
-"""These shut out every program at an address. A rate limit only slows its callers down."""
+"""The limits that lock out every program at an address, unlike a rate limit, which only slows callers down."""
 PROXY_SUMMARIES = {
     "proxy-not-served": "The proxy {proxy} gets no configuration: {evidence}",
     "proxy-config-rejected": "The Envoy of {proxy} rejects {evidence}",
     "proxy-config-incomplete": "Part of the configuration of {proxy} is not applied: {evidence}",
 }
 PROXY_FAULTS_MAX = 8
-"""Of each kind. One bad entry in `proxy-defaults` can affect hundreds of proxies."""
+"""The maximum number of proxy faults per kind. One bad `proxy-defaults` entry can affect hundreds of proxies."""
 
 
 def commits(seen: Observations) -> Iterator[Fault]:

@@ -17,14 +17,14 @@ from pyconsul_agent.wire.gossip_crypto import NO_KEY_FITS, REMOTE_IS_PLAIN, REMO
 MIB = 1 << 20
 DISK_CRITICAL_BYTES = 32 * MIB
 DISK_WARNED_BYTES = (256 * MIB, 1024 * MIB)
-"""A twentieth of the disk, within these bounds."""
+"""The bounds for the free-space warning threshold, which is otherwise a twentieth of the disk."""
 SKEW_WARNED_S = 10.0
 SKEW_CRITICAL_S = 3600.0
 LISTED_MAX = 8
-"""Faults of one kind, where the catalog or an agent's services could make thousands."""
+"""The maximum number of faults per kind, where the catalog or an agent's services could produce thousands."""
 SERVERS_ADVISED = 3
 LAPSES_WARNED = 3
-"""A restart or a pause makes one."""
+"""The number of interruptions that triggers a warning. A restart or a pause causes just one."""
 KEY_ERRORS = (NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED)
 ACL_WORDS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by default"}
 SECOND_CLUSTER = (
@@ -113,7 +113,7 @@ def _leader(seen: Observations) -> Iterator[Fault]:
 
 
 def _other_leader(seen: Observations) -> Iterator[Fault]:
-    """This server against one that has just answered as the leader."""
+    """Compare this server with any server that has just reported itself as the leader."""
     for peer in seen.peers:
         if not (seen.is_server and peer.report and peer.report.leads):
             continue
@@ -318,12 +318,12 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
 
 
 def own_faults(seen: Observations) -> list[Fault]:
-    """What this agent has observed itself, and tells others."""
+    """Return the faults that this agent has observed itself, which it reports to other agents."""
     return [fault for rule in RULES for fault in rule(seen)]
 
 
 def faults_of_peers(seen: Observations) -> list[Fault]:
-    """What follows from the other members' answers and silence. Every agent works that out for itself."""
+    """Return the faults inferred from other members' responses or silence. Each agent derives these itself."""
     of_members = [fault for peer in seen.peers for fault in _of_peer(peer, seen.node)]
     return [*of_members, *_unconfirmed_commits(seen), *_clocks(seen)]
 
@@ -361,7 +361,7 @@ def _of_peer(peer: Peer, observer: str) -> Iterator[Fault]:
 
 
 def _clocks(seen: Observations) -> Iterator[Fault]:
-    """The right clock is that of the server with which most agents agree; between equals, the leader's."""
+    """Report clock skew. The reference is the server that most agents agree with, or the leader in a tie."""
     heard = [(peer, peer.clock_ahead_s) for peer in seen.peers if peer.clock_ahead_s is not None]
     ahead = {seen.node: 0.0} | {peer.name: ahead_s for peer, ahead_s in heard}
     leads = {peer.name: bool(peer.report and peer.report.leads) for peer, _ in heard if peer.is_server}

@@ -10,7 +10,7 @@ REFUSAL_SHOWN_S = 20.0
 """How long a refused request or a lack of file descriptors stays a finding."""
 LATE_S = 1.0
 LATE_COUNT_MIN = 3
-"""A single pause, as of a virtual machine that migrates, is over by the time that anyone reads of it."""
+"""The number of delays needed for a finding. A single pause, such as a VM migration, is over before it is read."""
 LATE_WINDOW_S = 60.0
 LATE_SHOWN_S = 20.0
 
@@ -23,7 +23,7 @@ class Strain:
         """The time and the delay of the last late timers."""
         self._out_of_descriptors_at = -math.inf
         self._refusals: dict[str, tuple[int, float]] = {}
-        """By configuration key, the total of refusals and when it last rose."""
+        """The total number of refusals and the time of its last increase, by configuration key."""
 
     def sample(self, now: float, *, late_s: float, has_descriptors: bool) -> None:
         """Record how late a timer fired, and whether a new client would get a file descriptor."""

@@ -16,11 +16,11 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 HEAD_BYTES_MAX = 10 * 1024 * 1024
 HEADERS_KEPT_MAX = 256
-"""Further ones are passed over, unless they are `USED`."""
+"""The maximum number of stored headers. Further ones are ignored unless they are in `USED`."""
 USED = frozenset({"content-length", "transfer-encoding", "content-encoding", "content-type", "location"})
 CHUNK_LINE_BYTES_MAX = 4096
 BODY_BYTES_MAX = 64 * 1024 * 1024
-"""What follows is not read: a body without an end must not fill this process's time."""
+"""The maximum body size that is read, so that an endless body cannot monopolize the process."""
 UNPACKED_BYTES = 256 * 1024
 SHOWN_BYTES_MAX = 64
 STATUS_TEXT_BYTES_MAX = 1024
@@ -35,18 +35,18 @@ _LENGTH = patterns.pattern(r"0*([0-9]{1,19})")
 
 T = TypeVar("T")
 Reading: TypeAlias = Generator[None, None, T]
-"""Yields when it needs more bytes."""
+"""A parsing step, which yields when it needs more bytes."""
 
 
 class Body(Protocol):
-    """Where the body goes."""
+    """A sink for a response body."""
 
     def feed(self, data: bytes) -> None:
-        """Take the next piece."""
+        """Consume the next part of the body."""
 
 
 class Tail:
-    """Keeps the last bytes."""
+    """A `Body` that keeps only the last bytes."""
 
     def __init__(self, bytes_max: int) -> None:
         self._max = bytes_max
@@ -54,7 +54,7 @@ class Tail:
         self.total = 0
 
     def feed(self, data: bytes) -> None:
-        """See Body."""
+        """Append data, discarding the oldest bytes beyond the limit."""
         self.total += len(data)
         self._kept += data
         if len(self._kept) > 2 * self._max:
@@ -62,12 +62,12 @@ class Tail:
 
     @property
     def data(self) -> bytes:
-        """What is kept."""
+        """The last bytes of the body, up to the limit."""
         return bytes(self._kept[-self._max :]) if self._max else b""
 
 
 class Head:
-    """Keeps the first bytes."""
+    """A `Body` that keeps only the first bytes."""
 
     def __init__(self, bytes_max: int) -> None:
         self._max = bytes_max
@@ -75,16 +75,16 @@ class Head:
         self.total = 0
 
     def feed(self, data: bytes) -> None:
-        """See Body."""
+        """Append data, discarding everything beyond the limit."""
         self.total += len(data)
         self.data += data[: self._max - len(self.data)]
 
 
 class AnswerReader:
-    """Reads one answer. `begun` once status and headers are there, `over` when nothing more is wanted."""
+    """Parses one response. `begun` is set once the headers are complete, and `over` when no more data is needed."""
 
     def __init__(self, body: Body, *, method: str, follows: bool, takes_gzip: bool) -> None:
-        """`takes_gzip`: we have asked for it, so nobody else expects to see it."""
+        """Create a reader. `takes_gzip` means that this client requested gzip, so it must decompress the body."""
         self._body = body
         self._has_body = method not in ("HEAD", "CONNECT")
         self._follows = follows
@@ -97,21 +97,21 @@ class AnswerReader:
         self.status = 0
         self.status_text = ""
         self.headers: dict[str, str] = {}
-        """By small letters, of a repeated one the first."""
+        """The headers by lowercase name. For a repeated header, the first value is kept."""
         self.has_length = False
-        """Whether the end of the connection is not the end of the body."""
+        """Whether the body has explicit framing, rather than ending when the connection closes."""
         self.begun = False
         self.over = False
         self.problem = ""
-        """Why the body ended early."""
+        """The reason why the body ended early, if it did."""
 
     @property
     def location(self) -> str:
-        """Where it redirects to, if that is to be followed."""
+        """The redirect target, or "" if there is no redirect to follow."""
         return self.headers.get("location", "") if self._follows and self.status in REDIRECTS else ""
 
     def feed(self, data: bytes) -> None:
-        """Raises DecodeError for what is no head; a body that cannot be read is over."""
+        """Parse more data. Raises DecodeError for a malformed head. A malformed body just ends the response."""
         if self.over:
             return
         self._unread += data
@@ -140,7 +140,7 @@ class AnswerReader:
             yield from self._bytes(BODY_BYTES_MAX if length is None else length)
 
     def _line(self, bytes_max: int, too_long: str) -> Reading[bytes]:
-        """Without its LF or CRLF."""
+        """Read one line, without its LF or CRLF."""
         searched = 0
         while (end := self._unread.find(b"\n", searched, bytes_max)) < 0:
             if (searched := len(self._unread)) >= bytes_max:
@@ -159,7 +159,7 @@ class AnswerReader:
         return line
 
     def _head(self) -> Reading[bytes]:
-        """Read a status line and its headers; gives the version of HTTP."""
+        """Read a status line and its headers, and return the HTTP version."""
         while not (line := (yield from self._head_line())):
             pass
         if not (found := _STATUS_LINE.fullmatch(line)):
@@ -202,7 +202,7 @@ class AnswerReader:
     # --- the body -------------------------------------------------------------------------------------------------
 
     def _chunks(self) -> Reading[None]:
-        """Until the last chunk; trailers are not read."""
+        """Read a chunked body up to its last chunk. Trailers are not read."""
         while not self.over:
             line = yield from self._line(CHUNK_LINE_BYTES_MAX, "header line too long")
             if not (found := _CHUNK_SIZE.fullmatch(line)):
@@ -223,7 +223,7 @@ class AnswerReader:
             self._unpack(data)
 
     def _unpack(self, data: bytes) -> None:
-        """Raises zlib.error."""
+        """Pass body data on, decompressing it if necessary. Raises zlib.error."""
         if self._unpacker is None:
             self._take(data)
             return

@@ -1,8 +1,8 @@
-"""The HTTP/1.1 client of checks, watches and calls to the Docker Engine.
+"""The HTTP/1.1 client for checks, watches and calls to the Docker Engine.
 
-They behave as those of Go's client with keep-alive off, with which definitions were tried: a connection each, nothing
-remembered between them, redirects followed, proxies by the rules in `proxies`. Once there is a status, nothing that is
-wrong with the rest of the answer takes it back.
+It behaves like Go's client with keep-alive disabled, which existing definitions were tested against: one connection per
+request, no state between requests, redirects followed, and proxies chosen by the rules in `proxies`. Once a status has
+been received, errors in the rest of the response do not invalidate it.
 """
 
 from __future__ import annotations
@@ -35,22 +35,22 @@ Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Answer(Record):
-    """`problem` is why the body ended early, if it did."""
+    """An HTTP response without its body. `problem` says why the body ended early, if it did."""
 
     status: int
     status_text: str
-    """Code and reason, as the server wrote them."""
+    """The status code and reason phrase, as the server sent them."""
     headers: Mapping[str, str]
     problem: str = ""
 
 
 class Client:
-    """Asks. Nothing is kept between requests."""
+    """An HTTP client that keeps no state between requests."""
 
     def __init__(
         self, net: Net, resolver: Resolver, blocking: Blocking, environ: Mapping[str, str], tls: AgentTLS
     ) -> None:
-        """`blocking` reads the authorities that TLS trusts; `tls` says who they are."""
+        """Create a client. `tls` defines the trusted CAs, and `blocking` is used to load them."""
         self._net = net
         self._resolver = resolver
         self._blocking = blocking
@@ -58,7 +58,7 @@ class Client:
         self._tls = tls
 
     async def ask(self, request: Request, body: Body, *, timeout_s: float) -> Answer:
-        """Ask, and follow redirects; `body` gets that of the last answer. Raises NetError, in Go's words."""
+        """Send a request, follow redirects, and feed the final body to `body`. Raises NetError with Go's text."""
         end = asyncio.get_running_loop().time() + timeout_s
         with ExitStack() as connection:
             answer, reader = await self.begin(request, body, connection, timeout_s=timeout_s)
@@ -67,7 +67,7 @@ class Client:
     async def begin(
         self, request: Request, body: Body, connection: ExitStack, *, timeout_s: float
     ) -> tuple[AnswerReader, asyncio.StreamReader]:
-        """As `ask`, but only until the headers are there. The caller reads the rest, and closes `connection`."""
+        """Like `ask`, but return once the headers have arrived. The caller reads the rest and closes `connection`."""
         end = asyncio.get_running_loop().time() + timeout_s
         verb, asked = request.method.capitalize(), request.url
         try:
@@ -90,7 +90,7 @@ class Client:
     async def _exchange(
         self, request: Request, url: URL, body: Body, connection: ExitStack, end: float
     ) -> tuple[AnswerReader, asyncio.StreamReader]:
-        """One request, until its status and headers are there. Raises NetError, BadURL, BadRequest, DecodeError."""
+        """Send one request and read its status and headers. Raises NetError, BadURL, BadRequest or DecodeError."""
         proxy = None if request.unix_path else self._proxies.of(url)
         sent = message(request, url, proxy if url.scheme == "http" else None)
         reader, writer = await self._connect(request, url, proxy, end)
@@ -128,13 +128,13 @@ class Client:
         )
 
     async def _trust(self, request: Request, host: str) -> tuple[ssl.SSLContext, str]:
-        """How to speak TLS with `host`, and the name to expect."""
+        """Return the TLS context for `host`, and the server name to expect."""
         rules = self._tls.now.checks
         context = await self._blocking(lambda: rules.context("http/1.1", verify=not request.skip_verify))
         return context, rules.name(request.server_name, host)
 
     async def _tunnel(self, request: Request, url: URL, proxy: URL, stream: Stream) -> None:
-        """Through a proxy to the host, and TLS with that. Raises NetError, DecodeError, OSError."""
+        """Open a tunnel through a proxy and start TLS with the host. Raises NetError, DecodeError or OSError."""
         reader, writer = stream
         to = endpoint(url.host, url.port)
         headers = (("Proxy-Authorization", proxy.credentials),) if proxy.credentials else ()
@@ -148,7 +148,7 @@ class Client:
 
 
 async def _until_begun(answer: AnswerReader, reader: asyncio.StreamReader) -> None:
-    """Raises ConnectionLost, DecodeError, OSError."""
+    """Read until the status and headers are complete. Raises ConnectionLost, DecodeError or OSError."""
     while not answer.begun:
         data = await reader.read(READ_BYTES)
         if not data:
@@ -157,7 +157,7 @@ async def _until_begun(answer: AnswerReader, reader: asyncio.StreamReader) -> No
 
 
 async def _finish(answer: AnswerReader, reader: asyncio.StreamReader, end: float) -> str:
-    """Read the body; why it ended early, if it did."""
+    """Read the body. Return why it ended early, or "" if it did not."""
     try:
         async with timeout_at(end):
             while not answer.over:

@@ -1,6 +1,6 @@
-"""The client of the Docker Engine's HTTP API, for checks in containers and for the registration of containers.
+"""The client for the Docker Engine's HTTP API, used for Docker checks and for registering containers.
 
-An engine answers calls of its own API version and of some before it, so a path begins with the version that it names.
+An engine supports its own API version and some earlier ones, so each path starts with the version that it reports.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from pyconsul_agent.errors import DecodeError, NetError, NetTimeout
 
 HOST_DEFAULT = "unix:///var/run/docker.sock"
 ANSWER_S = 10.0
-"""For a call that the engine answers by itself."""
+"""The timeout for calls that the engine handles without waiting for a command."""
 LINE_BYTES_MAX = 2 * 1024 * 1024
 
 
 class BadHost(NetError):
-    """DOCKER_HOST is of no kind that we can reach."""
+    """DOCKER_HOST has an unsupported format."""
 
     def __init__(self, host: str) -> None:
         super().__init__(f"unable to parse docker host `{host}`")
@@ -45,23 +45,23 @@ class DockerEngine:
         self._host = host or HOST_DEFAULT
 
     async def version(self) -> str:
-        """The first part of paths, such as "/v1.43"; empty if the engine names none."""
+        """Return the API version as a path prefix, such as "/v1.43", or "" if the engine reports none."""
         ping = await self._client.ask(self._request("GET", "/_ping"), Head(0), timeout_s=ANSWER_S)
         offered = ping.headers.get("api-version", "")
         return f"/v{offered}" if offered.replace(".", "").isdecimal() else ""
 
     async def ask(self, method: str, path: str, body: Body, content: Any = None, timeout_s: float = ANSWER_S) -> Answer:
-        """An answer, whatever its status. `content` is sent as JSON. Errors are in the words of Go's client."""
+        """Return the response, whatever its status. `content` is sent as JSON. Errors use the texts of Go's client."""
         return await self._client.ask(self._request(method, path, content, follows=True), body, timeout_s=timeout_s)
 
     async def get(self, path: str) -> Any:
-        """The JSON of a read. Errors name the engine, as those of `stream` do."""
+        """Send a GET request and return the decoded JSON. Errors name the engine, as those of `stream` do."""
         async with self._opened(path) as pieces:
             return self._decoded(await self._whole(pieces))
 
     @contextlib.asynccontextmanager
     async def stream(self, path: str) -> AsyncIterator[AsyncIterator[Any]]:
-        """An answer without an end, a value per line. It has begun when this is entered."""
+        """Open an endless response with one JSON value per line. On entry, the response has already started."""
         async with self._opened(path) as pieces:
             yield self._values(pieces)
 
@@ -80,7 +80,7 @@ class DockerEngine:
 
     @contextlib.asynccontextmanager
     async def _opened(self, path: str) -> AsyncIterator[AsyncIterator[bytes]]:
-        """The body of a good answer. The version is asked every time, because the engine may have been replaced."""
+        """Open a successful response's body. The version is queried each time, as the engine may have been replaced."""
         if not (self._host.startswith("unix://") or self._host.rstrip("/").rpartition(":")[2].isdigit()):
             raise BadHost(self._host)
         unread = _Unread()

@@ -1,6 +1,6 @@
-"""Requests of auth methods to identity providers, and of Connect's CA to Vault.
+"""Sends the requests of auth methods to identity providers, and of the Connect CA to Vault.
 
-Such a server may hang, lie or send elsewhere, so time and size are bounded and no redirect leaves TLS.
+Such a server may hang, send bad data or redirect, so time and size are bounded and redirects must stay on TLS.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ TIMEOUT_S = 10.0
 REPLY_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 300
 _CREDENTIALS = patterns.pattern(r"(?<=://)[^/]*@|\?[^\s\"]*")
-"""The parts of a URL that may hold a password. Errors go to whoever tries to log in."""
+"""The parts of a URL that may hold a password. They are removed because any client that logs in sees the errors."""
 
 
 class Providers:
@@ -63,7 +63,7 @@ class Providers:
 
 
 def reason_in(answer: bytes) -> str:
-    """The reason in an error of OAuth or Kubernetes. No other text is quoted: the address may be any server's."""
+    """Return the reason from an OAuth or Kubernetes error. Nothing else is quoted, as the URL may be any server's."""
     try:
         found = json.loads(answer)
         text = found.get("error_description") or found.get("message") or found.get("error")
@@ -73,7 +73,10 @@ def reason_in(answer: bytes) -> str:
 
 
 def _trusting(ca_cert: str) -> AgentTLS:
-    """These authorities alone, or the system's. The agent's own certificate is not shown. Raises NetError."""
+    """Return TLS settings that trust only `ca_cert`, or the system's CAs if it is empty.
+
+    The agent's own certificate is not presented. Raises NetError.
+    """
     if not ca_cert:
         return AgentTLS()
     try:

@@ -1,8 +1,8 @@
-"""Chooses the HTTP proxy of an outgoing request from the environment, by the rules of Go's programs. Pure.
+"""Chooses the HTTP proxy for an outgoing request from the environment, as Go programs do. Pure.
 
-`HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, or the same in small letters. This host is never asked through a proxy.
-`NO_PROXY` lists addresses, networks (`10.0.0.0/8`), names with all below them, names that begin with a dot for what is
-below them alone, each with a port or for all; `*` is everything.
+The variables are `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, or their lowercase forms. Requests to the local host never
+use a proxy. `NO_PROXY` lists addresses, networks (`10.0.0.0/8`), domains including their subdomains, and domains with a
+leading dot for subdomains only. An entry may be limited to one port. `*` matches everything.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from pyconsul_agent.agent.outgoing.url import URL, BadURL, parse
 
 
 class Proxies:
-    """What the environment says."""
+    """The proxy settings from the environment."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._proxies = {"http": _of(environ, "HTTP_PROXY"), "https": _of(environ, "HTTPS_PROXY")}
         self._spared = [entry.strip().lower() for entry in _of(environ, "NO_PROXY").split(",") if entry.strip()]
 
     def of(self, url: URL) -> URL | None:
-        """The proxy to ask for it. Raises BadURL for one that cannot be used."""
+        """Return the proxy for a URL, or None for a direct connection. Raises BadURL for an unusable proxy."""
         proxy = self._proxies[url.scheme]
         if not proxy or url.host == "localhost" or _is_loopback(url.host):
             return None
@@ -45,7 +45,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def _spares(entry: str, host: str, port: int) -> bool:
-    """Whether an entry of NO_PROXY means this host."""
+    """Return whether a NO_PROXY entry matches this host and port."""
     if entry == "*":
         return True
     try:

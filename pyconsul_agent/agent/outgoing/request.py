@@ -17,34 +17,34 @@ _SECRET = {"authorization", "cookie", "www-authenticate"}
 
 
 class BadRequest(ValueError):
-    """It would say something else than was meant; the text is the reason."""
+    """The request cannot be sent as intended. The message gives the reason."""
 
 
 class Request(GoStruct):
-    """What to ask."""
+    """An outgoing HTTP request."""
 
     url: str
     method: str = "GET"
     headers: tuple[tuple[str, str], ...] = ()
     body: bytes = b""
     follows: bool = True
-    """Redirects."""
+    """Whether to follow redirects."""
     keeps_tls: bool = False
     """Refuse a redirect from https to http."""
     skip_verify: bool = False
     server_name: str = ""
-    """In TLS, instead of the URL's host."""
+    """The TLS server name to use instead of the URL's host."""
     unix_path: str = ""
-    """A socket to ask instead of the URL's host."""
+    """A Unix socket to connect to instead of the URL's host."""
 
     @property
     def takes_gzip(self) -> bool:
-        """Whether the answer may be compressed without anybody noticing."""
+        """Whether the client may request gzip and decompress the response transparently."""
         return self.method != "HEAD" and not {"accept-encoding", "range"} & {name.lower() for name, _ in self.headers}
 
 
 def message(request: Request, url: URL, proxy: URL | None) -> bytes:
-    """Its bytes, for the host itself or for a proxy. Raises BadRequest."""
+    """Encode the request for the host itself or for a proxy. Raises BadRequest."""
     if not _NAME.fullmatch(request.method):
         raise BadRequest(f'net/http: invalid method "{request.method}"')
     for name, value in request.headers:
@@ -68,9 +68,9 @@ def message(request: Request, url: URL, proxy: URL | None) -> bytes:
 
 
 def redirected(request: Request, url: URL, status: int, location: str) -> tuple[Request, URL]:
-    """The next request. Raises BadURL, BadRequest.
+    """Return the request and URL that follow a redirect. Raises BadURL or BadRequest.
 
-    A `Host` of the user's own goes along only where the location is relative, and secrets only within the domain.
+    A custom `Host` header is kept only for a relative location, and credentials only within the same domain.
     """
     to = url.join(location)
     if request.keeps_tls and url.scheme == "https" and to.scheme != "https":

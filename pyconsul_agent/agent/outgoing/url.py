@@ -15,37 +15,37 @@ _KEPT = "!#$%&'()*+,/:;=?@[]~"
 
 
 class BadURL(ValueError):
-    """It cannot be asked; the text is the reason."""
+    """The URL cannot be requested. The message gives the reason."""
 
 
 class URL(Record):
-    """Where to ask for what."""
+    """A parsed HTTP or HTTPS URL."""
 
     text: str
     scheme: str
     host: str
     port: int
     authority: str
-    """Host and port as they stand in the URL: the Host header."""
+    """The host and port as written in the URL, for the Host header."""
     target: str
     """Path and query."""
     credentials: str
-    """The Authorization header that user and password make, or nothing."""
+    """The Authorization header for the URL's user and password, or "" if it has none."""
 
     def join(self, location: str) -> URL:
-        """Where a redirect leads. Raises BadURL."""
+        """Resolve a redirect's location against this URL. Raises BadURL."""
         return parse(urljoin(self.text, location))
 
 
 def parse(text: str) -> URL:
-    """Raises BadURL."""
+    """Parse an HTTP or HTTPS URL. Raises BadURL."""
     if _CONTROL.search(text):
         raise BadURL("net/url: invalid control character in URL")
     try:
         parts = urlsplit(text)
         port = parts.port
     except ValueError as error:
-        # Python quotes the part at fault, which may be of a password.
+        # Python's error quotes the offending part, which may belong to a password.
         raise BadURL("invalid host or port, or a password that is not escaped" if "@" in text else str(error)) from None
     if parts.scheme not in PORTS:
         if not parts.scheme and ":" in text.partition("/")[0]:
