@@ -8,7 +8,7 @@ from pyconsul_agent.api.client import BlockingClient
 from pyconsul_agent.api.errors import APIError
 
 LOOKUPS_MAX = 200
-"""Further tokens are shown by their AccessorID."""
+"""The maximum number of tokens looked up by name. Further tokens are shown by their AccessorID."""
 SHORT_ID_CHARACTERS = 8
 DELETED_TOKENS_MAX = 10_000
 CHECK_RESULT = "(check result)"

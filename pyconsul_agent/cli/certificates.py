@@ -23,7 +23,10 @@ class Refused(Exception):
 def make_authority(
     *, days: int, domain: str, common_name: str = "", cluster_id: str = "", permitted: Sequence[str] = ()
 ) -> Pair:
-    """An authority that may sign for the `permitted` domains, without any for all. Raises Refused, ValueError."""
+    """Create a CA that may sign for the `permitted` domains, or for all if there are none.
+
+    Raises Refused, ValueError.
+    """
     from cryptography import x509
 
     from pyconsul_agent.env import issuing
@@ -53,7 +56,7 @@ def sign(
     dns: Sequence[str] = (),
     addresses: Sequence[str] = (),
 ) -> Pair:
-    """A certificate for a `server`, a `client` or the `cli`, with further names. Raises Refused, ValueError."""
+    """Create a certificate for a `server`, a `client` or the `cli`, with extra names. Raises Refused, ValueError."""
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
@@ -95,7 +98,7 @@ def sign(
 
 
 def _names(kind: str, name: str, own: Sequence[str], dns: Sequence[str], addresses: Sequence[str]) -> list[Any]:
-    """The certificate's other names. Raises Refused."""
+    """Return the certificate's subject alternative names. Raises Refused."""
     from cryptography import x509
 
     if kind == "cli":

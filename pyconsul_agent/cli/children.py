@@ -1,4 +1,4 @@
-"""Child processes of commands: starts them, by the user's shell or directly, with our streams; reports their exit."""
+"""Starts the child processes of commands, directly or through the user's shell, and reports how they exit."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Signals = Callable[[int, FrameType | None], Any]
 
 
 def arguments_of(words: Sequence[str], *, shell: bool, environ: Mapping[str, str]) -> list[str]:
-    """The program that the words name: one text for the shell, or a program and its arguments."""
+    """Return the argument list that runs `words`, either as one shell command or directly."""
     return list(shell_arguments(" ".join(words), environ)) if shell else list(words)
 
 
@@ -30,10 +30,10 @@ def start(
     own_group: bool = False,
     before: Callable[[], None] | None = None,
 ) -> subprocess.Popen[bytes]:
-    """Start it, writing where we write. Raises OSError.
+    """Start a child process that shares this process's output streams. Raises OSError.
 
-    Unless it leads a group of its own, what a terminal sends to us reaches it too, as from any shell. `before` runs in
-    the new process, ahead of the program.
+    Unless it has its own process group, the child also receives signals from the terminal, as it would under a shell.
+    `before` runs in the new process before the program starts.
     """
     out.flush()
     err.flush()
@@ -49,7 +49,10 @@ def start(
 
 
 def _descriptor(stream: TextIO, ours: TextIO) -> int | None:
-    """None: what we have ourselves. A stream without a descriptor (a test's) cannot be handed to a child."""
+    """Return the descriptor for a child's stream, or None to inherit it.
+
+    A stream without one (in tests) gets DEVNULL.
+    """
     if stream is ours:
         return None
     try:
@@ -59,7 +62,7 @@ def _descriptor(stream: TextIO, ours: TextIO) -> int | None:
 
 
 def could_not_start(program: str, error: OSError) -> str:
-    """Why, in Go's words."""
+    """Return the reason that a program could not start, in Go's wording."""
     reason = (error.strerror or str(error)).lower()
     if "/" in program:
         return f"fork/exec {program}: {reason}"
@@ -67,7 +70,7 @@ def could_not_start(program: str, error: OSError) -> str:
 
 
 def outcome(code: int) -> str:
-    """What Go says about an exit: empty for 0, `exit status 7`, `signal: terminated`."""
+    """Describe an exit code as Go does: "" for 0, `exit status 7`, or `signal: terminated`."""
     if code == 0:
         return ""
     if code > 0:
@@ -95,13 +98,13 @@ _SIGNALS: dict[int, str] = {
 
 
 def on_signals(handler: Signals, *numbers: int) -> None:
-    """Have `handler` called for these; only possible (and only done) in the main thread of a real process."""
+    """Install `handler` for these signals. This is only possible, and only done, in a real process's main thread."""
     for number in numbers:
         signal.signal(number, handler)
 
 
 FORWARDED = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT, signal.SIGCONT, signal.SIGWINCH)
-"""Passed on to the child. SIGINT and SIGTERM are answered by the command itself."""
+"""The signals that are forwarded to the child. The command handles SIGINT and SIGTERM itself."""
 
 
 def forward(process: subprocess.Popen[bytes]) -> None:

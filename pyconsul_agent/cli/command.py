@@ -88,7 +88,7 @@ FLAG_GROUPS = (CONNECTION, SERVERS, NAMESPACE, PARTITION, LEGACY)
 
 @dataclass(slots=True)
 class Context:
-    """The outside of one run."""
+    """The environment of one command invocation: its streams, variables and flags."""
 
     out: TextIO
     err: TextIO
@@ -101,10 +101,10 @@ class Context:
     """The name that the program was called by."""
     usage: str = ""
     about_flag: Callable[[str], str] = str
-    """What follows an error about a flag, by its name."""
+    """A callable that returns the text to print after an error about the named flag."""
 
     def say(self, text: str = "") -> None:
-        """A line of results."""
+        """Print a line to stdout."""
         self.out.write(f"{text}\n")
 
     def wants_json(self) -> bool:
@@ -121,13 +121,13 @@ class Context:
         self.say(json.dumps(document, indent=4))
 
     def complain(self, text: str) -> int:
-        """A line on stderr; gives exit code 1."""
+        """Print an error to stderr, and return exit code 1."""
         text = without_join_tokens(text)
         self.err.write(f"{paint(text, RED) if colored(self.err, self.environ) else text}\n")
         return 1
 
     def misused(self, text: str) -> int:
-        """A line and the usage on stderr; gives exit code 1."""
+        """Print an error and the usage to stderr, and return exit code 1."""
         self.err.write(f"{without_join_tokens(text)}\n\n{self.usage}")
         return 1
 
@@ -145,22 +145,25 @@ class Context:
         return value
 
     def several(self, flag: str) -> list[str]:
-        """A flag that may be given several times."""
+        """Return the values of a repeatable flag."""
         value = self.values[flag]
         return value if isinstance(value, list) else []
 
     def pairs(self, flag: str) -> dict[str, str]:
-        """A key=value flag."""
+        """Return the pairs given to a key=value flag."""
         value = self.values[flag]
         assert isinstance(value, dict)
         return value
 
     def rpc_address(self) -> str:
-        """Where the legacy RPC is wanted instead of HTTP; empty when it is not. The variable wins, as it always did."""
+        """Return the legacy RPC address, or "" to use HTTP.
+
+        As in Consul, the environment variable overrides the flag.
+        """
         return self.environ.get("CONSUL_RPC_ADDR", "") or self.text("rpc-addr")
 
     def api(self) -> API:
-        """The HTTP client that flags and environment ask for. Raises SetupError."""
+        """Return the HTTP client configured by the flags and the environment. Raises SetupError."""
         from pyconsul_agent.cli.http_api import api_of
 
         return api_of(self.values, self.environ, self.err)
@@ -168,9 +171,9 @@ class Context:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One command. It takes its own `flags`, and those of the groups in `shared_flags`.
+    """A CLI command, which accepts its own `flags` and those of the groups in `shared_flags`.
 
-    `usage_line` calls the program `consul`; help says what it was called by.
+    `usage_line` names the program `consul`. The help substitutes the name that the program was invoked with.
     """
 
     usage_line: str
@@ -179,26 +182,28 @@ class Command:
     flags: tuple[Flag, ...] = ()
     shared_flags: tuple[FlagGroup, ...] = ()
     flags_follow: bool = False
-    """Whether flags may also stand behind its arguments."""
+    """True if flags may also come after the arguments."""
     runs_program: bool = False
-    """Whether its arguments end with another program's, among which `-h` does not ask for our help."""
+    """True if the arguments end with another program's command line, where `-h` does not request this
+    command's help.
+    """
 
     def all_flags(self) -> tuple[Flag, ...]:
-        """Own flags and shared ones."""
+        """Return the command's own flags and the shared ones."""
         return (*self.flags, *(flag for group in self.shared_flags for flag in group.flags))
 
     def usage_text(self, program: str, example: str = "") -> str:
-        """The whole help. `example` is a command line without the program."""
+        """Return the full help text. `example` is a command line without the program name."""
         shared = [flag for group in self.shared_flags for flag in group.flags]
         line = program + self.usage_line.removeprefix("consul")
         text = f"Example:\n\n  $ {program} {example}\n\n{self.help}" if example else self.help
         return usage(line, text, [("Command Options", self.flags), ("HTTP API Options", shared)])
 
     def after_mistake(self, call: str, flag: str) -> str:
-        """What follows an error about a flag. `call` is how the command is called."""
+        """Return the text to print after an error about a flag. `call` is the command's invocation."""
         return after_mistake(call, self.all_flags(), flag)
 
 
 def without_join_tokens(text: str) -> str:
-    """For a message that repeats arguments, among which a join token may have slipped."""
+    """Redact join tokens from a message, which may repeat arguments that contain one by mistake."""
     return JOIN_TOKEN.sub(r"\1...", text)

@@ -1,7 +1,6 @@
-"""Completion for bash, zsh and fish: the shell runs our program with the line so far in COMP_LINE, we print words.
+"""Completion for bash, zsh and fish. The shell runs this program with the line in COMP_LINE, and it prints candidates.
 
-`-autocomplete-install` writes a line into each shell's own start file that exists, `-autocomplete-uninstall` takes it
-out again.
+`-autocomplete-install` adds a line to each shell's existing startup file, and `-autocomplete-uninstall` removes it.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ Flags = Callable[[str], Sequence[str]]
 
 
 def words_for(line: str, commands: Sequence[str], flags_of: Flags) -> list[str]:
-    """What may stand at the end of `line`. `commands` are whole names as `kv get`; groups are named alone, too."""
+    """Return the completions for the end of `line`. `commands` holds full names such as `kv get`, and group names."""
     *done, begun = _split(line[:LINE_CHARACTERS_MAX])
     name = ""
     for word in done[1:]:
@@ -36,13 +35,13 @@ def words_for(line: str, commands: Sequence[str], flags_of: Flags) -> list[str]:
         dashes = "--" if begun.startswith("--") else "-"
         return sorted(word for flag in flags_of(name) if (word := f"{dashes}{flag}").startswith(begun))
     if len(done) > 1 + len(name.split()):
-        return []  # behind flags and arguments there is no further command
+        return []  # no subcommand can follow flags or arguments
     below = (each.removeprefix(prefix) for each in commands if each.startswith(prefix) and each != name)
     return sorted(word for word in below if " " not in word and word.startswith(begun))
 
 
 def _split(line: str) -> list[str]:
-    """The words of a line; the last one is what has been begun, empty after a blank."""
+    """Split a line into words. The last is the word being typed, which is empty after a space."""
     try:
         words = shlex.split(line)
     except ValueError:  # an open quote
@@ -54,7 +53,7 @@ def _split(line: str) -> list[str]:
 
 
 def _lines(program: str) -> dict[str, list[str]]:
-    """Start file -> lines for it; only files that exist are touched."""
+    """Return the lines to add to each shell startup file. Only existing files are modified."""
     command = shlex.quote(program)
     return {
         ".bashrc": [f"complete -C {command} {name}" for name in NAMES],
@@ -75,7 +74,7 @@ def _fish(program: str, name: str) -> str:
 
 
 class _Changes:
-    """What was done to the user's files, and what was wrong."""
+    """The changes made to the user's files, and the problems found."""
 
     def __init__(self) -> None:
         self.made: list[str] = []
@@ -83,7 +82,7 @@ class _Changes:
 
 
 def change(arguments: Sequence[str], environ: Mapping[str, str], program: str, out: TextIO, err: TextIO) -> int:
-    """Install or uninstall, as the argument says, and tell each file that was changed; gives the exit code."""
+    """Install or uninstall completion, report each changed file, and return the exit code."""
     home = environ.get("HOME", "")
     if not home:
         err.write("Error: HOME is not set\n")
@@ -107,7 +106,7 @@ def change(arguments: Sequence[str], environ: Mapping[str, str], program: str, o
 
 
 def _fish_files(home: Path, environ: Mapping[str, str]) -> list[tuple[str, Path]]:
-    """(name of a program, its file), none where there is no fish."""
+    """Return each program name with its fish completion file, or nothing if fish is not set up."""
     base = Path(environ["XDG_CONFIG_HOME"]) if environ.get("XDG_CONFIG_HOME") else home / ".config"
     folder = base / "fish"
     return [(name, folder / "completions" / f"{name}.fish") for name in NAMES] if folder.is_dir() else []
@@ -118,7 +117,7 @@ def _read(path: Path) -> str:
 
 
 def _write(path: Path, text: str) -> None:
-    """Every byte that is not ours stays as it is, line ends included."""
+    """Write a file, preserving all unrelated bytes, including line endings."""
     path.write_bytes(text.encode("utf-8", "surrogateescape"))
 
 

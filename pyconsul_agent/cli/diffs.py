@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 PREVIEW_CHARACTERS = 60
 DIFF_LINES_MAX = 5000
-"""Longer values are shown by their sizes: a comparison takes time in the square of the lines."""
+"""The maximum number of lines to diff. Diffing takes quadratic time, so longer values show only their sizes."""
 
 
 def printable(text: str) -> str:
-    """Text with what a terminal would obey written as escapes."""
+    """Return the text with terminal control characters escaped."""
     return text if text.isprintable() else "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
@@ -23,7 +23,7 @@ def _text(value: bytes) -> str | None:
 
 
 def preview(value: bytes) -> str:
-    """The beginning of a value, on one line."""
+    """Return the beginning of a value on one line."""
     if not (text := _text(value)):
         return f"({len(value)} bytes, not text)" if value else "(empty)"
     shown = printable(text[:PREVIEW_CHARACTERS])
@@ -31,7 +31,7 @@ def preview(value: bytes) -> str:
 
 
 def difference(old: bytes, new: bytes) -> Iterator[str]:
-    """The hunks of a unified diff; for what is no text, or very long, the sizes."""
+    """Yield the hunks of a unified diff, or only the sizes for binary or very long values."""
     if old == new:
         return
     before, after = _text(old), _text(new)

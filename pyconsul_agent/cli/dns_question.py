@@ -8,7 +8,7 @@ ANSWER_S = 2.0
 
 
 def trouble_with(host: str, port: int, name: str) -> str:
-    """Ask for the addresses of `name` by UDP: "" or what is wrong."""
+    """Query the addresses of `name` over UDP, and return the problem, or "" on success."""
     try:
         question = DNSRecord.question(name)
         answer = DNSRecord.parse(question.send(host, port, timeout=ANSWER_S, ipv6=":" in host))

@@ -80,7 +80,7 @@ class EnvoyConfig:
     """The dynamic resources in a response of `/config_dump`."""
 
     def __init__(self, dump: Json) -> None:
-        """Raises Failure for another document."""
+        """Parse a configuration dump. Raises Failure for any other document."""
         if not isinstance(dump.get("configs"), list):
             raise Failure("The response to GET /config_dump is not Envoy's configuration.")
         sections = {key: value for each in dump["configs"] for key, value in each.items()}
@@ -186,7 +186,7 @@ def _service_of(cluster: str) -> str:
 
 
 def _identifier(listener: Json) -> str:
-    """A listener's name is its ID, then its address. Both may contain colons."""
+    """Return a listener's ID, which precedes the address in its name. Both may contain colons."""
     name, address = str(listener.get("name", "")), listener.get("address", {})
     if "pipe" in address:
         return name.removesuffix(f":{address['pipe'].get('path')}")

@@ -1,4 +1,4 @@
-"""The gateway of `connect envoy -gateway`: found at the agent, or registered there. All raise ValueError."""
+"""Finds or registers the gateway for `connect envoy -gateway`. All functions raise ValueError."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DEFAULT_PORT = 8443
 
 
 def kind_of(context: Context) -> str:
-    """The kind of service that the flags ask for, empty for a sidecar."""
+    """Return the service kind that the flags select, or "" for a sidecar."""
     name = context.text("gateway") or ("mesh" if context.on("mesh-gateway") else "")
     if context.on("expose-servers"):
         raise ValueError(f"-expose-servers: {Unsupported.WAN_FEDERATION.refusal()}")
@@ -32,7 +32,7 @@ def kind_of(context: Context) -> str:
 
 
 def only_one(api: API, kind: str, name: str) -> str:
-    """The ID of the agent's gateway of this kind and, if given, name."""
+    """Return the ID of the agent's only gateway of this kind and, if given, this name."""
     try:
         services = api.json(call(LocalAgent.services))
     except APIError as error:
@@ -46,7 +46,7 @@ def only_one(api: API, kind: str, name: str) -> str:
 
 
 def local_address(context: Context) -> str:
-    """`host:port` of `-address`, where the gateway's check connects."""
+    """Return the `host:port` from `-address`, to which the gateway's check connects."""
     address = _address("address", context.text("address"))
     return endpoint(address["Address"] or LOOPBACK, address["Port"])
 
@@ -97,7 +97,7 @@ def _is_local(host: str) -> bool:
 
 
 def _address(flag: str, text: str) -> dict[str, Any]:
-    """From `host:port`, `:port` or an IP address, each of which may be a template."""
+    """Parse `host:port`, `:port` or an IP address, any of which may be a template."""
     try:
         text = expand(text, RealInterfaces().addresses()) if "{{" in text else text
     except ConfigError as error:

@@ -27,7 +27,7 @@ class _Ports(Record):
 
 
 def agent_of(context: Context, api: API) -> tuple[dict[str, Any], dict[str, Any] | None]:
-    """Envoy's address of the agent, and its common TLS context. Raises ValueError and ConfigError."""
+    """Return the agent's address for Envoy, and its common TLS context. Raises ValueError or ConfigError."""
     if url := _setting(context, "grpc-addr", "CONSUL_GRPC_ADDR"):
         with_tls = _speaks_tls(context, api, url)
     else:
@@ -37,7 +37,7 @@ def agent_of(context: Context, api: API) -> tuple[dict[str, Any], dict[str, Any]
 
 
 def resolved(flag: str, text: str) -> dict[str, Any]:
-    """Envoy takes no names here. IPv4 goes first, as agents listen there by default. Raises ValueError."""
+    """Resolve an address for Envoy, which needs an IP here. Prefer IPv4, the agents' default. Raises ValueError."""
     host, colon, port = text.rpartition(":")
     try:
         if colon and not text.startswith("unix://"):
@@ -48,7 +48,7 @@ def resolved(flag: str, text: str) -> dict[str, Any]:
 
 
 def trusting(file: str, folder: str) -> dict[str, Any] | None:
-    """A validation context with the text of these authorities, None if there are none. Raises ConfigError."""
+    """Return a validation context that inlines these CAs, or None if there are none. Raises ConfigError."""
     text = "".join(map(ssl.DER_cert_to_PEM_cert, load_authorities(file, folder)))
     return {"trusted_ca": {"inline_string": text}} if text else None
 
@@ -73,14 +73,14 @@ def _speaks_tls(context: Context, api: API, url: str) -> bool:
         return False
     try:
         ports = _ports(api)
-    except APIError:  # without agent:read, gRPC is taken to be like HTTP
+    except APIError:  # without agent:read, assume that gRPC is set up like HTTP
         return True
     is_secure = any(each.rpartition(":")[2] == url.rpartition(":")[2] for each in ports.secure)
     return is_secure or not (ports.plain and ports.is_separate)
 
 
 def _discovered(context: Context, api: API) -> tuple[str, bool]:
-    """Where the agent says that it listens, and whether with TLS."""
+    """Return the gRPC address that the agent reports, and whether it uses TLS."""
     is_https = api.scheme == "https"
     try:
         ports = _ports(api)
@@ -134,9 +134,12 @@ def _tls(context: Context, api: API, at: dict[str, Any]) -> dict[str, Any]:
 
 
 def _may_need_certificate(at: dict[str, Any]) -> bool:
-    """Whether the port turns away a client without one. A missing socket file is a scheduler's, and does not."""
+    """Return True if the port may reject clients without a certificate.
+
+    A missing socket file is assumed to be a scheduler's, which does not.
+    """
     probe = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    probe.check_hostname, probe.verify_mode = False, ssl.CERT_NONE  # nothing is sent, and nothing believed
+    probe.check_hostname, probe.verify_mode = False, ssl.CERT_NONE  # nothing is sent or trusted
     probe.set_alpn_protocols(["h2"])
     if "pipe" in at:
         family, place = socket.AF_UNIX, at["pipe"]["path"]

@@ -1,4 +1,4 @@
-"""The exception that ends a command with a text, and the ways to raise it."""
+"""The exception that ends a command with an error message, and helpers that raise it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Failure(Exception):
 
 @contextmanager
 def failing(text: str, *kinds: type[Exception]) -> Iterator[None]:
-    """Turns errors of these kinds into a Failure that says `text` and then the error."""
+    """Convert errors of these types into a Failure, with `text` before the error's message."""
     try:
         yield
     except kinds as error:
@@ -23,7 +23,7 @@ def failing(text: str, *kinds: type[Exception]) -> Iterator[None]:
 
 @contextmanager
 def opening(text: str = "") -> Iterator[None]:
-    """Turns an OSError into a Failure that says `text` and then, in Go's words, which file could not be opened."""
+    """Convert an OSError into a Failure, with `text` before Go's message about the file that could not be opened."""
     try:
         yield
     except OSError as error:
@@ -31,6 +31,6 @@ def opening(text: str = "") -> Iterator[None]:
 
 
 def at_most(arguments: Sequence[str], count: int, prefix: str = "") -> None:
-    """Raises Failure for more arguments than `count`."""
+    """Raise Failure if there are more than `count` arguments."""
     if len(arguments) > count:
         raise Failure(f"{prefix}Too many arguments (expected {count}, got {len(arguments)})")

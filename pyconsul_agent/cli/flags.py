@@ -19,9 +19,10 @@ Value = bool | int | str | list[str] | dict[str, str]
 
 @dataclass(frozen=True, slots=True)
 class Flag:
-    """One flag. `shown` names its value in usage text; `hidden` flags are accepted but not listed (old spellings).
+    """A command-line flag.
 
-    `store`: the name under which the value is kept, for several flags that are one (and whose order counts).
+    `shown` names its value in the usage text. `hidden` flags (old spellings) are accepted but not listed. `store` is
+    the name under which the value is kept, for flags that share one value and whose order matters.
     """
 
     name: str
@@ -39,7 +40,7 @@ class SetupError(Exception):
 
 
 class UsageError(Exception):
-    """The arguments cannot be used; the text is Go's. `flag` is the one that it is about."""
+    """The arguments are invalid. The message is Go's, and `flag` is the flag it concerns."""
 
     def __init__(self, text: str, flag: str) -> None:
         super().__init__(text)
@@ -51,7 +52,7 @@ class HelpAsked(Exception):
 
 
 def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> tuple[dict[str, Value], list[str]]:
-    """The flags that were given, by name, and the arguments that are left. Raises UsageError and HelpAsked."""
+    """Return the given flags by name, and the remaining arguments. Raises UsageError or HelpAsked."""
     known = {flag.name: flag for flag in flags}
     given: dict[str, Value] = {}
     rest = list(arguments)
@@ -83,12 +84,12 @@ def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> tuple[dict[str, Va
 
 
 def with_defaults(flags: Sequence[Flag], given: Mapping[str, Value]) -> dict[str, Value]:
-    """`given` completed by the defaults."""
+    """Return `given` with the defaults filled in."""
     return {kept: given.get(kept, default_of(flag)) for flag in flags for kept in (flag.store or flag.name,)}
 
 
 def default_of(flag: Flag) -> Value:
-    """What a flag is when it is not given."""
+    """Return a flag's value when it is not given."""
     empty: dict[str, Value] = {"bool": False, "int": 0, "uint": 0, "strings": [], "pairs": {}}
     return flag.default if flag.default != "" else empty.get(flag.kind, "")
 
@@ -143,7 +144,7 @@ WIDTH = 72
 
 
 def usage(usage_line: str, text: str, groups: Sequence[tuple[str, Sequence[Flag]]]) -> str:
-    """Help as Consul lays it out: the usage line, the text, then flags by group, each with its indented description.
+    """Format help as Consul does: the usage line, the text, then each group's flags with indented descriptions.
 
     A group without a title has no heading.
     """
@@ -159,7 +160,7 @@ def usage(usage_line: str, text: str, groups: Sequence[tuple[str, Sequence[Flag]
 
 
 def after_mistake(command: str, flags: Sequence[Flag], name: str) -> str:
-    """What follows an error about a flag: that flag or those like it, and where to find the others. It comes last."""
+    """Return the text that follows a flag error: that flag's help or similar flags, and how to list all flags."""
     from difflib import get_close_matches  # a correct call needs none of it
 
     known = next((flag for flag in flags if flag.name == name), None)
@@ -179,7 +180,7 @@ def _flag_text(flag: Flag) -> str:
 
 
 def _indent(text: str, blanks: int) -> str:
-    """Paragraphs wrapped to the width; lines that are indented already are kept as they are."""
+    """Indent and wrap paragraphs. Lines that are already indented are not wrapped."""
     lines: list[str] = []
     for paragraph in text.split("\n"):
         if paragraph.startswith(" ") or not paragraph:

@@ -39,9 +39,9 @@ REDIRECTED = 'redirect not followed; an agent redirects a name that has "//", or
 UNVERIFIED = "tls: failed to verify certificate: "
 PATH_SAFE = "/:@!$&'()*+,;=~-._"
 _TRUE = {"keys": "", "recurse": "", "stale": "", "global": "", "wan": "1", "prune": "1", "passing": "1"}
-"""How Go's client writes the flags of a query that it does not write as "true". Errors show the URL."""
+"""The Go client's values for boolean query parameters that it does not send as "true". Errors show the URL."""
 _SENT_EMPTY = {"separator", "segment", "loglevel", "reason", "source", "destination", "name"}
-"""Parameters that it sends also without a value."""
+"""The parameters that the Go client sends even when they are empty."""
 
 
 class APIError(Exception):
@@ -53,7 +53,7 @@ class APIError(Exception):
 
 
 def call(make: Callable[P, Call[Any] | Coroutine[Any, Any, Any]], /, *values: P.args, **named: P.kwargs) -> Call[Any]:
-    """The call of an operation, or of a function that makes one. Names go as typed: the agent judges them."""
+    """Build the call for an operation or a call factory. Names are sent as typed, for the agent to validate."""
 
     def unchecked(value: object) -> object:
         return Unchecked(value) if isinstance(value, str) else value
@@ -65,18 +65,18 @@ def call(make: Callable[P, Call[Any] | Coroutine[Any, Any, Any]], /, *values: P.
 
 @dataclass(frozen=True)
 class API:
-    """Where calls go and what they carry. Commands wait for an answer without a time-out."""
+    """The connection and shared parameters for a command's calls. By default, calls have no timeout."""
 
     connection: Connection
     shared_query: Query
     timeout_s: float | None = None
-    """For each read, of a command that must end even if the agent hangs."""
+    """The timeout of each read, for commands that must finish even if the agent hangs."""
     limited_s: float | None = None
     """How long such a read is repeated while the agent returns 429, if not for all of `timeout_s`."""
 
     @property
     def scheme(self) -> str:
-        """Http or https."""
+        """The URL scheme, "http" or "https"."""
         return "https" if self.connection.url.startswith("https://") else "http"
 
     @property
@@ -85,16 +85,16 @@ class API:
         return self.connection.url.partition("://")[2]
 
     def with_token(self, token: str) -> API:
-        """The same client with another token. Raises SetupError."""
+        """Return a copy of the client with another token. Raises SetupError."""
         with _setting_up():
             return replace(self, connection=replace(self.connection, token=token))
 
     def url(self, call: Call[Any]) -> str:
-        """The full URL as Go's client prints it."""
+        """Return the full URL as Go's client prints it."""
         return f"{self.scheme}://{self.host}{self.target(call)}"
 
     def reply(self, call: Call[Any], file: Readable | None = None) -> Reply:
-        """The answer, whatever its status. `file` is a body of any size. Raises APIError."""
+        """Return the response, whatever its status. `file` supplies a body of any size. Raises APIError."""
         if self.timeout_s is None or call.method != "GET":
             with self._exchange(call, file) as answer:
                 return reply_of(answer.status, answer.getheader, answer.read())
@@ -113,7 +113,7 @@ class API:
             raise APIError(self.explain(error)) from None
 
     def body(self, call: Call[Any], file: Readable | None = None) -> bytes:
-        """The body of the answer. Raises APIError, also for any status but 200."""
+        """Return the response body. Raises APIError, including for any status other than 200."""
         return expect_ok(self.reply(call, file)).body
 
     def upload(self, call: Call[Any], file: Readable) -> Callable[[str], str | None]:
@@ -123,27 +123,30 @@ class API:
             return answer.getheader
 
     def json(self, call: Call[Any], *, absent: int = 0) -> Any:
-        """The same, decoded; None if the status is `absent`."""
+        """Return the decoded JSON body, or None if the status is `absent`. Raises APIError like `body`."""
         reply = self.reply(call)
         return None if reply.status == absent else decoded(expect_ok(reply).body)
 
     def read(self, failed: str, call: Call[Any]) -> Any:
-        """As `json`, but it raises Failure, with `failed` before the reason."""
+        """Return the decoded body like `json`, but raise Failure with `failed` before the reason."""
         with failing(failed, APIError):
             return self.json(call)
 
     def perform(self, failed: str, call: Call[Any]) -> bool:
-        """Whether the answer is `true`, as that to a conditional write may be. Raises Failure as `read` does."""
+        """Send a call and return True if the response is `true`, as for a conditional write.
+
+        Raises Failure like `read`.
+        """
         with failing(failed, APIError):
             return self.body(call).strip() == b"true"
 
     def lines(self, call: Call[Any]) -> Iterator[bytes]:
-        """An endless answer, line by line. Raises APIError."""
+        """Yield the lines of a streaming response. Raises APIError."""
         with self._opened(call) as answer:
             yield from answer
 
     def counted_reply(self, call: Call[Any], count: Callable[[int], None]) -> Reply:
-        """As `reply`, for a long answer: `count` is told the size of each piece that arrives."""
+        """Return a long response like `reply`, calling `count` with the size of each chunk as it arrives."""
         with self._exchange(call) as answer:
             if answer.status != 200:
                 return reply_of(answer.status, answer.getheader, answer.read(ERROR_BODY_BYTES_MAX))
@@ -155,7 +158,7 @@ class API:
 
     @contextmanager
     def download(self, call: Call[Any]) -> Iterator[tuple[Callable[[str], str | None], Iterator[bytes]]]:
-        """The headers of an answer by name, and its body, which raises APIError when it ends early."""
+        """Provide a response's header lookup and its body chunks, which raise APIError if the body ends early."""
         with ExitStack() as stack:  # an OSError of the caller's block is not one of the connection
             answer = stack.enter_context(self._opened(call))
             done = stack.pop_all()
@@ -165,14 +168,14 @@ class API:
     def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """A request of the typed client, with the parameters of the flags. See `api.transport.BlockingTransport`."""
+        """Send a typed client's request with the flags' parameters. See `api.transport.BlockingTransport`."""
         shared = {name: value for name, value in self.shared_query.items() if name != "stale"}
         if shared:
             target += ("&" if "?" in target else "?") + urlencode(shared)
         return HTTPTransport(self.connection, idle_max=0).send(method, target, body, timeout=timeout, token=token)
 
     def explain(self, error: ConsulError) -> str:
-        """An error of the typed client in the words of Consul's Go client."""
+        """Describe an error of the typed client in the wording of Consul's Go client."""
         if isinstance(error, errors.NoAnswer) and isinstance(error.__cause__, Exception):
             return self._describe(error.method, error.target, error.__cause__)
         if isinstance(error, errors.APIError) and error.method:
@@ -180,7 +183,7 @@ class API:
         return str(error)
 
     def target(self, call: Call[Any]) -> str:
-        """Path and query as Go's client writes them, with the parameters of the flags."""
+        """Return the path and query as Go's client writes them, including the flags' parameters."""
         query = {
             name: _TRUE.get(name, "true") if value is True else value
             for name, value in sorted({**self.shared_query, **call.query}.items())
@@ -240,14 +243,14 @@ def _unexpected(status: int, body: bytes) -> str:
 
 
 def expect_ok(reply: Reply) -> Reply:
-    """Raises APIError for any status but 200."""
+    """Return the reply, or raise APIError if its status is not 200."""
     if reply.status != 200:
         raise APIError(_unexpected(reply.status, reply.body), reply.status)
     return reply
 
 
 def decoded(body: bytes) -> Any:
-    """The JSON of an answer. Raises APIError."""
+    """Decode a JSON response body. Raises APIError."""
     try:
         return json.loads(body)
     except ValueError as error:
@@ -285,7 +288,7 @@ _FAILED_STEPS = {
 
 
 def api_of(values: Mapping[str, Value], environ: Mapping[str, str], err: TextIO) -> API:
-    """The client for a command's flags and environment. Raises SetupError."""
+    """Build the client from a command's flags and environment. Raises SetupError."""
     settings = {**environ, **{variable: str(values[flag]) for flag, variable in VARIABLES.items() if values.get(flag)}}
     if values.get("token") and not values.get("token-file"):  # compat: as 1.16; in 1.10 that variable beats the flag
         settings.pop("CONSUL_HTTP_TOKEN_FILE", None)
@@ -336,7 +339,7 @@ def _boolean(name: str, text: str, err: TextIO) -> bool:
 
 
 def load_authorities(file: str, folder: str) -> list[bytes]:
-    """As `client_authorities`. Raises SetupError."""
+    """Load CAs like `client_authorities`, but raise SetupError."""
     from pyconsul_agent.env.pem import client_authorities
 
     try:

@@ -27,21 +27,21 @@ T = TypeVar("T")
 
 DIAL_TIMEOUT_S = 10.0
 ANSWER_BYTES_MAX = 64 * 1024 * 1024
-"""An agent lists all members in one message."""
+"""The maximum size of a response. It is large because an agent lists all members in one message."""
 ANSWER_VALUES_MAX = 4_000_000
 READ_BYTES = 64 * 1024
 
 
 class IPCError(Exception):
-    """What went wrong, in Go's words or the agent's own."""
+    """A failed request, with Go's or the agent's error message."""
 
 
 class DialFailed(IPCError):
-    """Nobody could be reached at the address."""
+    """The connection to the address could not be established."""
 
 
 class IPCClient:
-    """One connection, greeted. Use as a context manager, or call `close`."""
+    """A connection that has completed its handshake. Use it as a context manager, or call `close`."""
 
     def __init__(self, address: str) -> None:
         """Dial `host:port`, or a unix socket whose path begins with `/`. Raises DialFailed and IPCError."""
@@ -61,16 +61,16 @@ class IPCClient:
         self.close()
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         self._socket.close()
 
     def call(self, command: str, body: object | None = None) -> None:
-        """A command whose answer has no body. Raises IPCError."""
+        """Send a command whose response has no body. Raises IPCError."""
         self._send(command, body)
         self._header()
 
     def ask(self, command: str, form: type[T], body: object | None = None) -> T:
-        """A command whose answer has a body. Raises IPCError."""
+        """Send a command and return its response body. Raises IPCError."""
         self._send(command, body)
         error = self._error_of_header()
         try:
@@ -82,7 +82,7 @@ class IPCClient:
         return answer
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
-        """The agent's statistics. Raises IPCError."""
+        """Return the agent's statistics. Raises IPCError."""
         self._send("stats", None)
         self._header()
         try:
@@ -91,7 +91,7 @@ class IPCClient:
             raise IPCError(str(problem)) from None
 
     def monitor(self, level: str) -> Iterator[str]:
-        """The agent's log, backlog first, until the agent goes away. Raises IPCError before the first line only."""
+        """Stream the agent's log, backlog first, until it disconnects. Raises IPCError only before the first line."""
         self.call("monitor", Monitor(log_level=level))
         return self._lines()
 
@@ -104,7 +104,7 @@ class IPCClient:
                 return
 
     def stop(self) -> None:
-        """End the monitor that was asked for last; lines that are under way are not waited for."""
+        """Stop the most recent monitor, without waiting for lines in transit."""
         self._send("stop", Stop(stop=self._seq))
 
     def _send(self, command: str, body: object | None) -> None:

@@ -10,8 +10,10 @@ from pyconsul_agent.version import PRESENTABLE
 
 
 def key_error(api: API, status: int, text: str) -> str:
-    """`text`, which has the reason. compat: only the status, if the agent was told to present 1.10.11."""
-    if status < 400:  # no answer, or a redirect, whose explanation is our own
+    """Return `text`, which includes the reason. compat: return only the status if the agent is set to
+    present 1.10.11.
+    """
+    if status < 400:  # no response, or a redirect, which this client explains itself
         return text
     try:  # without the token and the flags, which may be what was refused
         shown = replace(api.with_token(""), shared_query={}).json(call(LocalAgent.version))

@@ -1,6 +1,6 @@
-"""The commands of 0.5 - 0.7 over the legacy RPC: what they print, and that they print all of it to stdout.
+"""The Consul 0.5 - 0.7 commands over the legacy RPC. They print everything, including errors, to stdout.
 
-Used when `-rpc-addr` or CONSUL_RPC_ADDR is given; scripts that give these expect the old output.
+They are used when `-rpc-addr` or CONSUL_RPC_ADDR is set, since scripts that set these expect the old output.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ More = ParamSpec("More")
 def _connected(
     failed: str,
 ) -> Callable[[Callable[Concatenate[Context, IPCClient, More], int]], Callable[Concatenate[Context, str, More], int]]:
-    """Makes a command that takes an address of one that takes a connection; errors become one line and exit code 1."""
+    """Wrap a command that takes a connection so that it takes an address. Errors become one line and exit code 1."""
 
     def decorate(
         use: Callable[Concatenate[Context, IPCClient, More], int],
@@ -48,7 +48,7 @@ def _connected(
 
 @_connected("Error retrieving members")
 def members(context: Context, client: IPCClient, wanted: Callable[[str], bool]) -> int:
-    """The table of 0.7: sorted by name, no segments; exit code 2 when no member is left to show."""
+    """Print the 0.7 table, sorted by name and without segments. Return 2 if no member matches."""
     command = "members-wan" if context.on("wan") else "members-lan"
     rows = client.ask(command, Members).members or ()
     shown = sorted((row for row in rows if wanted(row.status)), key=lambda row: row.name)
@@ -104,14 +104,14 @@ def leave(context: Context, client: IPCClient) -> int:
 
 @_connected("Error force leaving")
 def force_leave(context: Context, client: IPCClient, node: str) -> int:
-    """Turn a failed member into a left one; says nothing."""
+    """Mark a failed member as left, printing nothing."""
     client.call("force-leave", ForceLeave(node=node))
     return 0
 
 
 @_connected("Error reloading")
 def reload(context: Context, client: IPCClient) -> int:
-    """Make the agent read its configuration again, some time soon."""
+    """Ask the agent to reload its configuration, without waiting for the result."""
     client.call("reload")
     context.say("Configuration reload triggered")
     return 0
@@ -119,7 +119,7 @@ def reload(context: Context, client: IPCClient) -> int:
 
 @_connected("Error querying agent")
 def info(context: Context, client: IPCClient) -> int:
-    """Groups and keys in order."""
+    """Print the statistics, sorted by group and key."""
     for group, values in sorted(client.stats().items()):
         context.say(f"{group}:")
         for key, value in sorted(values.items()):
@@ -129,7 +129,7 @@ def info(context: Context, client: IPCClient) -> int:
 
 @_connected("error")
 def keyring(context: Context, client: IPCClient, action: str, text: str) -> int:
-    """List, install, use or remove a key; errors are told pool by pool, and by node."""
+    """List, install, use or remove a key. Errors are reported by pool and by node."""
     command = "list-keys" if action == "list" else f"{action}-key"
     factor = context.number("relay-factor")
     body: KeyOperation | None = (
@@ -164,7 +164,7 @@ def _pool_name(datacenter: str, pool: str) -> str:
 
 @_connected("Error starting monitor")
 def monitor(context: Context, client: IPCClient) -> int:
-    """Bare lines until the agent ends (exit 1) or the user interrupts (exit 0)."""
+    """Print log lines until the agent disconnects (exit 1) or the user interrupts (exit 0)."""
     lines = client.monitor(context.text("log-level"))
     try:
         for line in lines:

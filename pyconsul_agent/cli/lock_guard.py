@@ -13,7 +13,7 @@ import signal
 import time
 
 TICK_S = 0.1
-"""No timer would count the time for which the machine was suspended."""
+"""The polling interval. A timer would not count the time during which the machine was suspended."""
 CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 

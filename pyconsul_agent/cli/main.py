@@ -24,16 +24,16 @@ from pyconsul_agent.errors import reason_of
 from pyconsul_agent.wire.go.gotypes import quote
 
 NAMES = ("consul", "pyconsul")
-"""What the program is installed as. Called in another way it is the first."""
+"""The names under which the program is installed. If invoked by another name, it uses the first."""
 HELP_FLAGS = ("-h", "-help", "--help")
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A command: `module:NAME` below `cli.commands`; or a group (`target` empty) with the rest of its usage line.
+    """A command, given as `module:NAME` under `cli.commands`, or a group (empty `target`) with its usage line's tail.
 
-    `old_form`: a group that once was a command, with the switches by which it is known.
+    `old_form` is set for a group that used to be a command, and includes the flags that identify that form.
     """
 
     synopsis: str
@@ -272,10 +272,10 @@ def main(
     environ: Mapping[str, str] | None = None,
     make_env: Callable[[], Any] | None = None,
 ) -> int:
-    """Run one command; gives the exit code. Everything it touches can be handed in (tests do)."""
+    """Run one command and return its exit code. All of its dependencies can be injected, as the tests do."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            # A value may be any bytes; what came in undecodable goes out as it was, whatever the locale.
+            # Values may be arbitrary bytes. Undecodable input is written back unchanged, regardless of the locale.
             stream.reconfigure(encoding="utf-8", errors="surrogateescape")
     context = Context(
         out=out or sys.stdout,
@@ -290,11 +290,11 @@ def main(
         sys.stdout.flush()
         return code
     except BrokenPipeError:
-        # The reader of our output went away (`| head`); nothing is left to be said, not even at exit.
+        # The reader of the output has gone (`| head`), so print nothing more, not even at exit.
         _give_up_output()
         return 1
     except OSError as error:
-        if error.filename is None and error.errno in NO_ROOM:  # who writes to a file of his own names it
+        if error.filename is None and error.errno in NO_ROOM:  # code that writes to its own file sets the name
             error.filename = "standard output"
             _give_up_output()
         return context.complain(f"Error: {reason_of(error)}")
@@ -307,12 +307,12 @@ def main(
 
 
 def _give_up_output() -> None:
-    """What waits to be written is dropped, so that the end of the process does not fail at it again."""
+    """Discard buffered output, so that flushing it at exit does not fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _completion(context: Context, words: list[str]) -> int | None:
-    """What shells ask us for; None when this is an ordinary run."""
+    """Handle a shell completion request and return the exit code, or None for an ordinary run."""
     line = context.environ.get("COMP_LINE")
     install = bool(words) and words[0].lstrip("-") in ("autocomplete-install", "autocomplete-uninstall")
     if line is None and not (install and words[0].startswith("-")):
@@ -337,7 +337,7 @@ def _flags_of(name: str) -> list[str]:
 
 
 def _program() -> str:
-    """The name that the user knows us by."""
+    """Return the name by which the user invoked the program."""
     name = os.path.basename(sys.argv[0])
     return name if name in NAMES else NAMES[0]
 
@@ -373,7 +373,7 @@ def _dispatch(context: Context, words: list[str], program: str) -> int:
 
 
 def load(entry: Entry) -> Command:
-    """The command of an entry, its module imported now."""
+    """Import an entry's module and return its command."""
     module, _, attribute = entry.target.partition(":")
     command = getattr(importlib.import_module(f"pyconsul_agent.cli.commands.{module}"), attribute)
     assert isinstance(command, Command)
@@ -422,7 +422,7 @@ def _before_double_dash(arguments: Sequence[str], rest: Sequence[str]) -> Sequen
 
 
 def _find(words: Sequence[str]) -> tuple[str, list[str]]:
-    """The longest command that the words begin with, and the words after it."""
+    """Return the longest command name that the words start with, and the remaining words."""
     name, used = "", 0
     for count in range(1, len(words) + 1):
         candidate = " ".join(words[:count])
@@ -438,13 +438,13 @@ def _listing(names: Sequence[str]) -> str:
 
 
 def _below(group: str) -> list[str]:
-    """The commands of a group; without a name, those of the program."""
+    """Return the commands in a group, or the top-level commands if `group` is empty."""
     prefix = f"{group} " if group else ""
     return sorted(name for name in COMMANDS if name.startswith(prefix) and " " not in name.removeprefix(prefix))
 
 
 def _unknown(program: str, group: str, words: Sequence[str]) -> str:
-    """The last line behind a list of commands: the word that is none of them."""
+    """Return the line after a command list that names the unknown command."""
     if not words:
         return ""
     from difflib import get_close_matches
@@ -466,7 +466,7 @@ def _group_usage(program: str, name: str, entry: Entry) -> str:
 
 
 def _real_env() -> Any:
-    """The door to the operating system, opened only by commands that need it."""
+    """Return the real operating system environment, which is imported only for commands that need it."""
     return importlib.import_module("pyconsul_agent.env.real").real_env()
 
 

@@ -18,7 +18,7 @@ Row = Mapping[str, Any]
 CRITICAL, WARNING, MAINTENANCE = "critical", "warning", "maintenance"
 ORDER = (CRITICAL, WARNING, MAINTENANCE)
 DATED_NODES_MAX = 50
-"""Each node with a failing check costs one read of the journal."""
+"""The maximum number of failing nodes whose start time is looked up. Each costs one read of the journal."""
 CHANGES_READ = 200
 
 

@@ -19,12 +19,12 @@ TICK_S = 0.02
 
 
 class ProcessGroup:
-    """A program and all that it starts. It does not outlive this process, nor its deadline."""
+    """A program and all of its descendants. The group outlives neither this process nor its deadline."""
 
     def __init__(
         self, arguments: Sequence[str], environ: Mapping[str, str], *, stdin: int, out: TextIO, err: TextIO
     ) -> None:
-        """Start it. Raises OSError."""
+        """Start the guard and the program. Raises OSError."""
         self._guard = subprocess.Popen(  # noqa: S603 - our own file
             [sys.executable, "-I", "-S", GUARD],
             stdin=subprocess.PIPE,
@@ -38,7 +38,7 @@ class ProcessGroup:
         pipe = self._guard.stdin.fileno()
 
         def announce() -> None:
-            """The new process names itself to the guard, so the program never runs unguarded."""
+            """Send the new process's ID to the guard, so that the program never runs unguarded."""
             os.write(pipe, b"%d\n" % os.getpid())
 
         try:
@@ -51,20 +51,20 @@ class ProcessGroup:
         self.pid = self._leader.pid
 
     def forward_signals(self) -> None:
-        """Hand signals on. Ctrl-Z and `fg` stop and continue the whole group with us."""
+        """Forward signals to the child. Ctrl-Z and `fg` stop and continue the whole group along with this process."""
         for number in children.FORWARDED:
             children.on_signals(lambda number, _: self._signal_leader(number), number)
         children.on_signals(lambda *_: self.signal(signal.SIGCONT), signal.SIGCONT)
         children.on_signals(lambda *_: self._suspend(), signal.SIGTSTP)
 
     def kill_at(self, deadline: float) -> None:
-        """Have the guard kill it then, by `env.boot_clock`, unless a later time is named before."""
+        """Have the guard kill the group at `deadline` on `env.boot_clock`, unless it is extended first."""
         if deadline != self._deadline:
             self._deadline = deadline
             self._tell_guard(repr(deadline))
 
     def poll(self) -> int | None:
-        """The program's exit code as `subprocess` has it, None while it runs."""
+        """Return the program's exit code in `subprocess` form, or None while it runs."""
         if self._leader.returncode is None:
             pid, status = os.waitpid(self.pid, os.WNOHANG | os.WUNTRACED)
             if pid and os.WIFSTOPPED(status):
@@ -74,7 +74,7 @@ class ProcessGroup:
         return self._leader.returncode
 
     def signal(self, number: int) -> bool:
-        """Send a signal to every process of the group. False when there is none that we may signal."""
+        """Send a signal to every process in the group. Return False if no process could be signaled."""
         try:
             os.killpg(self.pid, number)
         except (ProcessLookupError, PermissionError):
@@ -82,7 +82,7 @@ class ProcessGroup:
         return True
 
     def wait(self, until: float) -> bool:
-        """Whether the whole group has ended by then."""
+        """Wait until `until` for the whole group to exit, and return True if it has."""
         while self.poll() is None or self.signal(0):
             if boot_clock.now() >= until:
                 return False
@@ -116,7 +116,9 @@ class ProcessGroup:
                 os.kill(self.pid, number)
 
     def _stopped(self, by: int) -> None:
-        """As a shell does: a program that wants the terminal gets it, and its Ctrl-Z stops the job."""
+        """Handle a stopped program as a shell does: give it the terminal if it needs it, and suspend the
+        job on Ctrl-Z.
+        """
         if by in (signal.SIGTTIN, signal.SIGTTOU):
             self._has_terminal = _move_terminal(os.getpgrp(), self.pid)
             if self._has_terminal:

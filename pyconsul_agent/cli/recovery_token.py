@@ -13,7 +13,7 @@ from pyconsul_agent.hostport import split
 
 NAME = "recovery.token"
 DEFAULT_FOLDERS = ("/var/lib/pyconsul", "/data", "/consul/data")
-"""That of a host's service, and the two of the image."""
+"""The default data directories: that of the host service, and the two of the container image."""
 DATA_DIR = Flag(
     "data-dir",
     "string",
@@ -40,9 +40,9 @@ def admin_client(context: Context) -> API:
 
 
 def clients(context: Context, problems: list[str], name: str = NAME) -> Iterator[API]:
-    """The clients to try in turn; `problems` gets why a file is of no use. Raises SetupError.
+    """Yield the clients to try in order, and add to `problems` why a token file is unusable. Raises SetupError.
 
-    `name` is that of the file. A token that nobody named is never sent to another machine.
+    `name` is the file's name. A token that the user did not specify is never sent to another machine.
     """
     api, named = context.api(), context.text("data-dir")
     is_given = bool(context.text("token") or context.text("token-file"))

@@ -23,11 +23,11 @@ from pyconsul_agent.cli.failures import Failure
 HOME = Path("/opt/pyconsul")
 RELEASES = HOME / "releases"
 PREVIOUS_FILE = "previous.json"
-"""In RELEASES: the command of the release to which a rollback returns."""
+"""The file in RELEASES that holds the command of the release to roll back to."""
 COMMAND = Path("/usr/bin/pyconsul")
 """On the Red Hat family, sudo does not search /usr/local/bin."""
 OTHER_COMMANDS = (Path("/usr/local/bin/pyconsul"), Path("/usr/local/bin/consul"), Path("/usr/bin/consul"))
-"""Links that follow the active release if the operator has made them."""
+"""Optional links, which follow the active release if the operator has created them."""
 DISTRIBUTION = "pyconsul-agent"
 TOOLS = ("pip", "setuptools", "wheel")
 OF_EXTRAS = ("botocore", "pyyaml")
@@ -132,7 +132,7 @@ def _contents(environment: Path) -> set[str]:
 
 
 def has_upgrade_command(program: Sequence[str], environ: Mapping[str, str]) -> bool:
-    """Whether a release is later than 0.3.0."""
+    """Return True if a release has the `upgrade` command, which means that it is later than 0.3.0."""
     done = subprocess.run([*program, "upgrade", "-help"], env=environ, capture_output=True)  # noqa: S603 - a release
     return done.returncode == 0
 

@@ -8,7 +8,7 @@ from pyconsul_agent.api import command_calls
 from pyconsul_agent.cli.http_api import API, APIError
 
 QUESTIONS_MAX = 64
-"""In one request."""
+"""The maximum number of permission queries in one request."""
 
 
 def allowed(api: API, questions: Sequence[tuple[str, str, str]]) -> list[bool]:

@@ -25,12 +25,12 @@ OF_CA = (CommandType.CONNECT_CA, CommandType.CONNECT_CA_PROVIDER, CommandType.CO
 
 
 def new_key_text() -> bytes:
-    """The content of a key file: what `keygen` prints."""
+    """Return the contents of a new key file, in the format that `keygen` prints."""
     return base64.b64encode(os.urandom(KEY_BYTES)) + b"\n"
 
 
 def read_key(path: str) -> bytes:
-    """The key in a key file."""
+    """Read the key from a key file."""
     with open(path, "rb") as file:
         text = file.read(KEY_FILE_BYTES_MAX).strip()
     try:
@@ -56,7 +56,10 @@ class ArchivedCA:
         self.is_sealed = bool(self._sealed) and not self._values(CommandType.CONNECT_CA)
 
     def sealed(self, key: bytes) -> Iterator[bytes]:
-        """The archive with these records encrypted. A configuration without key and root keeps the trust domain."""
+        """Return the archive with the CA's records encrypted.
+
+        A configuration without key or root keeps the trust domain.
+        """
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         nonce, clear = os.urandom(NONCE_BYTES), b"".join(part for is_ca, part in self._parts() if is_ca)
@@ -67,7 +70,7 @@ class ArchivedCA:
         return self._archive_with(b"".join(records))
 
     def opened(self, key: bytes) -> Iterator[bytes]:
-        """The archive as the server sent it."""
+        """Return the decrypted archive, as the server sent it."""
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -81,14 +84,14 @@ class ArchivedCA:
         return [value for found, value, _ in self._records if found == kind]
 
     def _archive_with(self, records: bytes) -> Iterator[bytes]:
-        """`records` take the place of the CA's first one, and the others go."""
+        """Return the archive with `records` in place of the CA's first record, and its other records removed."""
         size = self._meta.size + len(records) - sum(len(span) for _, _, span in self._records)
         once = iter([records])
         state = (next(once, b"") if is_ca else part for is_ca, part in self._parts())
         return write_archive(replace(self._meta, size=size), state, int(os.fstat(self._file.fileno()).st_mtime))
 
     def _parts(self) -> Iterator[tuple[bool, bytes]]:
-        """The state in pieces, each either of the CA's records or outside of them."""
+        """Yield the state in chunks, each with a flag that says whether it is part of the CA's records."""
         offset = 0
         for piece in self._state():
             done = 0

@@ -8,7 +8,7 @@ from pyconsul_agent.errors import ConfigError
 
 
 def sidecar_of(api: API, service_id: str) -> str:
-    """The ID of the only proxy of a service. Raises ConfigError."""
+    """Return the ID of a service's only sidecar proxy. Raises ConfigError."""
     try:
         services = api.json(call(LocalAgent.services))
     except APIError as error:

@@ -18,15 +18,15 @@ from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.errors import one_line
 
 NAME = "pyconsul"
-"""Of the unit, its user and its group."""
+"""The name of the unit, its user and its group."""
 UNIT = f"{NAME}.service"
 UNIT_FILE = Path("/etc/systemd/system", UNIT)
 BOOTED = Path("/run/systemd/system")
-"""There if systemd is the init system: sd_booted(3)."""
+"""A directory that exists if systemd is the init system. See sd_booted(3)."""
 MARK = "# Written by `pyconsul install`, which replaces it. `systemctl edit pyconsul` keeps settings of your own.\n"
 LOG_LINES_MAX = 200
 COMPLAINTS = ("^==> (?!Starting|Consul agent|Log data|WARNING|Joining)", "fatal error|Error starting", "(?i)error|warn")
-"""The lines of the agent that say why it does not run, the most telling first."""
+"""The patterns of log lines that explain why the agent is not running, most informative first."""
 
 _TEXT = """\
 [Unit]
@@ -70,7 +70,7 @@ _PINNED = "# This release does not remember these flags, so ExecStart ends with 
 
 @dataclass(frozen=True)
 class Unit:
-    """What differs between the units of machines."""
+    """The parts of the unit that differ between machines."""
 
     program: tuple[str, ...]
     flags: tuple[str, ...]
@@ -139,12 +139,12 @@ def installed_unit() -> Unit | None:
 
 
 def first_start_text(command: Sequence[str]) -> str:
-    """The drop-in for the start that enrolls, which may wait long for a server."""
+    """Return the drop-in for the start that enrolls the machine, which may wait a long time for a server."""
     return _FIRST_START.format(_line(command))
 
 
 def _line(command: Sequence[str]) -> str:
-    """The words as systemd.service(5) reads them back. `$` is no variable in the path of the program."""
+    """Quote a command line for systemd.service(5). `$` is not expanded in the program's path, so it is not escaped."""
     program, *arguments = command
     return " ".join(map(_quoted, [program, *(each.replace("$", "$$") for each in arguments)]))
 
@@ -170,7 +170,7 @@ def _words(line: str) -> list[str]:
 
 
 def call(*command: str) -> str:
-    """The output of a system program. Raises Failure with its complaint."""
+    """Run a system program and return its output. Raises Failure with its error output."""
     try:
         # In a session of its own, so that a signal to our process group does not cut short the undoing of a change.
         done = subprocess.run(  # noqa: S603 - our own words
@@ -190,15 +190,15 @@ class State:
     file: str
     is_running: bool
     is_wanted: bool
-    """It runs, starts, or waits for a restart."""
+    """True if the unit is running, starting or waiting to restart."""
     pid: int
-    """Of the agent; 0 while none runs."""
+    """The agent's process ID, or 0 if it is not running."""
     has_ended: bool
     invocation: str
 
 
 def state() -> State:
-    """The unit's present state. Raises Failure."""
+    """Return the unit's current state. Raises Failure."""
     shown = call("systemctl", "show", "--property=FragmentPath,ActiveState,SubState,Job,MainPID,InvocationID", UNIT)
     told = dict(line.partition("=")[::2] for line in shown.splitlines())
     is_wanted = told["ActiveState"] not in ("inactive", "failed") or bool(told.get("Job"))
@@ -230,7 +230,7 @@ def restart() -> None:
 
 
 def last_complaint(invocation: str) -> str:
-    """The agent's line on why a start ended, else its last error or warning; empty without any. Raises Failure."""
+    """Return the log line on why a start failed, else the last error or warning, or "". Raises Failure."""
     if not invocation:
         return ""
     call("journalctl", "--sync")

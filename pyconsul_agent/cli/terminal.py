@@ -10,23 +10,24 @@ from typing import IO, TextIO
 
 RED, GREEN, YELLOW = "31", "32", "33"
 STEP_BYTES = 256 * 1024
-"""How often progress without a known end is shown."""
+"""The number of bytes between progress updates when the total is unknown."""
 
 
 def colored(stream: TextIO, environ: Mapping[str, str]) -> bool:
-    """Whether colors may go to a stream."""
+    """Return True if colors may be written to a stream."""
     return stream.isatty() and not environ.get("NO_COLOR") and environ.get("TERM") != "dumb"
 
 
 def paint(text: str, color: str) -> str:
-    """`text` in a color."""
+    """Return `text` wrapped in the escape codes for a color."""
     return f"\x1b[{color}m{text}\x1b[0m"
 
 
 class Progress:
-    """A line that is written over and over, and gone in the end. Used by `with`; silent where nobody looks.
+    """A context manager for a progress line that updates in place and is erased at the end. It shows only at a
+    terminal.
 
-    `total` is what there will be of `unit`, 0 when that is not known.
+    `total` is the expected amount in `unit`, or 0 if that is unknown.
     """
 
     def __init__(self, err: TextIO, what: str, total: int = 0, *, unit: str = "bytes", shown: bool = True) -> None:
@@ -47,7 +48,7 @@ class Progress:
             self._err.flush()
 
     def add(self, count: int) -> None:
-        """So much more is done."""
+        """Advance the progress by `count`."""
         self._done += count
         if not self._shown:
             return
@@ -62,7 +63,7 @@ class Progress:
 
 
 class Counted:
-    """A file whose reading is progress."""
+    """A file wrapper that reports the bytes read as progress."""
 
     def __init__(self, file: IO[bytes], progress: Progress) -> None:
         self._file = file

@@ -1,4 +1,4 @@
-"""`agent`: from flags to a running agent. Everything but the flags is `config`'s and `app`'s business."""
+"""`agent`: parses the flags and starts an agent. `config` and `app` do the rest of the work."""
 
 from __future__ import annotations
 
@@ -187,7 +187,7 @@ _WITHOUT_EFFECT = ("read_replica", "primary_gateways", "segment")
 
 
 def sources_of(given: Mapping[str, Value], environ: Mapping[str, str]) -> Sources:
-    """What the flags say, in configuration keys."""
+    """Convert the flags to configuration keys."""
     flags: dict[str, Any] = {}
     list_flags: dict[str, Any] = {}
     warnings = [
@@ -227,12 +227,12 @@ def sources_of(given: Mapping[str, Value], environ: Mapping[str, str]) -> Source
 
 
 def options_of(sources: Sources, env: Env) -> Options:
-    """The options of these sources on this host. Called again on reload. Raises ConfigError."""
+    """Build the options from these sources for this host. This runs again on each reload. Raises ConfigError."""
     return configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Run an agent; gives its exit code."""
+    """Run an agent and return its exit code."""
     if arguments:
         return context.complain(f"==> Unexpected extra arguments: [{' '.join(arguments)}]")
     env = context.make_env()
@@ -244,7 +244,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         options = read()
     except ConfigError as error:
         return context.complain(f"==> {error}")
-    # What a start makes stays: walking it again and again would cost a tenth of the start. The agent turns it on again.
+    # Objects created at startup are long-lived, and scanning them repeatedly would cost a tenth of the startup time.
+    # The agent re-enables garbage collection.
     gc.disable()
     try:
         code = importlib.import_module("pyconsul_agent.app").run(options, env, reread=read)

@@ -68,11 +68,11 @@ SETTINGS: dict[str, tuple[str, Callable[[str], Any], str]] = {
     ),
     "upgrade-version-tag": ("UpgradeVersionTag", str, "Consul Enterprise."),
 }
-"""Flag -> (key, how its text is read, help). The kinds are Go's, so that a bad value is refused with its words."""
+"""The key, parser and help of each flag. The types are Go's, so that invalid values get Go's error messages."""
 
 
 def run_set(context: Context, arguments: Sequence[str]) -> int:
-    """Change what the flags name, if nobody else changed the settings meanwhile."""
+    """Apply the flags to the settings, unless another client has changed them in the meantime."""
     changes = {}
     for flag, (key, read, _) in SETTINGS.items():
         if flag in context.given:

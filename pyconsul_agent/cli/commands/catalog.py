@@ -19,7 +19,7 @@ NODE_META = Flag("node-meta", "pairs", "Only nodes with this metadata pair. May 
 
 
 def run_datacenters(context: Context, arguments: Sequence[str]) -> int:
-    """Print their names."""
+    """Print the names of the datacenters."""
     at_most(arguments, 0)
     names = context.api().read("Error listing datacenters", call(Catalog.datacenters))
     if context.wants_json():
@@ -31,7 +31,7 @@ def run_datacenters(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_nodes(context: Context, arguments: Sequence[str]) -> int:
-    """Print a table of nodes in the order of the answer: by name, or by distance."""
+    """Print a table of nodes in the order of the response: by name or by distance."""
     at_most(arguments, 0)
     near, meta, expression = context.text("near"), _node_meta(context), context.text("filter")
     if service := context.text("service"):
@@ -69,7 +69,7 @@ def _pairs(values: Mapping[str, str] | None) -> str:
 
 
 def run_services(context: Context, arguments: Sequence[str]) -> int:
-    """Print names, with tags if asked."""
+    """Print the service names, with their tags if requested."""
     at_most(arguments, 0)
     services = _services(context)
     if context.wants_json():

@@ -24,9 +24,9 @@ from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of, parse_join_
 ADMIN_FILE = "admin.token"
 POLL_S = 0.25
 FAILED_POLLS_MAX = 120
-"""In a row. Some fail while a leader is elected or admin.token is replaced."""
+"""The maximum number of consecutive failed polls. Some fail during an election or while admin.token is replaced."""
 QUIET_POLLS = 20
-"""Of a stage, before it names the machines that it waits for."""
+"""The number of polls in a stage before the command lists the machines it is waiting for."""
 NO_LEADER = str(NoLeader())
 LEADERSHIP_LOST = str(LeadershipLost())
 SLOW_S = 15.0
@@ -57,7 +57,7 @@ class TokenReplaced(Failure):
 
 
 def ask(context: Context, method: str, name: str, body: Mapping[str, object] | None = None) -> Any:
-    """The JSON of the answer. Raises APIError."""
+    """Send an enrollment request and return the JSON response. Raises APIError."""
     problems: list[str] = []
     for api in clients(context, problems, ADMIN_FILE):
         with _noting_delay(context, changes=method != "GET" and name != "removal-plan"):
@@ -158,7 +158,7 @@ def _retire_after_s(context: Context) -> int:
 
 
 def _new_token(context: Context, wanted: Mapping[str, object]) -> Any:
-    """Waits for a first server that was just started: for its port, its election, and then its admin.token."""
+    """Create a join token, waiting for a newly started first server's port, election and admin.token if necessary."""
     deadline, refusals = time.monotonic() + START_S_MAX, 0
     while True:
         try:
@@ -174,7 +174,7 @@ def _new_token(context: Context, wanted: Mapping[str, object]) -> Any:
 
 
 def _id_of(text: str) -> str:
-    """Of a whole token, or the text itself."""
+    """Return the ID of a full join token, or `text` itself if it is already an ID."""
     if len(text) <= ID_CHARACTERS:
         return text
     try:
@@ -184,7 +184,7 @@ def _id_of(text: str) -> str:
 
 
 def utc(unix_seconds: int) -> str:
-    """A time in the form of RFC 3339."""
+    """Format a Unix time as RFC 3339."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_seconds))
 
 
@@ -195,7 +195,7 @@ def span(duration_s: int) -> str:
 
 
 def state_of_files(holder: Mapping[str, Any]) -> str:
-    """What an operator must know of a holder of credentials."""
+    """Describe whether a holder's credentials are still valid."""
     if holder["Current"]:
         return f"its credentials are valid until {utc(holder['Ends'])}"
     return "its credentials have expired; it cannot connect until you renew them with `cluster credentials -renew`"
@@ -283,7 +283,7 @@ def _is_confirmed(context: Context, name: str) -> bool:
 
 
 def _begin_removal(context: Context, name: str) -> Any:
-    """Asked again after a failure: the answer may have been on its way through the server that is cut off."""
+    """Start a removal, retrying on failure: the response may have been routed through the server being disconnected."""
     for _ in range(REMOVAL_REPEATS_MAX):
         try:
             return ask(context, "DELETE", "machines", {"Subject": name})
@@ -344,7 +344,7 @@ def _follow(context: Context, progress: Any) -> None:
 
 
 def _follow_stage(context: Context, progress: Any) -> Any:
-    """The first progress that is not of this one's stage."""
+    """Report progress until the current stage ends, and return the first progress report after it."""
     context.say(f"==> {STAGES.get(progress['Stage'], progress['Stage'])}")
     generation, shown, polls = progress["Generation"], set[str](), 0
     while progress["Stage"] and progress["Generation"] == generation:
@@ -361,7 +361,7 @@ def _follow_stage(context: Context, progress: Any) -> Any:
 
 
 def _next_progress(context: Context, generation: int) -> Any:
-    """A deposed leader, or one that has just restored a snapshot, may tell of an earlier generation."""
+    """Poll for progress, ignoring earlier generations, which a deposed leader or a just restored one may report."""
     cause, refusals = "", 0
     for _ in range(FAILED_POLLS_MAX):
         context.out.flush()

@@ -72,7 +72,7 @@ def _list_holders(context: Context, *, as_json: bool) -> None:
 
 
 def _request(context: Context, folder: Path) -> str:
-    """The certificate request. The key is saved first, so that a try that was cut short can be repeated."""
+    """Return the certificate request. The key is saved first, so that an interrupted attempt can be repeated."""
     from pyconsul_agent.env import issuing
 
     own, earlier = folder / KEY, context.text("renew")
@@ -91,7 +91,10 @@ def _request(context: Context, folder: Path) -> str:
 
 
 def _configuration(name: str, issued: Mapping[str, Any], place: Path) -> str:
-    """Consul 1.16 has no token for DNS alone. A stored keyring would win over the key of renewed files."""
+    """Return the configuration for a Consul client agent.
+
+    Consul 1.16 has no DNS-only token. The keyring file is disabled because it would override the key in renewed files.
+    """
     paths = {"ca_file": str(place / AUTHORITY), "cert_file": str(place / CERTIFICATE), "key_file": str(place / KEY)}
     tokens = {"agent": issued["AgentToken"], "default": issued["DNSToken"]}
     settings = {
@@ -108,7 +111,10 @@ def _configuration(name: str, issued: Mapping[str, Any], place: Path) -> str:
 
 
 def _variables(issued: Mapping[str, Any], place: Path) -> str:
-    """The servers' name is asked for, since the certificate of every client is good for `localhost`."""
+    """Return shell exports for HTTPS.
+
+    They require the servers' name, since every client certificate covers `localhost`.
+    """
     values = {
         "CONSUL_HTTP_SSL": "true",
         "CONSUL_TLS_SERVER_NAME": f"server.{issued['Datacenter']}.{issued['Domain']}",

@@ -1,4 +1,4 @@
-"""`cluster machines` and `cluster retire`: the enrolled machines, and the routine end of one."""
+"""`cluster machines` and `cluster retire`: list the enrolled machines, and decommission one."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ Prepared a cluster. Until {ends}, start each agent with -retry-join for every se
 
 
 def _completed(folder: Path, datacenter: str, domain: str) -> Prepared:
-    """What the folder holds, once it has both tokens. Raises Failure, OSError."""
+    """Read the directory's prepared secret, and write any missing token files. Raises Failure, OSError."""
     cure = "this command never overwrites files, so choose another directory"
     if not (folder / SECRET_FILE).exists():
         raise Failure(f"{folder} has a token but no {SECRET_FILE}: {cure}")
@@ -79,7 +79,7 @@ def _completed(folder: Path, datacenter: str, domain: str) -> Prepared:
 
 
 def _create(path: Path, data: bytes) -> None:
-    """A new file of mode 0600, whole or not at all. Raises OSError, also if it exists."""
+    """Atomically create a file with mode 0600. Raises OSError, including if it already exists."""
     with naming(str(path)), tempfile.NamedTemporaryFile(dir=path.parent, prefix=".") as file:
         file.write(data)
         file.flush()

@@ -16,7 +16,7 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 
 POLL_S = 0.5
 SPREAD_S = 2.0
-"""The time in which the machines that are here already show the new generation."""
+"""The time allowed for machines that are already connected to report the new generation."""
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:

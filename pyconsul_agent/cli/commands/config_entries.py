@@ -46,7 +46,7 @@ ENTRY_BYTES_MAX = 16 * 1024 * 1024
 
 
 class BadEntry(Exception):
-    """The input is no entry."""
+    """The input is not a valid config entry."""
 
 
 # --- write ---------------------------------------------------------------------------------------------------------
@@ -79,7 +79,7 @@ def _text(context: Context, name: str) -> str:
 
 
 def entry_of(text: str, doubts: list[str]) -> dict[str, Any]:
-    """An entry in HCL or JSON as the HTTP API takes it. Raises BadEntry with Consul's words."""
+    """Parse an HCL or JSON entry into the form that the HTTP API expects. Raises BadEntry with Consul's messages."""
     language = language_of(text, "hcl")
     try:
         raw = read(text, language, doubts)
@@ -101,7 +101,7 @@ def entry_of(text: str, doubts: list[str]) -> dict[str, Any]:
 
 
 def _single(value: Any) -> Any:
-    """HCL's lists of one block as the objects that they mean."""
+    """Convert HCL's single-block lists to the objects that they represent."""
     if isinstance(value, Mapping):
         return {key: _unpacked(key, _single(each)) for key, each in value.items()}
     return [_single(each) for each in value] if isinstance(value, list) else value
@@ -125,7 +125,7 @@ def run_read(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_list(context: Context, arguments: Sequence[str]) -> int:
-    """Print the names of a kind."""
+    """Print the names of the entries of one kind."""
     kind = _required(context, "kind")
     entries = (
         read_listing(context, f'Error listing config entries for kind "{kind}"', call(ConfigEntries.all, kind)) or []
@@ -139,7 +139,7 @@ def run_list(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
-    """Delete one entry; that it is not there is no error."""
+    """Delete one entry. A missing entry is not an error."""
     kind, name = _required(context, "kind"), _required(context, "name")
     context.api().perform(f"Error deleting config entry {kind}/{name}", call(ConfigEntries.delete, kind, name))
     context.say(f"Config entry deleted: {kind}/{name}")

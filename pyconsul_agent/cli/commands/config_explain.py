@@ -27,13 +27,16 @@ WIDTH = 100
 
 @functools.cache
 def descriptions() -> dict[str, tuple[str, str]]:
-    """(topic, description) by the name or pattern of a key."""
+    """Return the (topic, description) of each key name or pattern."""
     topics = tomllib.loads((files("pyconsul_agent.config") / "descriptions.toml").read_text(encoding="utf-8"))
     return {name: (topic, text) for topic, texts in topics.items() for name, text in texts.items()}
 
 
 def entry_of(name: str) -> str:
-    """The entry of `descriptions` for a key: its own, else a pattern. Raises KeyError if there is none."""
+    """Return the `descriptions` entry for a key: an exact match, or else a pattern.
+
+    Raises KeyError if there is none.
+    """
     for entry in (name, *descriptions()):
         if entry in descriptions() and fnmatchcase(name, entry):
             return entry
@@ -59,7 +62,7 @@ def _as_document(key: Key) -> dict[str, object]:
 
 
 def _of_consul(name: str) -> str:
-    """The fate of a key that Consul has and this agent does not use; empty for any other name."""
+    """Explain how this agent treats a Consul key that it does not use. Return "" for any other name."""
     if name in build.REFUSED:
         return f"{name} stops the agent if it is set: {build.REFUSED[name]}."
     unused = build.ENTERPRISE | build.GONE | build.WITHOUT_EFFECT | build.SILENT

@@ -17,7 +17,7 @@ from pyconsul_agent.wire.go.gojson_reader import parse
 
 
 def run_get(context: Context, arguments: Sequence[str]) -> int:
-    """Print it as JSON."""
+    """Print the CA configuration as JSON."""
     context.wants_json()  # both formats are JSON
     config = context.api().read("Error querying CA configuration", call(CA.configuration))
     context.say(json.dumps(config, indent="\t"))
@@ -25,7 +25,7 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_set(context: Context, arguments: Sequence[str]) -> int:
-    """Replace it by that of a file."""
+    """Replace the CA configuration with the contents of a file."""
     name = context.text("config-file")
     if not name:
         return context.complain("The -config-file flag is required")
@@ -52,7 +52,7 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _spelling(name: str, keys: Iterable[str]) -> str:
-    """As the file has it: of two spellings of a key, the server would drop one."""
+    """Return the key as the file spells it, because the server would drop one of two spellings."""
     return next((key for key in keys if key.replace("_", "").lower() == name.lower()), name)
 
 

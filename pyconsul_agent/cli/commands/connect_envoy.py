@@ -24,11 +24,11 @@ from pyconsul_agent.xds.bootstrap import Bootstrap, document
 from pyconsul_agent.xds.settings import Settings
 
 HOT_RESTART = ("--restart-epoch", "--hot-restart-version", "--parent-shutdown-time-s", "--disable-hot-restart")
-"""With one of these, the caller has decided about hot restarts."""
+"""The Envoy flags that show the caller has made its own choice about hot restarts."""
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Arguments are Envoy's."""
+    """Print the bootstrap configuration, or run Envoy with it. The arguments are passed to Envoy."""
     api = context.api()
     try:
         if context.text("node-name"):
@@ -43,7 +43,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _proxy_id(context: Context, api: API) -> str:
-    """With `-register`, the gateway is registered on the way."""
+    """Return the proxy's ID, first registering the gateway if `-register` is set."""
     kind, proxy_id, parent = gateways.kind_of(context), context.text("proxy-id"), context.text("sidecar-for")
     if not proxy_id and not parent:
         proxy_id, parent = (context.environ.get(name, "") for name in ("CONNECT_PROXY_ID", "CONNECT_SIDECAR_FOR"))
@@ -95,7 +95,10 @@ def _access_logs(given: dict[str, Any]) -> AccessLogsConfig:
 
 
 def _ready_address(context: Context) -> str:
-    """An ingress gateway has no listener of its own for its check, so it gets this one."""
+    """Return the readiness listener's address.
+
+    An ingress gateway gets one by default, as its check has no other listener.
+    """
     host, port = context.text("envoy-ready-bind-address"), context.number("envoy-ready-bind-port")
     if host and port:
         return f"{host}:{port}"
@@ -103,7 +106,7 @@ def _ready_address(context: Context) -> str:
 
 
 def _metrics_tls(context: Context) -> dict[str, Any] | None:
-    """Certificate and key are named, not read: these flags are paths where Envoy runs."""
+    """Return the metrics TLS settings. The certificate and key are not read, since they are paths on Envoy's host."""
     ca_file, ca_path, certificate, key = (
         context.text(f"prometheus-{name}") for name in ("ca-file", "ca-path", "cert-file", "key-file")
     )
@@ -121,7 +124,7 @@ def _metrics_tls(context: Context) -> dict[str, Any] | None:
 
 
 def _execute(context: Context, bootstrap: str, arguments: Sequence[str]) -> int:
-    """The bootstrap holds the token, so Envoy inherits it as a file without a name."""
+    """Execute Envoy. The bootstrap contains the token, so Envoy inherits it as an unnamed file."""
     name = context.text("envoy-binary") or "envoy"
     binary = shutil.which(name, path=context.environ.get("PATH"))
     if binary is None:

@@ -55,7 +55,7 @@ def _expose(context: Context, api: API, gateway: str, service: str) -> int:
 
 
 def _member(parent: dict[str, Any], field: str, key: str, value: object) -> Any:
-    """The object of a list that has this value, added if there is none."""
+    """Return the list element that has this value, adding one if there is none."""
     members = parent[field] = parent.get(field) or []
     if all(each[key] != value for each in members):
         members.append({key: value})

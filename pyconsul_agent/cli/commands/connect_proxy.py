@@ -21,12 +21,12 @@ MANUAL_FLAGS = ("service", "listen", "service-addr", "upstream", "register", "re
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Serve until a signal comes."""
+    """Run the proxy until a signal stops it."""
     from pyconsul_agent.proxy import process
     from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
     def write(text: str) -> None:
-        with contextlib.suppress(OSError):  # traffic goes on when nobody reads the log
+        with contextlib.suppress(OSError):  # keep serving traffic if the log has no reader
             context.out.write(text)
             context.out.flush()
 

@@ -34,15 +34,15 @@ LOG_BYTES_MAX = 256 * 1024 * 1024
 
 
 class _CannotCapture(Exception):
-    """The request makes no sense, or the agent does not answer."""
+    """The flags are invalid, or the agent does not respond."""
 
 
 class _Stopped(Exception):
-    """A signal asked us to end."""
+    """A signal requested termination."""
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Record and pack."""
+    """Capture the agent's state and archive it."""
     if arguments:
         return context.complain("==> debug: Too many arguments provided, expected 0")
     api = context.api()
@@ -52,7 +52,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 class _Capture:
-    """One recording into one folder."""
+    """One capture, which is written to one directory."""
 
     def __init__(self, context: Context, api: API) -> None:
         self._context = context
@@ -66,7 +66,10 @@ class _Capture:
         self._version = self._prepare()
 
     def _prepare(self) -> str:
-        """Judge flags and agent, make the folder; the agent's version. Raises _CannotCapture."""
+        """Validate the flags and the agent, create the directory, and return the agent's version.
+
+        Raises _CannotCapture.
+        """
         if self._duration < DURATION_NS_MIN:
             raise _CannotCapture(f"duration must be longer than {format_duration(DURATION_NS_MIN)}")
         if self._interval < INTERVAL_NS_MIN:
@@ -105,7 +108,7 @@ class _Capture:
         self._context.complain(f"==> {text}")
 
     def run(self) -> int:
-        """The exit code."""
+        """Run the capture and return the exit code."""
         context, archive = self._context, self._context.on("archive")
         output = f"{self._folder}.tar.gz" if archive else str(self._folder)
         context.say("==> Starting debugger and capturing static information...")
@@ -218,7 +221,7 @@ class _Capture:
                 file.write(data)
 
     def _pack(self, output: Path) -> None:
-        """One archive instead of the folder; whole or not there at all."""
+        """Replace the directory with an archive, which is created atomically."""
         import tarfile
 
         unfinished = output.with_name(output.name + ".tmp")
@@ -230,7 +233,7 @@ class _Capture:
 
 
 def _private(path: Path) -> BinaryIO:
-    """A new file that only its owner may read."""
+    """Create a file that only its owner may read."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
     return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600), "wb")
 

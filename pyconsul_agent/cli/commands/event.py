@@ -14,7 +14,7 @@ from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
 
 def filters_of(context: Context) -> dict[str, str]:
-    """The flags that say who takes an event, as its query. Raises Failure."""
+    """Return the flags that select an event's recipients, as query parameters. Raises Failure."""
     query = {flag: context.text(flag) for flag in ("node", "service", "tag") if context.text(flag)}
     for flag, pattern in query.items():
         with failing(f"Failed to compile {flag} filter regexp", BadRegexp):
@@ -25,7 +25,7 @@ def filters_of(context: Context) -> dict[str, str]:
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Fire it and print its id."""
+    """Fire the event and print its ID."""
     name = context.text("name")
     if not name:
         return context.misused("Event name must be specified")

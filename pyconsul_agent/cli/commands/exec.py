@@ -1,8 +1,8 @@
-"""`exec`: run a command on the nodes that an event reaches, and show what they say.
+"""`exec`: runs a command on the nodes that an event reaches, and shows their output.
 
-The job lies at `<prefix>/<session>/job`; each node that takes it writes `<node>/ack`, `<node>/out/<number>` and
-`<node>/exit` beside it, all held by our session: when that ends, nobody can write any more and everything is deleted.
-Agents take jobs only with `disable_remote_exec = false`.
+The job is stored at `<prefix>/<session>/job`. Each node that accepts it writes `<node>/ack`, `<node>/out/<number>` and
+`<node>/exit` next to it. The command's session holds all of these keys, so when it ends, nodes can no longer write and
+everything is deleted. Agents accept jobs only with `disable_remote_exec = false`.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ SESSION_TTL = "15s"
 RENEW_S = 5.0
 SOMETHING_FAILED = 2
 SCRIPT_BYTES_MAX = 384 * 1024
-"""A script must fit into one value of the store, in base64."""
+"""The maximum size of a script, which must fit in one KV value after base64 encoding."""
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Judge what is asked, then do it."""
+    """Validate the arguments, then run the job."""
     command, script, words = " ".join(arguments), b"", list(arguments)
     if command == "-":
         if not context.on("shell"):
@@ -65,7 +65,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 class _Message(Record):
-    """What a node wrote: kind is ack, heart, out, exit; or stop, failed."""
+    """A message from a node (`kind` is ack, heart, out or exit), or a local one (stop or failed)."""
 
     kind: str
     node: str = ""
@@ -74,11 +74,11 @@ class _Message(Record):
 
 
 class _Stopped(Exception):
-    """A signal asked us to end."""
+    """A signal requested termination."""
 
 
 class _Job:
-    """One job, from its session to the last word of the nodes."""
+    """One job, from the creation of its session to the last output from the nodes."""
 
     def __init__(self, context: Context, api: API, config: dict[str, Any]) -> None:
         self._context = context
@@ -99,7 +99,7 @@ class _Job:
         return f"{self._prefix}/{self._session}/"
 
     def run(self, spec: bytes) -> int:
-        """The exit code. Whatever happens, the session and the data go."""
+        """Run the job and return the exit code. The session and the data are always removed."""
 
         def stop(number: int, frame: object) -> None:
             self._messages.put(_Message("stop"))
@@ -123,7 +123,7 @@ class _Job:
             self._quietly(call(delete_tree, self._folder, {}))
 
     def _quietly(self, removal: Call[Any]) -> None:
-        """Clean up; the session's time-out does it, too."""
+        """Send a cleanup request and ignore errors, since the session's expiry also cleans up."""
         try:
             self._api.reply(removal)
         except APIError:
@@ -138,7 +138,7 @@ class _Job:
         except APIError as error:
             return context.complain(f"Failed to create job file: {error}")
         self._tell("Uploaded remote execution spec")
-        # Nodes read the job from any server: it should be everywhere before they hear of it.
+        # Nodes read the job from any server, so let it replicate before they receive the event.
         time.sleep(parse_duration(context.text("wait-repl")) / 1e9)
         try:
             fired = self._fire()
@@ -179,7 +179,7 @@ class _Job:
     # --- what the nodes say ----------------------------------------------------------------------------------------
 
     def _follow(self) -> None:
-        """Read what appears below the folder, in the order of the keys."""
+        """Read new keys under the job's prefix as they appear, in key order."""
         seen, index = {f"{self._folder}job"}, 0
         try:
             while not self._over.is_set():
@@ -223,7 +223,7 @@ class _Job:
             self._messages.put(_Message("exit", name.removesuffix("/exit"), code=int(digits)))
 
     def _report(self) -> int:
-        """Print until it has been quiet for the wait (twice that while nodes work)."""
+        """Print output until none arrives for the -wait time, or for twice that while nodes are still working."""
         say, began = self._context.say, time.monotonic()
         acknowledged = finished = bad = 0
         while True:

@@ -1,9 +1,7 @@
-"""`healthcheck`: tests whether this agent's HTTP API answers.
+"""`healthcheck`: tests whether this agent's HTTP API responds.
 
-For the image's HEALTHCHECK, which pays for a Python start every time.
-
-Any status counts as up: a lone server that waits for its peers is not ill. So this asks with one socket and reads one
-line, and imports nothing else.
+It is meant for the image's HEALTHCHECK, which starts Python on every probe, so it opens one socket, reads one line and
+imports nothing else. Any status counts as up: a lone server that is waiting for its peers is not unhealthy.
 """
 
 from __future__ import annotations
@@ -24,7 +22,10 @@ REQUEST = b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n"
 
 
 def first_line(address: str, timeout_s: float) -> str:
-    """What the agent at `host:port`, a URL or `unix://path` says first. Raises OSError, ValueError."""
+    """Return the first response line from the agent at `host:port`, a URL or `unix://path`.
+
+    Raises OSError, ValueError.
+    """
     where: Any
     is_secure = address.startswith("https://")
     if address.startswith("unix://"):
@@ -46,7 +47,7 @@ def first_line(address: str, timeout_s: float) -> str:
 
 
 def _tls_version(stream: socket.socket) -> str:
-    """Shake hands and say how. Whose certificate it is does not matter here: nothing is told or asked."""
+    """Perform a TLS handshake and return the version. The certificate is not verified, since no data is exchanged."""
     import ssl
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -56,7 +57,7 @@ def _tls_version(stream: socket.socket) -> str:
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Exit code 0 when it answers, 1 when not."""
+    """Return exit code 0 if the agent responds, and 1 otherwise."""
     told = address_file.read(context.environ)
     address = context.text("http-addr") or context.environ.get("CONSUL_HTTP_ADDR", "") or told or DEFAULT_ADDRESS
     if address == address_file.NO_HTTP:

@@ -51,7 +51,7 @@ Run = Callable[[Context, Sequence[str]], int]
 
 
 def _asking(work: Callable[[Context, Sequence[str], BlockingClient], int], *names: str) -> Run:
-    """A command with these arguments that uses the typed client."""
+    """Build a command that takes the named arguments and uses the typed client."""
 
     def run(context: Context, arguments: Sequence[str]) -> int:
         if len(arguments) < len(names):
@@ -87,7 +87,7 @@ def _json(row: Change | Version | ConfigVersion) -> str:
 
 
 def show_changes(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
-    """The newest changes, and with -follow those that come."""
+    """Print the newest changes and, with -follow, new ones as they happen."""
     options, names = _selectors(context), ActorNames(consul)
     options["actor"] = names.find(options["actor"])
     found, as_json = _newest_changes(context, consul, options), _is_json(context)
@@ -129,7 +129,7 @@ def _newest_changes(context: Context, consul: BlockingClient, options: ChangeOpt
 
 
 def _selectors(context: Context) -> ChangeOptions:
-    """Raises ValueError."""
+    """Return the change selectors from the flags. Raises ValueError."""
     texts = {name: context.text(name) for name in ("service", "node", "prefix", "type", "name", "op", "actor")}
     times = {name: _moment(name, context.text(name)) for name in ("since", "until") if context.text(name)}
     if context.on("follow") and "until" in times:
@@ -141,7 +141,7 @@ def _selectors(context: Context) -> ChangeOptions:
 
 
 def _moment(flag: str, text: str) -> datetime:
-    """A date with time, the last time that the clock showed this, or a duration ago. Raises ValueError."""
+    """Parse a date and time, a time of day (its latest occurrence), or a duration before now. Raises ValueError."""
     now = datetime.now()
     try:
         if text[-1] in "hms":
@@ -159,7 +159,7 @@ def _moment(flag: str, text: str) -> datetime:
 
 
 def _gaps(found: Changes, options: ChangeOptions) -> list[str]:
-    """Lines that say what a search has not shown."""
+    """Return notes about what the search results leave out."""
     lines = [UNATTRIBUTED] * found.unattributed
     if not (options.get("actor") or "since" in options or "until" in options):
         return lines
@@ -223,7 +223,7 @@ def _what(change: Change) -> str:
 
 
 def show_versions(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
-    """The versions of a key."""
+    """Print the versions of a key."""
     key = arguments[0].removeprefix("/")
     versions = consul.kv.history(key, limit=context.number("limit"), stale=context.on("stale"))
     if not versions:
@@ -288,7 +288,7 @@ def _show_differences(context: Context, versions: Sequence[Version], names: Acto
 
 
 def _index(text: str, command: str) -> int:
-    """Raises ValueError."""
+    """Parse an INDEX argument. Raises ValueError."""
     if not (text.isascii() and text.isdigit()):
         raise ValueError(f"INDEX must be a number from the first column of `{command}`, not: {text}")
     return int(text)
@@ -345,14 +345,14 @@ def forget(context: Context, arguments: Sequence[str], consul: BlockingClient) -
 
 
 def _entry_name(context: Context) -> tuple[str, str]:
-    """Raises ValueError."""
+    """Return the values of -kind and -name. Raises ValueError."""
     if not (context.text("kind") and context.text("name")):
         raise ValueError("Must specify -kind and -name")
     return context.text("kind"), context.text("name")
 
 
 def show_entry_versions(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
-    """The versions of a config entry, each as its difference from the one before."""
+    """Print the versions of a config entry, each as a diff against the previous one."""
     kind, name = _entry_name(context)
     versions = consul.config.history(kind, name, limit=context.number("limit"), stale=context.on("stale"))
     if not versions:

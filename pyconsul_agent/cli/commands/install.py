@@ -43,7 +43,7 @@ FIRST_FILES = ("init-file", "restore", "backup-key-file")
 FIRST_FLAGS = ("init", "trial", "join-token", "join-token-file", *FIRST_FILES)
 PATH_FLAGS = ("log-file", "pid-file", "ui-dir")
 QUIET_S = 8.0
-"""After so long the command says what it is waiting for."""
+"""The delay after which the command reports what it is waiting for."""
 OWN_FLAGS = (
     Flag("dry-run", "bool", "Print what would be done, and change nothing."),
     Flag(
@@ -102,7 +102,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _options(context: Context, given: Mapping[str, Value]) -> Options:
-    """The options that the service will have, so that a mistake changes nothing. Raises Failure."""
+    """Return the options that the service will have, so that mistakes surface before any change. Raises Failure."""
     paths = [*([str(CONFIG)] if CONFIG.is_dir() else []), *context.several("paths")]
     environ = {name: value for name, value in context.environ.items() if name.startswith("PYCONSUL_JOIN_TOKEN")}
     is_enrolled = (DATA / IDENTITY_FILE).exists()
@@ -148,7 +148,7 @@ def _program() -> list[str]:
 
 
 def _lasting_words(given: Mapping[str, Value]) -> Iterator[str]:
-    """The flags for the unit. Paths become absolute, since a service starts in `/`."""
+    """Yield the unit's permanent flags. Paths are made absolute, since a service starts in `/`."""
     for name, value in given.items():
         if name in (*FIRST_FLAGS, "data-dir"):
             continue
@@ -166,7 +166,7 @@ def _lasting_words(given: Mapping[str, Value]) -> Iterator[str]:
 
 
 def _make_account() -> None:
-    """The user, and the folder of the configuration; systemd makes that of the data. Raises Failure."""
+    """Create the user and the configuration directory. systemd creates the data directory. Raises Failure."""
     try:
         pwd.getpwnam(NAME)
     except KeyError:
@@ -202,16 +202,16 @@ def _is_run_by_user(program: Sequence[str]) -> bool:
 
 
 def _share(path: Path) -> None:
-    """Let the service read it, and nobody else."""
+    """Make a path readable by the service's group, but not by other users."""
     os.chown(path, -1, pwd.getpwnam(NAME).pw_gid)
     path.chmod(0o750 if path.is_dir() else 0o640)
 
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """Within it, a hang-up or SIGTERM acts as Ctrl-C does, so that half-made changes are undone.
+    """Treat SIGHUP and SIGTERM like Ctrl-C inside the block, so that partial changes are undone.
 
-    Only the first signal counts, because another would interrupt the undoing. `timeout` always sends two: one to the
+    Only the first signal counts, because another would interrupt the cleanup. `timeout` always sends two: one to the
     command, and one to its process group.
     """
     is_interrupted = False
@@ -232,7 +232,7 @@ def interruptible() -> Iterator[None]:
 
 @contextmanager
 def _first_start(command: Sequence[str], given: Mapping[str, Value], options: Options) -> Iterator[None]:
-    """Within it, the unit has the flags of the first start."""
+    """Give the unit the flags for the first start, for the duration of the block."""
     try:
         _forget_first_start()
         is_enrolled = (DATA / IDENTITY_FILE).exists()
@@ -249,7 +249,7 @@ def _first_start(command: Sequence[str], given: Mapping[str, Value], options: Op
 
 
 def _handed_words(given: Mapping[str, Value], join_token: str) -> Iterator[str]:
-    """The flags of the first start; it makes the copies that they name."""
+    """Yield the flags for the first start, and create the file copies that they refer to."""
     HANDED.mkdir(mode=0o700)
     _share(HANDED)
     if given.get("init"):
@@ -270,7 +270,10 @@ def _handed_words(given: Mapping[str, Value], join_token: str) -> Iterator[str]:
 
 
 def _copy_of(flag: str, path: Value) -> Path:
-    """Where the service reads a flag's file. It keeps its name, by which the agent knows a restore that is done."""
+    """Return where the service reads a flag's file.
+
+    The name is kept, as the agent uses it to detect a finished restore.
+    """
     return HANDED / f"{flag}.{Path(str(path)).name}"
 
 
@@ -301,7 +304,7 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
 
 
 def _activate(context: Context, options: Options, unit: systemd.Unit, earlier: str) -> Outcome:
-    """Start the unit, unless it runs as wanted, and wait. If the agent fails, the earlier unit is put back."""
+    """Start the unit unless it is already running unchanged, and wait. If the agent fails, restore the earlier unit."""
     before, text = systemd.state(), unit.text()
     try:
         if text != earlier:
@@ -364,7 +367,7 @@ def _write_unit(context: Context, text: str) -> None:
 
 
 def _put_back(context: Context, earlier: str, *, restart: bool) -> None:
-    """Restore the earlier unit, or delete ours if there was none."""
+    """Restore the earlier unit, or delete the new one if there was none."""
     if not earlier:
         _delete_unit()
         return

@@ -25,7 +25,7 @@ TOKEN_ATTEMPTS_MAX = 40
 
 
 def _clients(context: Context, options: Options, token_file: str, *, keeps_token: bool = False) -> Iterator[API]:
-    """Clients of the service. The caller's CONSUL_ variables count only if it has no plain HTTP."""
+    """Return clients for the service. The caller's CONSUL_ variables apply only if the service has no plain HTTP."""
     environ = context.environ
     if options.ports.http > 0 and options.resolved.http:
         host = options.resolved.http[0]
@@ -43,12 +43,12 @@ def operator_client(context: Context, options: Options) -> API:
 
 
 def examined(context: Context, options: Options) -> Outcome:
-    """One look of `troubleshoot` at the service."""
+    """Run the checks of `troubleshoot` against the service once."""
     return examine(_clients(context, options, NAME), dial_member)
 
 
 def report(context: Context, options: Options, outcome: Outcome, *, has_founded: bool) -> int:
-    """Say what has become of the service; the exit code. Raises Failure."""
+    """Report the service's state, and return the exit code. Raises Failure."""
     if outcome.is_broken or outcome.seen is None:
         tell(context, outcome)
         return context.complain("The service is installed and keeps running, but `troubleshoot` reports problems")
@@ -86,7 +86,7 @@ def _join_token(context: Context, options: Options, role: str) -> str:
 
 
 def _join_flags(options: Options) -> Iterator[str]:
-    """What another machine must be told to find this cluster."""
+    """Yield the flags that another machine needs to find this cluster."""
     host, usual = options.resolved.advertise, Ports()
     yield f"-retry-join {host if options.ports.serf_lan == usual.serf_lan else endpoint(host, options.ports.serf_lan)}"
     if options.ports.server != usual.server:

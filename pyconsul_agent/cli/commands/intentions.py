@@ -25,17 +25,17 @@ Row = dict[str, Any]
 DEFAULT_NAMESPACE = "default"
 TEXTS = ("ID", "Description", "SourceNS", "SourceName", "DestinationNS", "DestinationName", "SourceType", "Action")
 FIELDS = {name.lower(): name for name in (*TEXTS, "Permissions", "Meta")}
-"""What a file may say, without regard to letter case; other keys mean nothing there."""
+"""The keys that a file may set, in any letter case. Other keys are ignored."""
 FILE_BYTES_MAX = 1024 * 1024
 CHECK_FAILED = 2
-"""Exit code of `check` when it does not know; 1 means denied."""
+"""The exit code of `check` when the result is unknown. 1 means denied."""
 
 
 # --- create --------------------------------------------------------------------------------------------------------
 
 
 def run_create(context: Context, arguments: Sequence[str]) -> int:
-    """Make intentions one after the other; stops at the first error."""
+    """Create the intentions in order, stopping at the first error."""
     if context.on("allow") and context.on("deny"):
         return context.complain("Only one of -allow or -deny may be specified.")
     with failing("Error", ValueError):
@@ -49,7 +49,7 @@ def run_create(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _from_arguments(context: Context, arguments: Sequence[str]) -> Row:
-    """The one intention that the arguments name. Raises ValueError."""
+    """Build the intention that the arguments describe. Raises ValueError."""
     if len(arguments) != 2:
         raise ValueError("Must specify two arguments: source and destination")
     row: Row = {"SourceType": "consul", "Action": "deny" if context.on("deny") else "allow"}
@@ -67,7 +67,7 @@ def _from_arguments(context: Context, arguments: Sequence[str]) -> Row:
 
 
 def _from_file(path: str) -> Row:
-    """The intention in a file of JSON. Raises ValueError."""
+    """Read an intention from a JSON file. Raises ValueError."""
     try:
         with open(path, "rb") as file:
             value = json.loads(file.read(FILE_BYTES_MAX) or b"null")
@@ -103,7 +103,7 @@ def _replaced(api: API, row: Row) -> bool:
 
 
 def run_get(context: Context, arguments: Sequence[str]) -> int:
-    """Show one, by ID or by its two names."""
+    """Show one intention, selected by ID or by source and destination."""
     if len(arguments) not in (1, 2):
         return context.complain("command requires exactly 1 or 2 arguments")
     api = context.api()
@@ -132,7 +132,7 @@ def _facts(row: Row) -> list[tuple[str, str]]:
 
 
 def _local_time(text: str) -> str:
-    """RFC 3339 as RFC 850 in the zone of this machine; what is no time stays as it is."""
+    """Convert an RFC 3339 time to RFC 850 in the local time zone. Other text is returned unchanged."""
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:
@@ -142,7 +142,7 @@ def _local_time(text: str) -> str:
 
 
 def _found(api: API, *names: str) -> Row | None:
-    """The intention with an ID or between two names, None without one. Raises APIError."""
+    """Return the intention with this ID or this source and destination, or None. Raises APIError."""
     read = call(Intentions.get, *names) if len(names) == 2 else call(command_calls.intention_by_id, "GET", names[0])
     answer = api.reply(read)
     if answer.status == 404:
@@ -154,14 +154,14 @@ def _found(api: API, *names: str) -> Row | None:
 
 
 def _object(value: Any) -> Row:
-    """A row of an answer. Raises APIError for anything else."""
+    """Return a JSON object from a response. Raises APIError for any other type."""
     if not isinstance(value, dict):
         raise APIError("invalid JSON in response: not an object")
     return value
 
 
 def run_list(context: Context, arguments: Sequence[str]) -> int:
-    """Show all, those of higher precedence first."""
+    """List all intentions, highest precedence first."""
     failed = "Failed to retrieve the intentions list"
     with failing(failed, APIError):
         rows = [_object(row) for row in read_listing(context, failed, call(Intentions.all)) or ()]
@@ -178,7 +178,7 @@ def run_list(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_match(context: Context, arguments: Sequence[str]) -> int:
-    """Show what applies to a destination, or to a source."""
+    """Show the intentions that apply to a destination or a source."""
     if len(arguments) != 1:
         return context.complain("Error: command requires exactly one argument: src or dst")
     if context.on("source") and context.on("destination"):
@@ -196,7 +196,7 @@ def run_match(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_check(context: Context, arguments: Sequence[str]) -> int:
-    """Say whether a source may connect to a destination: 0 yes, 1 no, 2 unknown."""
+    """Report whether a source may connect to a destination. The exit code is 0 for yes, 1 for no and 2 for unknown."""
     if len(arguments) != 2:
         context.complain("Error: command requires exactly two arguments: src and dst")
         return CHECK_FAILED
@@ -217,7 +217,7 @@ def run_check(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
-    """Delete one, by ID or by its two names; that there is none between two names is no error."""
+    """Delete an intention by ID, or by source and destination. In the latter case, it need not exist."""
     if len(arguments) not in (1, 2):
         return context.complain("command requires exactly 1 or 2 arguments")
     by_id = call(command_calls.intention_by_id, "DELETE", arguments[0])
@@ -231,14 +231,14 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _words(row: Mapping[str, Any]) -> str:
-    """`web => db (allow)`."""
+    """Describe an intention, as in `web => db (allow)`."""
     count = len(row.get("Permissions") or ())
     detail = f"{count} permission{'s' * (count > 1)}" if count else row.get("Action", "")
     return f"{_name(row, 'Source')} => {_name(row, 'Destination')} ({detail})"
 
 
 def _name(row: Mapping[str, Any], side: str) -> str:
-    """A name, behind its namespace if that is not the default one."""
+    """Return one side's name, prefixed with its namespace unless that is the default."""
     namespace, name = row.get(f"{side}NS") or DEFAULT_NAMESPACE, row.get(f"{side}Name", "")
     return name if namespace == DEFAULT_NAMESPACE else f"{namespace}/{name}"
 

@@ -26,7 +26,7 @@ LISTS = {
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Do the one thing that the flags ask for."""
+    """Perform the single operation that the flags select."""
     wanted = [name for name in LISTS if context.on(name)] + [name for name in CHANGES if context.text(name)]
     if not wanted:
         return context.complain(context.usage.removesuffix("\n"))

@@ -40,7 +40,7 @@ Pair = Mapping[str, Any]
 
 
 def run_get(context: Context, arguments: Sequence[str]) -> int:
-    """One value, a tree, or the keys of a tree."""
+    """Print one value, a tree, or the keys of a tree."""
     at_most(arguments, 1)
     key = arguments[0].removeprefix("/") if arguments else ""
     many = context.on("recurse") or context.on("keys")
@@ -96,23 +96,23 @@ def _show_expiries(context: Context, key: str) -> int:
 
 
 def _rows(reply: Reply) -> Sequence[Any]:
-    """The pairs or names in an answer. Raises APIError."""
+    """Return the pairs or key names in a response. Raises APIError."""
     return [] if reply.status == 404 else decoded(expect_ok(reply).body) or []
 
 
 def _warn_of_hidden_keys(context: Context, api: API, prefix: str, reply: Reply, *, always_ask: bool = False) -> None:
-    """compat: Consul prints a tree that ACLs have thinned out as if it were whole."""
+    """Warn if ACLs may have hidden keys. compat: Consul prints such a tree as if it were complete."""
     if reply.is_filtered:
         context.complain("Warning: the result is incomplete: ACLs hide some keys from the token")
-    # Where the default allows and no token is given, ACLs are mostly off, and the question would only fail.
+    # With a default policy of allow and no token, ACLs are usually disabled, and the query would just fail.
     elif (always_ask or reply.is_filtered is None or api.connection.token) and (doubt := _doubt(api, prefix)):
         context.complain(f"Warning: the result may be incomplete: {doubt}")
 
 
 def _doubt(api: API, prefix: str) -> str:
-    """Why keys below a prefix may be hidden; empty if no reason is known.
+    """Return why keys under a prefix may be hidden, or "" if no reason is known.
 
-    It asks only for the token's rights, so it reveals nothing about hidden keys.
+    This queries only the token's permissions, so it reveals nothing about hidden keys.
     """
     try:
         # Consul and 0.3.0 cannot say whether a rule further down denies keys, so they are only asked about the prefix.
@@ -164,7 +164,7 @@ def _details(context: Context, pair: Pair) -> str:
 
 
 def run_put(context: Context, arguments: Sequence[str]) -> int:
-    """Write one key, plainly or under a condition."""
+    """Write one key, with or without a condition."""
     session = context.text("session")
     if not arguments:
         return context.complain("Error! Missing KEY argument")
@@ -214,7 +214,7 @@ def _perform_write(context: Context, write: Call[bool]) -> bool:
 
 
 def data_of(context: Context, text: str) -> bytes:
-    """DATA: literal, `@file`, or `-` for stdin."""
+    """Return the DATA argument's value: a literal, the contents of `@file`, or stdin for `-`."""
     if text.startswith("@"):
         with opening("Error! Failed to read file: "), open(text[1:], "rb") as file:
             return file.read()
@@ -251,7 +251,7 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_export(context: Context, arguments: Sequence[str]) -> int:
-    """A tree as JSON."""
+    """Print a tree as JSON."""
     at_most(arguments, 1, "Error! ")
     key = arguments[0].removeprefix("/") if arguments else ""
     context.wants_json()  # both formats are JSON

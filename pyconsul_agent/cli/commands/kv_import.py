@@ -28,13 +28,13 @@ from pyconsul_agent.wire.go.gotypes import from_base64
 VALUE_BYTES_USUAL = 512 * 1024
 
 Sizes = Sequence[tuple[str, int]]
-"""Keys with a number of bytes."""
+"""Pairs of a key and a size in bytes."""
 EXPORTED = {"key", "flags", "session", "lockindex", "createindex", "modifyindex", "namespace", "partition"}
-"""What an entry may have beside its value, in lower case."""
+"""The lowercase names of the fields that an entry may have in addition to its value."""
 
 
 class Entry(GoStruct):
-    """One key of an export. The HTTP API says more of it, and by other letter case."""
+    """One key of an export. HTTP API responses have more fields, in a different letter case."""
 
     key: str = wire("key", default="")
     flags: int = wire("flags", default=0)
@@ -42,7 +42,7 @@ class Entry(GoStruct):
 
 
 def run_import(context: Context, arguments: Sequence[str]) -> int:
-    """Write what `kv export` printed, or the HTTP API answered for a tree; nothing if an entry is malformed."""
+    """Write the output of `kv export` or of a recursive API read. Nothing is written if any entry is malformed."""
     if not arguments:
         return context.complain("Error! Missing DATA argument")
     at_most(arguments, 1, "Error! ")
@@ -58,7 +58,7 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
             return context.complain(problem)
     if context.on("dry-run"):
         return _compare(context, api, dict(keyed)) or _foresee(context, api, keyed)
-    # On a terminal the lines that follow say how far it is.
+    # At a terminal, the output lines already show the progress.
     progress = Progress(context.err, "Importing", len(entries), unit="keys", shown=not context.out.isatty())
     with progress:
         for written, (key, entry) in enumerate(keyed):
@@ -73,7 +73,7 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _incomplete(written: int, total: int, error: APIError) -> str:
-    """The state in which a failed write leaves an import. Only a refusal shows that the write has had no effect."""
+    """Describe the state of an import after a failed write. Only a rejection proves that the write had no effect."""
     outcome = "was not" if 400 <= error.status < 500 else "may have been"
     return (
         f"The import is incomplete: {written} of {total} keys were written, and this one {outcome}. "
@@ -86,7 +86,7 @@ def _write(key: str, entry: Entry) -> Call[object]:
 
 
 def _compare(context: Context, api: API, entries: Mapping[str, Entry]) -> int:
-    """What an import would change, as a diff."""
+    """Print what an import would change, as a diff."""
     added = changed = 0
     for key, entry in entries.items():
         with failing(f"Error! Cannot compare key {printable(key)}", ValueError, APIError):
@@ -105,7 +105,7 @@ def _compare(context: Context, api: API, entries: Mapping[str, Entry]) -> int:
 
 
 def _foresee(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> int:
-    """Name the keys at which an import would stop."""
+    """Report the keys at which an import would fail."""
     values = [(key, len(from_base64(entry.value))) for key, entry in keyed]
     requests = [(key, len(_write(key, entry).body)) for key, entry in keyed if not fits_a_path(key)]
     with failing("Error! Cannot tell whether the import would succeed", APIError):
@@ -116,7 +116,7 @@ def _foresee(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> 
 
 
 def _present(api: API, key: str) -> Pair | None:
-    """A key that is not `_malformed`, as it is now. Raises APIError."""
+    """Return the current pair for a key that is not `_malformed`, or None. Raises APIError."""
     read = call(read_any_key, key, {})
     if fits_a_path(key):
         return next(iter(api.json(read, absent=404) or ()), None)
@@ -131,7 +131,7 @@ def _present(api: API, key: str) -> Pair | None:
 
 
 def _entries(data: bytes) -> list[Entry]:
-    """The keys of an export. Raises ValueError and DecodeError."""
+    """Parse the entries of an export. Raises ValueError or DecodeError."""
     doubts: list[str] = []
     value = read(text_of(data), "json", doubts)
     if doubts:
@@ -142,7 +142,7 @@ def _entries(data: bytes) -> list[Entry]:
 
 
 def _entry(item: object, number: int) -> Entry:
-    """One key of an export. Raises ValueError that says which."""
+    """Parse one entry of an export. Raises ValueError with the entry's number."""
     try:
         entry = decode(Entry, item, lenient=True)
         names = {name.lower() for name in item} if isinstance(item, dict) else set()
@@ -170,7 +170,7 @@ def _malformed(key: str, entry: Entry) -> str | None:
 
 
 def too_large(api: API, values: Sizes, transactions: Sizes) -> Iterator[tuple[str, str]]:
-    """The keys beyond a limit, with the reason. Raises APIError."""
+    """Yield the keys that exceed a size limit, with the reason. Raises APIError."""
     answer = api.reply(call(LocalAgent.info))
     shown = (decoded(answer.body).get("DebugConfig") or {}) if answer.status == 200 else {}
     most = shown.get("KVMaxValueSize") or VALUE_BYTES_USUAL
@@ -186,13 +186,13 @@ def too_large(api: API, values: Sizes, transactions: Sizes) -> Iterator[tuple[st
 
 
 def _is_strict(version: str) -> bool:
-    """Whether an agent of this version leaves a transaction no room for the base64 of the largest value."""
+    """Return True if this version's transaction limit makes no allowance for base64 encoding the largest value."""
     found = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
     return found is not None and of_release((int(found[1]), int(found[2]), int(found[3]))).strict_txn_size
 
 
 def _forbidden(api: API, keys: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """The keys that the token may not write, with the reason. Raises APIError."""
+    """Yield the keys that the token may not write, with the reason. Raises APIError."""
     for key, is_allowed in zip(keys, allowed(api, [("key", key, "write") for key in keys]), strict=True):
         if not is_allowed:
             yield key, "the token lacks key:write"

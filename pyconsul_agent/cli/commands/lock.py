@@ -28,7 +28,7 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 SESSION_TTL_S = 15.0
 KILL_GRACE_S = 5.0
 KILL_S = 0.5
-"""The program is killed so long before the session can end."""
+"""How long before the session's earliest possible expiry the program is killed."""
 CHILD_FAILED = 2
 LOCK_LOST = 3
 HELD_VARIABLE = "CONSUL_LOCK_HELD"
@@ -38,15 +38,15 @@ FAILED_STEPS = (
     ("PUT", "release=", "failed to release lock: "),
     ("GET", KV_PATH, "failed to read lock: "),
 )
-"""How Consul's command names a request that failed, by its method and a part of its target."""
+"""Consul's error prefix for each failed request, by HTTP method and a part of the URL."""
 
 
 class _Interrupted(BaseException):
-    """A signal has ended the waiting for the lock."""
+    """A signal interrupted the wait for the lock."""
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Acquire, run, release, clean up."""
+    """Acquire the lock, run the program, then release the lock and clean up."""
     if context.on("show") or context.on("break"):
         return run_holders(context, arguments)
     limit = context.number("n")
@@ -70,7 +70,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 class _Run:
-    """One run. A thread keeps the hold; this one looks at the hold, the program and the signals in turn."""
+    """One run of `lock`. A background thread maintains the hold, while this one polls it, the program and signals."""
 
     def __init__(self, context: Context, api: API, prefix: str, limit: int, terms: Terms) -> None:
         self._context = context
@@ -99,7 +99,7 @@ class _Run:
             raise _Interrupted
 
     def run(self, words: Sequence[str]) -> int:
-        """The exit code."""
+        """Run the program under the lock, and return the exit code."""
         self._tell("Attempting lock acquisition")
         try:
             self._acquire()
@@ -130,7 +130,7 @@ class _Run:
             self._is_waiting = False
 
     def _release(self) -> int:
-        """1 when it or the cleanup has failed."""
+        """Release the lock and clean up. Return 1 if either step fails."""
         try:
             finish(self._hold.release())
         except ConsulError as error:
@@ -152,7 +152,7 @@ class _Run:
     # --- the child -------------------------------------------------------------------------------------------------
 
     def _with_child(self, words: Sequence[str]) -> int:
-        """The exit code that the program's fate asks for."""
+        """Run the program, and return the exit code that follows from its outcome."""
         context = self._context
         self._tell("Starting handler")
         if context.on("pass-stdin"):
@@ -160,7 +160,7 @@ class _Run:
         arguments = children.arguments_of(words, shell=context.on("shell"), environ=context.environ)
         environ = {**context.environ, HELD_VARIABLE: "true"}
         stdin = context.stdin.fileno() if context.on("pass-stdin") else subprocess.DEVNULL
-        if self._hold.lost:  # a pipe that nobody reads may have held us up
+        if self._hold.lost:  # writing to a pipe with no reader may have blocked this process
             return self._say_lost()
         try:
             child = ProcessGroup(arguments, environ, stdin=stdin, out=context.out, err=context.err)
@@ -189,9 +189,10 @@ class _Run:
         return CHILD_FAILED if failed and self._context.on("child-exit-code") else 0
 
     def _cut_short(self) -> int:
-        """The exit code when a signal has kept the program from ending well. SIGTERM is an orderly stop.
+        """Return the exit code for a program that was stopped by a signal. SIGTERM counts as an orderly stop.
 
-        compat: after Ctrl-C, Consul gives 0 or 2, by whether it notices the signal or the program's end first.
+        compat: after Ctrl-C, Consul returns 0 or 2, depending on whether it notices the signal or the program's exit
+        first.
         """
         return CHILD_FAILED if self._is_interrupted and self._context.on("child-exit-code") else 0
 
@@ -206,7 +207,7 @@ class _Run:
         return bool(problem)
 
     def _end(self, child: ProcessGroup, why: str) -> None:
-        """End the whole group: first politely, and in any case before the session can end."""
+        """Terminate the process group: gracefully at first, but always before the session can expire."""
         child.signal(signal.SIGTERM)
         child.signal(signal.SIGCONT)
         self._tell(why)

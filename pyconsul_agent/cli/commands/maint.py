@@ -21,7 +21,7 @@ SERVICE_CHECK_PREFIX = "_service_maintenance:"
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Switch it, or show it."""
+    """Enable, disable or show maintenance mode."""
     enable, disable, service = context.on("enable"), context.on("disable"), context.text("service")
     if enable and disable:
         return context.complain("Only one of -enable or -disable may be provided")

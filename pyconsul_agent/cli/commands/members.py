@@ -49,12 +49,12 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _painted(table: str) -> str:
-    """The table with the status of each member in its color."""
+    """Return the table with each member's status colored."""
     return STATUS_COLUMN.sub(lambda found: found[1] + paint(found[2], COLORS[found[2]]), table)
 
 
 def _status_test(pattern: str) -> Callable[[str], bool]:
-    """Raises Failure. The usual call, for every status, does not pay for the import of RE2."""
+    """Return a matcher for -status. The default, which matches everything, avoids importing RE2. Raises Failure."""
     if pattern in ("", ".*"):
         return lambda status: True
     from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp

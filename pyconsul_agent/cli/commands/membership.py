@@ -12,7 +12,7 @@ from pyconsul_agent.wire.cloud_join import refusal_of_join
 
 
 def run_join(context: Context, addresses: Sequence[str]) -> int:
-    """Join each address; success when one of them answered."""
+    """Join each address, and succeed if at least one responds."""
     if not addresses:
         return context.misused("At least one address to join must be specified.")
     if refusal := next(filter(None, map(refusal_of_join, addresses)), None):

@@ -1,4 +1,6 @@
-"""`migrate check`: what of a Consul cluster would stop working after the move (docs/guides/from-consul.md)."""
+"""`migrate check`: reports which parts of a Consul cluster would stop working after migration
+(docs/guides/from-consul.md).
+"""
 
 from __future__ import annotations
 
@@ -71,7 +73,7 @@ def _read(context: Context) -> Store:
 
 
 def _state(archive: Iterable[bytes]) -> Store:
-    """The state as a server of ours would restore it. Raises DecodeError."""
+    """Return the state as a pyconsul server would restore it. Raises DecodeError."""
     with tempfile.TemporaryFile() as state:
         reader = ArchiveReader(state.write)
         for piece in archive:
@@ -87,7 +89,7 @@ def _line(what: str, names: list[str]) -> str:
 
 
 def _printable(line: str) -> str:
-    """Names come from the cluster's users, and must not steer the terminal."""
+    """Replace control characters, since names come from the cluster's users and must not control the terminal."""
     return "".join(each if each.isprintable() else " " for each in line)
 
 

@@ -79,7 +79,7 @@ REMOVE_PEER = Command(
 
 
 def run_raft(context: Context, arguments: Sequence[str]) -> int:
-    """The form of 0.7: the action is a switch."""
+    """Run the Consul 0.7 form of the command, in which a flag selects the action."""
     if context.on("list-peers") == context.on("remove-peer"):
         context.err.write(context.usage)
         return 1

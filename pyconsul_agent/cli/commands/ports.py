@@ -1,4 +1,4 @@
-"""`troubleshoot ports`: which TCP ports of one host take connections."""
+"""`troubleshoot ports`: reports which TCP ports of a host accept connections."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CLOSED = "closed, unreachable, or the connection timed out"
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """A line for each port. Closed ones are a finding, not an error."""
+    """Print one line per port. A closed port is a finding, not an error."""
     if arguments:
         return context.complain("Too many arguments (expected 0)")
     host = _host_of(context.text("host") or context.environ.get("CONSUL_HTTP_ADDR", ""))
@@ -41,7 +41,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _host_of(address: str) -> str:
-    """The host of a name, an IP, `host:port` or a URL; empty if it has none."""
+    """Return the host in a name, an IP, `host:port` or a URL, or "" if there is none."""
     if address.count(":") > 1 and not set("[/") & set(address):
         return address
     try:

@@ -1,4 +1,4 @@
-"""`operator recover`: go on with the servers that are left when most of them are lost for good."""
+"""`operator recover`: continues with the surviving servers after a majority is permanently lost."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 @contextlib.contextmanager
 def as_owner_of(path: str) -> Iterator[None]:
-    """Root works as the folder's owner, so that the agent can read and write what is made here. Raises OSError."""
+    """If running as root, switch to the directory's owner, so that the agent can use the new files. Raises OSError."""
     found = os.stat(path)
     if os.geteuid() != 0 or found.st_uid == 0:
         yield
@@ -34,7 +34,7 @@ def as_owner_of(path: str) -> Iterator[None]:
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Show the survivors, ask, write. Exit code 0 when every one of them has its order."""
+    """Show the survivors, ask for confirmation, and write their recovery orders. Return 0 if all were written."""
     if not arguments:
         return context.complain("Missing DATA_DIR argument: the data directory of each surviving server")
     env = context.make_env()

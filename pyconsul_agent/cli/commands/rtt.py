@@ -49,7 +49,7 @@ def _own_name(api: API, wan: bool) -> str:
 
 
 def _in_lan(api: API, names: Sequence[str]) -> list[Found]:
-    """Coordinates of a segment that both nodes are in."""
+    """Return the nodes' coordinates in a segment that both belong to."""
     rows = api.json(call(Operator.coordinates)) or []
     sets = [{row["Segment"]: row["Coord"] for row in rows if row["Node"].lower() == name.lower()} for name in names]
     shared = sorted(set(sets[0]) & set(sets[1]))
@@ -60,7 +60,7 @@ def _in_lan(api: API, names: Sequence[str]) -> list[Found]:
 
 
 def _in_wan(api: API, names: Sequence[str]) -> list[Found]:
-    """Coordinates of an area that both servers are in."""
+    """Return the servers' coordinates in an area that both belong to."""
     maps = api.json(call(Operator.wan_coordinates)) or []
     areas: list[dict[str, Found]] = []
     for name in names:

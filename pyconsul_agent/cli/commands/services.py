@@ -25,7 +25,7 @@ Body = dict[str, Any]
 
 
 def run_register(context: Context, files: Sequence[str]) -> int:
-    """Register one after the other; stops at the first error."""
+    """Register the services in order, stopping at the first error."""
     if not files and not context.text("name"):
         return context.complain("Service registration requires at least one argument or flags.")
     if files and context.text("name"):
@@ -45,7 +45,7 @@ def run_register(context: Context, files: Sequence[str]) -> int:
 
 
 def _from_flags(context: Context) -> Body:
-    """What the flags say. Raises ValueError for an address that is none."""
+    """Build a service definition from the flags. Raises ValueError for an invalid address."""
     body: Body = {
         "Kind": context.text("kind"),
         "ID": context.text("id"),
@@ -61,7 +61,7 @@ def _from_flags(context: Context) -> Body:
 
 
 def _address(text: str) -> Body:
-    """`host`, `host:port`, `[v6]:port`. Raises ValueError."""
+    """Parse `host`, `host:port` or `[v6]:port`. Raises ValueError."""
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         if not bracket or (rest and not rest.startswith(":")):
@@ -74,7 +74,7 @@ def _address(text: str) -> Body:
 
 
 def _from_files(context: Context, files: Sequence[str]) -> Iterator[Body]:
-    """The services that configuration files define, as the HTTP API takes them. Raises ConfigError."""
+    """Yield the services in configuration files as HTTP API request bodies. Raises ConfigError."""
     from pyconsul_agent.config.sources import Sources, load
 
     options = load(Sources(paths=tuple(files), environ=context.environ), context.make_env().files)
@@ -87,12 +87,12 @@ def _from_files(context: Context, files: Sequence[str]) -> Iterator[Body]:
 
 
 def body_of(definition: ServiceDefinition) -> Body:
-    """A definition as a body of the HTTP API: what it sets, by its Go names."""
+    """Convert a definition to an HTTP API request body, with the fields it sets under their Go names."""
     return {name: _body(item) for name, item in _given(definition).items()}
 
 
 def _given(value: Any) -> Body:
-    """The fields of a struct that are not what they are without being set."""
+    """Return the fields of a struct that differ from their defaults."""
     rows = [(field.metadata["wire"], getattr(value, field.name), field.default) for field in fields(value)]
     return {name: item for name, item, unset in rows if item != unset}
 
@@ -109,7 +109,7 @@ def _body(value: Any) -> Any:
 
 
 def run_deregister(context: Context, files: Sequence[str]) -> int:
-    """Deregister by id; services of files by their id or name."""
+    """Deregister the service given by -id, or those in the files by their ID or name."""
     identity = context.text("id")
     if not files and not identity:
         return context.complain("Service deregistration requires at least one argument or -id.")

@@ -65,7 +65,7 @@ def run_save(context: Context, arguments: Sequence[str]) -> int:
 
 
 def save_to(context: Context, path: str, *, hints: bool = True) -> int:
-    """Write an archive, verify it, and only then give it its name; the exit code."""
+    """Write an archive, verify it, and only then move it into place. Return the exit code."""
     unverified = f"{path}.unverified"
     try:
         with context.api().download(call(Snapshots.save)) as (header, pieces):
@@ -85,7 +85,7 @@ def save_to(context: Context, path: str, *, hints: bool = True) -> int:
 
 
 def _appended(api: API, path: str, parts: Sequence[str], datacenter: str) -> str:
-    """`path` with facts before its extension: the leader's version, the rest of the asked agent. Raises APIError."""
+    """Insert the leader's version and the queried agent's details before the path's extension. Raises APIError."""
     own = api.json(call(LocalAgent.info))
     facts = {
         "version": own["Config"]["Version"],
@@ -95,7 +95,7 @@ def _appended(api: API, path: str, parts: Sequence[str], datacenter: str) -> str
     }
     if "version" in parts:
         state = api.json(call(Operator.state))
-        if leader := (state["Servers"] or {}).get(state["Leader"]):  # a new leader has not judged the servers yet
+        if leader := (state["Servers"] or {}).get(state["Leader"]):  # a new leader has not evaluated the servers yet
             facts["version"] = leader["Version"]
     stem, extension = os.path.splitext(path)
     return "-".join([stem, *(quote(facts[part], safe="+") for part in NAME_PARTS if part in parts)]) + extension
@@ -124,7 +124,7 @@ def _verified(context: Context, unverified: str, path: str, index: str, *, hints
 
 
 def run_restore(context: Context, arguments: Sequence[str]) -> int:
-    """Send an archive."""
+    """Upload an archive for the servers to restore."""
     path = _file_of(arguments)
     with open_archive(context, path) as file, ExitStack() as temporary:
         try:
@@ -168,7 +168,7 @@ def run_decrypt(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_inspect(context: Context, arguments: Sequence[str]) -> int:
-    """Tell what an archive holds."""
+    """Summarize the contents of an archive."""
     return _with_state(context, arguments, _inspect)
 
 
@@ -210,7 +210,10 @@ def _key_path(context: Context, archive: str) -> str:
 
 
 def _seal(context: Context, path: str, *, hints: bool) -> None:
-    """Write an archive again if it holds the CA's key. Raises OSError, ValueError, DecodeError."""
+    """Rewrite an archive with the CA encrypted, if it contains the CA's key.
+
+    Raises OSError, ValueError, DecodeError.
+    """
     key_path = _key_path(context, path)
     with open(path, "rb") as file:
         found = ArchivedCA(file)
@@ -227,7 +230,10 @@ def _seal(context: Context, path: str, *, hints: bool) -> None:
 
 
 def _create_key(path: str) -> bool:
-    """Whether it was missing. One that exists is never replaced: older archives need it. Raises OSError."""
+    """Create the key file if it is missing, and return True if so. Raises OSError.
+
+    An existing key is never replaced, because older archives need it.
+    """
     try:
         create_private_file(path, new_key_text())
     except FileExistsError:
@@ -236,7 +242,7 @@ def _create_key(path: str) -> bool:
 
 
 def _unsealed(context: Context, file: IO[bytes], path: str, temporary: ExitStack) -> IO[bytes]:
-    """What to send for an archive, at its start. Raises OSError, ValueError."""
+    """Return the file to upload for an archive, positioned at its start. Raises OSError, ValueError."""
     if not file.seekable():
         piped, file = file, temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         file.writelines(pieces_of(piped))
@@ -262,7 +268,7 @@ def _unsealed(context: Context, file: IO[bytes], path: str, temporary: ExitStack
 
 
 def _file_of(arguments: Sequence[str]) -> str:
-    """The one argument. Raises Failure when it is missing or not alone."""
+    """Return the single FILE argument. Raises Failure if it is missing or there are others."""
     at_most(arguments, 1)
     if not any(arguments):
         raise Failure("Missing FILE argument")
@@ -270,7 +276,7 @@ def _file_of(arguments: Sequence[str]) -> str:
 
 
 def _write(path: str, pieces: Iterator[bytes], progress: Progress) -> None:
-    """A private file, on the disk on return. Raises OSError; APIError when the pieces end early."""
+    """Write a private file and sync it to disk. Raises OSError, or APIError if the download ends early."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with naming(path), open(descriptor, "wb") as file:
         os.fchmod(descriptor, 0o600)
@@ -282,7 +288,7 @@ def _write(path: str, pieces: Iterator[bytes], progress: Progress) -> None:
 
 
 def meta_of(path: str) -> SnapshotMeta:
-    """Read a whole archive and tell what it is of. Raises OSError, DecodeError when it is damaged."""
+    """Read a whole archive and return its metadata. Raises OSError, or DecodeError if it is damaged."""
     with open(path, "rb") as file:
         return read_archive(file, lambda piece: None)
 
@@ -293,7 +299,7 @@ def _remove(path: str) -> None:
 
 
 def _words(error: OSError) -> str:
-    """As Go prints it."""
+    """Format a file error as Go does."""
     return f"open {error.filename}: {(error.strerror or str(error)).lower()}"
 
 
@@ -320,7 +326,7 @@ def _table(title: str, counts: dict[str, Count], total: int) -> str:
 
 
 def _bytes(size: int) -> str:
-    """1536 as 1.5KB."""
+    """Format a size for display, such as 1536 as 1.5KB."""
     for limit, unit in ((1 << 40, "TB"), (1 << 30, "GB"), (1 << 20, "MB"), (1 << 10, "KB")):
         if size >= limit:
             return f"{size / limit:.1f}".removesuffix(".0") + unit

@@ -1,6 +1,6 @@
-"""`snapshot agent`: saves the servers' state again and again, keeps the newest archives, and can bring them back.
+"""`snapshot agent`: periodically saves the servers' state, keeps the newest archives, and can restore them.
 
-Flags as those of Consul Enterprise's command of this name, where both have them.
+Flags shared with the Consul Enterprise command of the same name have the same spelling.
 """
 
 from __future__ import annotations
@@ -34,29 +34,29 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 NAME = re.compile(r"consul-\d{8}T\d{6}Z\.snap")
-"""Only such files are ever removed."""
+"""The pattern of archive names. Only matching files are ever removed."""
 NAME_FORMAT = "consul-%Y%m%dT%H%M%SZ.snap"
 RETRY_S = 10.0
-"""After a failure, if the interval is not shorter: most of them are an election."""
+"""The delay before a retry, unless the interval is shorter. Most failures are caused by an election."""
 NEW_CLUSTER_WAIT_S = 60.0
 
 
 class _Terminated(Exception):
-    """SIGTERM: end in order."""
+    """SIGTERM requested an orderly shutdown."""
 
 
 def archives(folder: str) -> list[str]:
-    """Paths of the archives that this command made there, the oldest first. Raises OSError."""
+    """Return the paths of this command's archives in a directory, oldest first. Raises OSError."""
     return sorted(os.path.join(folder, name) for name in os.listdir(folder) if time_of(name) is not None)
 
 
 def name_at(now: float) -> str:
-    """An archive's name; names sort by time."""
+    """Return the archive name for a time. The names sort chronologically."""
     return datetime.datetime.fromtimestamp(now, datetime.UTC).strftime(NAME_FORMAT)
 
 
 def time_of(name: str) -> float | None:
-    """The time in an archive's name, None for any other name."""
+    """Return the time in an archive's name, or None for any other name."""
     try:
         moment = datetime.datetime.strptime(name, NAME_FORMAT).replace(tzinfo=datetime.UTC)
     except ValueError:
@@ -65,7 +65,7 @@ def time_of(name: str) -> float | None:
 
 
 def save(context: Context, folder: str, retain: int, now: float) -> bool:
-    """Save one archive and remove the oldest that are too many; whether it was saved."""
+    """Save one archive and remove the oldest beyond the retention limit. Return True if it was saved."""
     try:
         newest = max((time_of(name) or 0 for name in os.listdir(folder)), default=0)
     except OSError as error:
@@ -86,7 +86,7 @@ def save(context: Context, folder: str, retain: int, now: float) -> bool:
 
 
 def restore_if_new(context: Context, folder: str) -> int:
-    """Restore the newest whole archive into a cluster that has nothing yet; 0 unless that was due and failed."""
+    """Restore the newest intact archive if the cluster is empty. Return 0 unless a needed restore failed."""
     for path in reversed(archives(folder)):
         try:
             index = meta_of(path).index
@@ -106,7 +106,7 @@ def restore_if_new(context: Context, folder: str) -> int:
 
 
 def _is_new(context: Context, saved_index: int) -> bool:
-    """Whether it holds no key and no service, and has not come as far as the archive. Raises APIError."""
+    """Return True if the cluster has no keys or services, and its index is below the archive's. Raises APIError."""
     api = context.api()
     deadline = time.monotonic() + NEW_CLUSTER_WAIT_S
     while True:
@@ -124,13 +124,16 @@ def _is_new(context: Context, saved_index: int) -> bool:
 
 
 def _sees_everything(context: Context) -> bool:
-    """Whether ACLs are off or the token is a management token, as the first one of a cluster is. Raises APIError."""
+    """Return True if ACLs are disabled or the token is a management token, like the bootstrap token.
+
+    Raises APIError.
+    """
     token = context.api().json(call(ACL.own_token), absent=401)
     return token is None or any(link["ID"] == MANAGEMENT_POLICY.id for link in token.get("Policies") or ())
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Until SIGTERM or SIGINT; with an interval of 0 once."""
+    """Save archives until SIGTERM or SIGINT, or just once if the interval is 0."""
     folder, retain = context.text("local-path"), context.number("retain")
     interval_s = seconds(parse_duration(context.text("interval")))
     if arguments:

@@ -23,7 +23,7 @@ SERVER_WARNING = """==> WARNING: Server Certificates grants authority to become 
 
 
 def run_ca_create(context: Context, arguments: Sequence[str]) -> int:
-    """Make an authority in the present folder."""
+    """Create a CA in the current directory."""
     domain = context.text("domain")
     certificate, key = f"{domain}-agent-ca.pem", f"{domain}-agent-ca-key.pem"
     for name in (certificate, key):
@@ -52,7 +52,7 @@ def run_ca_create(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
-    """Make a certificate of the authority in the present folder."""
+    """Create a certificate signed by the CA in the current directory."""
     for flag, what in (("ca", "the ca"), ("key", "the key")):
         if not context.text(flag):
             return context.complain(f"Please provide {what}")
@@ -105,7 +105,7 @@ def _free_names(prefix: str) -> tuple[str, str]:
 
 
 def save_new(context: Context, name: str, data: bytes, mode: int) -> None:
-    """A new file: what is there already is never overwritten, and a key is at no time readable by others."""
+    """Create a file without overwriting an existing one. A key is never readable by others, even briefly."""
     with opening(), naming(name), os.fdopen(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(data)
     context.say(f"==> Saved {name}")

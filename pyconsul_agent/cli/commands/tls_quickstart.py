@@ -1,4 +1,4 @@
-"""`tls quickstart`: all that a cluster needs to verify every connection, in one folder for each kind of machine."""
+"""`tls quickstart`: creates all the files needed to verify every connection, in one directory per kind of machine."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ export CONSUL_CLIENT_KEY={key}
 
 
 def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
-    """Make the folder, or new certificates in it."""
+    """Create the directory, or renew the certificates in it."""
     folder = Path(context.text("out")).absolute()
     renew = context.on("renew")
     if folder.exists() and not renew:
@@ -87,7 +87,7 @@ def _end(certificate: bytes) -> datetime.datetime:
 
 
 def _names(context: Context, earlier: Path) -> dict[str, Any]:
-    """The arguments of `sign`: as the flags say, and where they are silent as in the `earlier` server certificate."""
+    """Return the arguments for `sign` from the flags, defaulting to those of the `earlier` server certificate."""
     from cryptography import x509
 
     from pyconsul_agent.env.issuing import extension, load_certificate
@@ -117,7 +117,7 @@ def _write_authority(folder: Path, authority: Pair) -> None:
 
 
 def _write_kind(context: Context, folder: Path, kind: str, ca: bytes, pair: Pair) -> None:
-    """What a machine of one kind needs, its settings naming the places where it will have them."""
+    """Write the files for one kind of machine, with settings that refer to their installed paths."""
     folder.mkdir(exist_ok=True, mode=0o755)
     _write(folder / KEY, pair[1], 0o600)
     _write(folder / CERTIFICATE, pair[0], 0o644)
@@ -138,7 +138,7 @@ def _hcl(path: str) -> str:
 
 
 def _write(path: Path, data: bytes, mode: int) -> None:
-    """Whole or not at all; a key is at no time readable by others."""
+    """Write a file atomically. A key is never readable by others, even briefly."""
     descriptor, temporary = tempfile.mkstemp(dir=path.parent)  # its mode is 0600
     try:
         with os.fdopen(descriptor, "wb") as file:

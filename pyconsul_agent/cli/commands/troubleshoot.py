@@ -35,14 +35,14 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 ALIVE = 1
 DIAL_S = 2.0
 ANSWER_S = 20.0
-"""For each request: longer than an agent waits for a leader and for a server's connection."""
+"""The timeout of each request. It is longer than an agent waits for a leader and for a server connection."""
 LIMITED_S = 3.0
 """How long a request is repeated while the agent returns 429."""
 PAUSE_S = 0.25
 SETTLE_S = 6.0
 PASSING_KINDS = ("agent-silent", "not-observed")
 NO_CALLS = ("certificate-refused", "servers-unreachable")
-"""An agent with such a finding would hold each further request for seconds."""
+"""The findings under which an agent would block each further request for several seconds."""
 UDP = "udp://"
 CONNECTION_ENDED = ("connection reset by peer", "broken pipe", "EOF")
 ASK_ELSEWHERE = "Its applications are refused too. Run `troubleshoot` on another machine to see this agent's findings"
@@ -55,51 +55,51 @@ ACL_ADVICE = (
 
 
 class Seen(Record):
-    """What the agent answered, and what became of dialling the members that it was told to join."""
+    """The agent's responses, and the results of dialing the members that it is configured to join."""
 
     name: str
     node_id: str
     is_server: bool
     members: Mapping[str, int]
-    """Name to serf's number of the state."""
+    """Serf's numeric status of each member, by name."""
     leader: str
     reason: str
     """Why there is no leader, in the agent's words."""
     catalog: Mapping[str, str]
-    """Name to node ID."""
+    """The node ID of each catalog node, by name."""
     health: str
     """State of this node's serfHealth, "" without one."""
     join_error: str = ""
     name_taken_by: str = ""
     """Address of another node that goes by this one's name."""
     dialled: Mapping[str, str] = field(default_factory=dict)
-    """Configured address to what was wrong with it, "" if somebody answers there."""
+    """The problem with each configured join address, or "" if it accepts connections."""
     dns: str = ""
-    """Where its DNS listens, "" when it has none."""
+    """The agent's DNS address, or "" if DNS is disabled."""
     domain: str = ""
     has_acls: bool = False
     is_refused: bool = False
-    """The agent takes the token and the servers do not, as with its recovery token."""
+    """True if the agent accepts the token but the servers do not, as with its recovery token."""
     catalog_error: str = ""
-    """Why else the catalog could not be read."""
+    """Any other reason that the catalog could not be read."""
     rate_limited: str = ""
     """The 429 that the agent returned when it was asked for its leader."""
     is_follower: bool = False
     divergence: Sequence[str] = ()
-    """Why the servers hold different states, or may come to."""
+    """The reasons that the servers' data has diverged or may diverge."""
     findings: Sequence[Mapping[str, str]] | None = None
-    """None if the agent tells none."""
+    """The agent's findings, or None if it does not report any."""
     releases: Mapping[str, str] = field(default_factory=dict)
-    """What each living member runs."""
+    """The release that each live member runs."""
 
 
 def faults_of(seen: Seen) -> list[str]:
-    """Why this agent is not in a working cluster, the cause first; empty when it is."""
+    """Return why this agent is not in a working cluster, root cause first, or an empty list if it is."""
     others = sorted(name for name, state in seen.members.items() if name != seen.name and state == ALIVE)
     faults = []
     if seen.rate_limited:
         return [f"its leader and the catalog could not be checked, because of a rate limit: {seen.rate_limited}"]
-    # ACLs hide members without a word. Every agent knows itself, and a client that has a leader knows a server.
+    # ACLs hide members silently. Every agent knows itself, and a client that has a leader knows a server.
     if seen.has_acls and (seen.name not in seen.members or (seen.leader and not others and not seen.is_server)):
         return ["the token cannot list the members: it needs node:read on all nodes"]
     if not others and not (seen.is_server and seen.leader):
@@ -112,7 +112,7 @@ def faults_of(seen: Seen) -> list[str]:
         return faults
     if seen.catalog_error:
         return [*faults, f"its leader is {seen.leader}, but the catalog cannot be read: {seen.catalog_error}"]
-    if seen.is_refused and seen.findings is not None:  # they tell whether it is registered
+    if seen.is_refused and seen.findings is not None:  # the findings show whether it is registered
         return faults
     if seen.is_refused:
         return [f"its leader is {seen.leader}, but the servers do not know the token: the catalog was not checked"]
@@ -138,7 +138,7 @@ def faults_of(seen: Seen) -> list[str]:
 
 
 def _alone(seen: Seen) -> list[str]:
-    """Why it knows no other member."""
+    """Return the reasons that the agent knows no other member."""
     if not seen.dialled:
         return ["it knows no other member and has no join address: start it with -retry-join=<address of a member>"]
     faults = [f"it is configured to join {address}: {wrong}" for address, wrong in seen.dialled.items() if wrong]
@@ -158,7 +158,7 @@ def _alone(seen: Seen) -> list[str]:
 
 
 def _twins(seen: Seen, *, is_alone: bool) -> list[str]:
-    """Another node with its name or ID keeps a server out of raft, while gossip shows it other members."""
+    """Report a duplicate node name or ID, which keeps a server out of Raft even though gossip shows other members."""
     faults = []
     if seen.name_taken_by:
         faults.append(f"the node at {seen.name_taken_by} is also named {seen.name}: rename one of them with -node")
@@ -168,7 +168,7 @@ def _twins(seen: Seen, *, is_alone: bool) -> list[str]:
 
 
 def _one_line(error: str) -> str:
-    """A list of errors in Go's form, without its heading and line breaks."""
+    """Flatten a Go multi-error into one line without its heading."""
     heading, *items = error.strip().split("\n\t* ")
     return "; ".join(items) or heading
 
@@ -177,7 +177,7 @@ def _one_line(error: str) -> str:
 
 
 def look(api: API, dial: Callable[[str, int], str]) -> Seen:
-    """Ask the agent. Raises APIError when it does not answer."""
+    """Query the agent. Raises APIError if it does not respond."""
     told = api.json(call(LocalAgent.info))
     config, debug = told["Config"], told.get("DebugConfig") or {}
     name = config["NodeName"]
@@ -228,7 +228,7 @@ def _leader(api: API) -> tuple[str, str]:
 
 
 def _nodes(api: API) -> tuple[Any, APIError | None]:
-    """The catalog's nodes, or none and why."""
+    """Return the catalog's nodes, or an empty list and the error."""
     try:
         return api.json(call(Catalog.nodes)), None
     except APIError as error:
@@ -245,7 +245,7 @@ def _release(tags: Mapping[str, str]) -> str:
 
 
 def _or_none(api: API, read: Call[Any]) -> Any:
-    """An answer that may be refused while there is no leader."""
+    """Return a read's result, or None if it fails, as it may while there is no leader."""
     try:
         return api.json(read)
     except APIError:
@@ -253,7 +253,7 @@ def _or_none(api: API, read: Call[Any]) -> Any:
 
 
 def dial_member(address: str, port: int) -> str:
-    """Whether something listens at `host` or `host:port`: "" or what is wrong."""
+    """Connect to `host` or `host:port`, and return the problem, or "" on success."""
     host, given = split(address, port)
     try:
         socket.create_connection((host, int(given)), DIAL_S).close()
@@ -285,7 +285,10 @@ def dns_fault(seen: Seen) -> str | None:
 
 
 class Outcome(Record):
-    """`seen` is None if the agent told nothing. `faults` are the command's own, and count as critical."""
+    """The result of an examination.
+
+    `seen` is None if the agent reported nothing. `faults` are found by the command itself, and count as critical.
+    """
 
     seen: Seen | None
     faults: Sequence[str]
@@ -293,12 +296,12 @@ class Outcome(Record):
 
     @property
     def is_broken(self) -> bool:
-        """Whether the command fails."""
+        """True if the command should fail."""
         return bool(self.faults) or any(each["Severity"] == CRITICAL for each in self.findings)
 
 
 def examine(apis: Iterable[API], dial: Callable[[str, int], str]) -> Outcome:
-    """What the agent tells the first of these clients that it does not refuse."""
+    """Examine the agent with the first of these clients that it accepts."""
     faults: list[str] = []
     for api in apis:
         try:
@@ -326,7 +329,7 @@ def _finding(kind: str, severity: str, node: str, summary: str, action: str = ""
 
 
 def tell(context: Context, outcome: Outcome) -> int:
-    """Print an outcome as text; the exit code."""
+    """Print an outcome as text, and return the exit code."""
     seen = outcome.seen
     if seen is not None and not outcome.faults and seen.leader:
         alive = sum(state == ALIVE for state in seen.members.values())
@@ -358,7 +361,7 @@ def _tell_json(context: Context, outcome: Outcome) -> int:
 
 
 def _awaited(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
-    """Until nothing is broken, and then briefly for what is unknown only because an agent has just started."""
+    """Poll until nothing is broken, then briefly for results that are unknown only because an agent just started."""
     deadline = time.monotonic() + wait_s
     while True:
         outcome = examine(apis(), dial_member)
@@ -371,7 +374,7 @@ def _awaited(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Exit code 1 when something is broken, else 0."""
+    """Examine the agent, and return exit code 1 if something is broken, or 0 otherwise."""
     if arguments:
         return context.complain("Too many arguments (expected 0)")
     if (form := context.text("format")) not in ("pretty", "json"):

@@ -61,7 +61,7 @@ def _person(context: Context) -> str:
 
 
 def _accepted(context: Context) -> tuple[API, Any]:
-    """The first client that the agent tells about itself, and what it tells. Raises APIError and Failure."""
+    """Return the first client that the agent accepts, and the agent's self description. Raises APIError or Failure."""
     problems: list[str] = []
     for api in clients(context, problems, ADMIN_FILE):
         if (answer := api.reply(call(LocalAgent.info))).status != 403:

@@ -16,7 +16,7 @@ from pyconsul_agent.cli.failures import Failure, failing
 from pyconsul_agent.cli.flags import Flag
 
 FOREIGN_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV")
-"""They would make a new release run other code than its own."""
+"""The variables that would make a new release run code other than its own."""
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:

@@ -61,7 +61,7 @@ def _connect(usage: Usage) -> str:
 
 
 def _table(title: str, head: Sequence[str], rows: Sequence[Sequence[Any]], *, by_datacenter: bool) -> str:
-    """Each row begins with its datacenter; with `by_datacenter` that is shown, and totals are added."""
+    """Format rows whose first field is the datacenter. With `by_datacenter`, show that column and add totals."""
     if by_datacenter:
         totals = [sum(column) if isinstance(column[0], int) else "" for column in zip(*rows, strict=True)]
         rows = [("Datacenter", *head), *rows, [""] * len(totals), ("Total", *totals[1:])]

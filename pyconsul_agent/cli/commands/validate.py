@@ -1,4 +1,4 @@
-"""`validate` and its old name `configtest`: judge configuration files without starting an agent."""
+"""`validate` and its old name `configtest`: validate configuration files without starting an agent."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ VALID_ELSEWHERE = (
 
 
 def warnings_of(context: Context, paths: Sequence[str], config_format: str, **assumed: str) -> list[str]:
-    """The warnings about a configuration that is valid. Raises ConfigError."""
+    """Validate a configuration and return its warnings. Raises ConfigError."""
     return judged(context, paths, config_format, **assumed)[1]
 
 
 def judged(context: Context, paths: Sequence[str], config_format: str, **assumed: str) -> tuple[Options, list[str]]:
-    """A valid configuration and its warnings; files override `assumed` keys. Raises ConfigError."""
+    """Return the validated options and their warnings. Files override the `assumed` keys. Raises ConfigError."""
     from pyconsul_agent.config.configure import configure
     from pyconsul_agent.config.sources import Sources
     from pyconsul_agent.config.validate import start_warnings
@@ -39,7 +39,7 @@ def judged(context: Context, paths: Sequence[str], config_format: str, **assumed
 
 
 def run(context: Context, paths: Sequence[str]) -> int:
-    """Say whether the files are valid. A file or folder that another machine may have leaves the exit code 0."""
+    """Report whether the files are valid. A missing path that another machine may have leaves the exit code at 0."""
     from pyconsul_agent.config.validate import NO_START
 
     if not paths:
@@ -56,7 +56,7 @@ def run(context: Context, paths: Sequence[str]) -> int:
 
 
 def run_configtest(context: Context, arguments: Sequence[str]) -> int:
-    """The 0.5 form: silent when valid."""
+    """Validate as Consul 0.5 does, printing nothing if the files are valid."""
     paths = [path for flag in ("config-file", "config-dir") for path in context.several(flag)]
     if not paths:
         return context.complain("Must specify config using -config-file or -config-dir")

@@ -20,7 +20,7 @@ from pyconsul_agent.version import (
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Print it. Called as `consul` it prints nothing more than Consul does, since scripts parse that."""
+    """Print the version. When invoked as `consul`, print only what Consul does, since scripts parse it."""
     asked = context.environ.get(PRESENT_VERSION_VARIABLE) or CONSUL_VERSION
     if asked not in PRESENTABLE:
         return context.complain(

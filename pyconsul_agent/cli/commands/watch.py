@@ -26,11 +26,11 @@ TEXTS = ("key", "prefix", "service", "state", "name", "datacenter", "filter")
 
 
 class _Stopped(Exception):
-    """A signal asked us to end."""
+    """A signal requested termination."""
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Without a program: print once. With one: go on until it fails or a signal comes."""
+    """Print the result once or, with a handler program, keep watching until it fails or a signal arrives."""
     kind = context.text("type")
     if not kind:
         return context.misused("Watch type must be specified")
@@ -51,7 +51,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.complain(refusal)
     try:
         api.body(call(LocalAgent.info))
-    except APIError as error:  # later failures are waited for; at the start somebody must learn of it
+    except APIError as error:  # later failures are retried, but one at startup must be reported
         if error.status != 403:  # a watch needs no right on the agent
             return context.complain(f"Error querying Consul agent: {error}")
 
@@ -91,7 +91,7 @@ def _with_program(context: Context, api: API, plan: Plan, words: Sequence[str]) 
 
 
 def _next(context: Context, api: API, plan: Plan) -> News:
-    """Ask until there is news; failures are logged, and waited for."""
+    """Query until the result changes. Failures are logged and retried."""
     while True:
         request = plan.request()
         query = {name: value or [""] for name, value in request.query.items()}  # only in a list is "" sent
@@ -119,7 +119,7 @@ def _log(context: Context, kind: str, failure: Failure) -> None:
 
 
 def _handle(context: Context, words: Sequence[str], news: News) -> str:
-    """Run the program with the result on its standard input; what went wrong."""
+    """Run the handler with the result on its standard input, and return any error message."""
     arguments = children.arguments_of(words, shell=context.on("shell"), environ=context.environ)
     surroundings = environment(context.environ, news.index)
     try:

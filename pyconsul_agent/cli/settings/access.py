@@ -25,13 +25,13 @@ from pyconsul_agent.structs.acl import ACLPolicy, ACLRole
 from pyconsul_agent.wire.go import documents, gojson, mapstructure
 
 META_SUFFIX = ".meta.json"
-"""Of the optional file with a policy's description and datacenters."""
+"""The suffix of the optional file with a policy's description and datacenters."""
 META_FIELDS = ("Description", "Datacenters")
 ROLE_FIELDS = ("Name", "Description", "Policies", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
 BAD_FILE = (DecodeError, ValueError, RPCError)
 
 Written = dict[str, tuple[File, Document]]
-"""By name in lower case, as servers compare it."""
+"""Files and their documents, keyed by lowercase name because servers ignore case."""
 
 
 @dataclass

@@ -22,7 +22,7 @@ from pyconsul_agent.wire.go.documents import MARKS
 
 BATCH_KEYS_MAX = 64
 BATCH_BYTES_MAX = 128 * 1024
-"""Of keys and values. With base64 and JSON, a transaction stays below the default of `limits.txn_max_req_len`."""
+"""The maximum size of a batch's keys and values. Encoded, it stays below the default `limits.txn_max_req_len`."""
 
 Stored = dict[str, Document]
 

@@ -21,7 +21,7 @@ TYPES: dict[str, Any] = {
     "config_file_service_registration": "config_file_service_registration",
     "dns": "dns",
 }
-"""The name of each in the HTTP API."""
+"""The HTTP API's name for each token type."""
 
 
 def _set(context: Context, arguments: Sequence[str]) -> None:

@@ -57,7 +57,7 @@ LISTED = Layout(ONE.fields.replace("Config", ""), _entry)
 
 
 def _changed(context: Context, method: Row) -> Row:
-    """A method with what the flags say."""
+    """Return the auth method with the flags applied."""
     method = method | given(context, FIELDS)
     if ttl := parse_duration(context.text("max-token-ttl") or "0"):
         method["MaxTokenTTL"] = format_duration(ttl)

@@ -43,7 +43,7 @@ LISTED = Layout(ONE.fields, lambda rule, meta: f"{rule['ID']}:\n{labelled(_detai
 
 
 def _changed(context: Context, rule: Row) -> Row:
-    """A rule with what the flags say."""
+    """Return the binding rule with the flags applied."""
     rule = rule | given(context, FIELDS)
     if "selector" in context.given:
         rule["Selector"] = context.text("selector")

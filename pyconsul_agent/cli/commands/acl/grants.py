@@ -14,7 +14,7 @@ from pyconsul_agent.wire.go.documents import language_of, read
 from pyconsul_agent.wire.go.gotypes import quote
 
 Grants = dict[str, list[Row]]
-"""By the field's name in the HTTP API."""
+"""Lists of grants, keyed by their field name in the HTTP API."""
 
 FIELDS = "Policies? Roles? ServiceIdentities? NodeIdentities? TemplatedPolicies?"
 _REPEATS = " May be given several times."
@@ -51,7 +51,7 @@ TEMPLATE_UPDATE_FLAGS = (
 
 
 def of_flags(context: Context, prefix: str = "") -> Grants:
-    """What the flags that begin with `prefix` name; kinds that none names are left out."""
+    """Return the grants named by the flags that start with `prefix`, omitting empty kinds."""
 
     def several(flag: str) -> list[str]:
         return context.several(prefix + flag) if prefix + flag in context.values else []
@@ -86,7 +86,7 @@ def _node(text: str) -> Row:
 
 
 def templates(context: Context, name_flag: str, file_flag: str) -> list[Row]:
-    """The templated policy of one flag with the variables of -var, and those in the file of another."""
+    """Return the templated policy from `name_flag`, with the -var variables, and those in the file from `file_flag`."""
     rows = []
     if name := context.text(name_flag):
         if bad := [text for text in context.several("var") if ":" not in text]:
@@ -110,7 +110,7 @@ def _is_block(key: str) -> bool:
 
 
 def _objects(value: object) -> Iterator[Row]:
-    """HCL has lists of blocks where JSON may have one object."""
+    """Yield the objects in a value. HCL produces lists of blocks where JSON may have a single object."""
     if isinstance(value, list):
         yield from (row for each in value for row in _objects(each))
     elif isinstance(value, dict):
@@ -128,14 +128,17 @@ def _template(name: str, values: Row) -> Row:
 
 
 def variables(values: Row) -> Row | None:
-    """The variables of a templated policy as the HTTP API takes them."""
+    """Return a templated policy's variables in the form that the HTTP API expects."""
     if unknown := [key for key in values if key.lower() != "name"]:
         raise Failure(f"Unknown variable {quote(unknown[0])}: templated policies have only name")
     return {key.capitalize(): value for key, value in values.items()} or None
 
 
 def merged(row: Row, more: Grants) -> Row:
-    """A token or role with more. An identity replaces that of the same service; servers drop other duplicates."""
+    """Add grants to a token or role.
+
+    A service identity replaces one for the same service; servers drop other duplicates.
+    """
     services = {each["ServiceName"] for each in more.get("ServiceIdentities", ())}
     kept = {field: [each for each in row.get(field) or () if each.get("ServiceName") not in services] for field in more}
     return row | {field: kept[field] + more[field] for field in more}
@@ -160,7 +163,7 @@ _SECTIONS: Sequence[tuple[str, Callable[[Row], list[str]]]] = (
 
 
 def text(row: Row, indent: str = "") -> str:
-    """A section for each kind that a token or role has."""
+    """Format the grants of a token or role, with one section per kind."""
     lines = []
     for title, lines_of in _SECTIONS:
         if entries := row.get(title.replace(" ", "")):

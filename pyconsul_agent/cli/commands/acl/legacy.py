@@ -1,4 +1,4 @@
-"""`acl translate-rules`: rules of before Consul 1.4 in the syntax of policies."""
+"""`acl translate-rules`: converts rules from before Consul 1.4 to the policy syntax."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TOKEN_SECRET = Flag("token-secret", "bool", "Identify the legacy token by its Se
 
 
 def rules_of_token(context: Context, name: str, failed: str) -> str:
-    """The rules of the legacy token with this accessor, or with -token-secret this secret."""
+    """Return the rules of the legacy token with this accessor ID or, with -token-secret, this secret."""
     if context.on("token-secret"):
         api, read = context.api().with_token(name.strip()), call(ACL.own_token)
     else:
@@ -29,7 +29,7 @@ def rules_of_token(context: Context, name: str, failed: str) -> str:
 
 
 def translated(rules: str, failed: str) -> str:
-    """Legacy rules as those of a policy."""
+    """Translate legacy rules into policy rules."""
     with failing(f"{failed}Failed to parse rules", DecodeError):
         return translate(rules)
 

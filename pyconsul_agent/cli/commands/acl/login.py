@@ -1,4 +1,4 @@
-"""`login` and `logout`: a token for a credential of another system."""
+"""`login` and `logout`: exchange another system's credential for a token, and destroy that token."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ def _login(context: Context, arguments: Sequence[str]) -> None:
     if path.exists() and not path.is_file():
         raise Failure(f"Error writing token to file sink: {sink}: not a regular file")
     try:
-        # The file comes first, so that no token is made which nobody gets. Readers see the old secret or the new one.
+        # Create the file first, so that no token is issued that cannot be saved. Readers see either the old secret or
+        # the new one.
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}-")
         try:

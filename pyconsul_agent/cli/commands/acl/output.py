@@ -16,7 +16,10 @@ _TIME = re.compile(r"(.+)T([\d:.]+)(?:Z|([+-]\d\d):(\d\d))")
 
 
 class Layout(Record):
-    """`fields` are those of the JSON form; one with `?` is left out when empty. `text` gets a row and -meta."""
+    """The output format of one kind of object.
+
+    `fields` lists the JSON fields; one ending in `?` is omitted when empty. `text` receives a row and the -meta flag.
+    """
 
     fields: str
     text: Callable[[Row, bool], str]
@@ -38,7 +41,7 @@ class Layout(Record):
         return self.lines(row, context.values.get("meta") is True)
 
     def lines(self, row: Row, meta: bool) -> str:
-        """One object as the agent sent it, as text."""
+        """Format one object from the agent's response as text."""
         return self.text(self._plain(row), meta)
 
     def _plain(self, row: Row) -> Row:
@@ -47,13 +50,13 @@ class Layout(Record):
 
 
 def json_text(plain: object, blanks: int = 4) -> str:
-    """Indented JSON as Go writes it."""
+    """Return indented JSON, formatted as Go does."""
     text = gojson.indent(gojson.dump(plain)).decode().rstrip("\n")
     return re.sub(r"(?m)^ +", lambda indent: " " * (len(indent[0]) // 4 * blanks), text)
 
 
 def labelled(pairs: Iterable[tuple[str, object]], width: int = 14, indent: str = "") -> str:
-    """A line for each value that is not None; values begin `width` characters behind the indent."""
+    """Format one line for each value that is not None. Values start `width` characters after the indent."""
     return "".join(
         f"{indent}{label + ':':<{width}}{str(value).lower() if isinstance(value, bool) else value}\n"
         for label, value in pairs
@@ -62,12 +65,12 @@ def labelled(pairs: Iterable[tuple[str, object]], width: int = 14, indent: str =
 
 
 def picked(row: Row, *names: str) -> list[tuple[str, object]]:
-    """Fields that are labelled with their own names."""
+    """Return the named fields as (label, value) pairs, using the names as labels."""
     return [(name, row.get(name)) for name in names]
 
 
 def metadata(row: Row, wanted: bool) -> list[tuple[str, object]]:
-    """What -meta adds."""
+    """Return the fields that -meta adds."""
     if not wanted:
         return []
     digest = base64.b64decode(row["Hash"] or "").hex() if "Hash" in row else None

@@ -52,11 +52,11 @@ LISTED = Layout("ID Name Description Datacenters Hash CreateIndex ModifyIndex", 
 
 
 def _show(context: Context, policy: Row) -> None:
-    """A stored policy, and on stderr what its rules may not mean."""
+    """Print a stored policy, and warn on stderr about rules that may not do what was intended."""
     ONE.show(context, policy)
     try:
         warnings = review(policy["Rules"], stored=True)
-    except RPCError as error:  # the servers are of another make, and have taken them
+    except RPCError as error:  # the servers run another implementation, which accepted the rules
         warnings = [f"the rules were not reviewed: {error}"]
     context.err.writelines(f"Warning: {warning}\n" for warning in warnings)
 

@@ -19,7 +19,7 @@ from pyconsul_agent.wire.go.documents import text_of
 from pyconsul_agent.wire.go.gotypes import quote
 
 Row = dict[str, Any]
-"""An object as the HTTP API has it."""
+"""An object as the HTTP API represents it."""
 
 INPUT_BYTES_MAX = 16 * 1024 * 1024
 UUID_CHARACTERS = 36
@@ -38,7 +38,7 @@ def command(
     *flags: Flag,
     shared_flags: tuple[FlagGroup, ...] = (CONNECTION, SERVERS, NAMESPACE),
 ) -> Command:
-    """A command whose `work` raises Failure."""
+    """Build a command from `work`, which reports errors by raising Failure."""
 
     def run(context: Context, arguments: Sequence[str]) -> int:
         # compat: Consul looks at the format after the request, when a new token's secret can no longer be shown.
@@ -51,19 +51,25 @@ def command(
 
 
 def required(context: Context, flag: str, missing: str = "") -> str:
-    """A flag's text. Without one it fails with `missing`, by default with the flag's name and the usage."""
+    """Return a required flag's value.
+
+    If it is unset, fail with `missing`, or by default with its name and the usage.
+    """
     if not context.text(flag):
         raise Failure(missing or f"Missing required '-{flag}' flag\n{context.usage}")
     return context.text(flag)
 
 
 def given(context: Context, fields: Mapping[str, str]) -> Row:
-    """The fields whose flags are not empty; `fields` has the flag of each."""
+    """Return the fields whose flags are set. `fields` maps each field to its flag."""
     return {field: context.values[flag] for field, flag in fields.items() if context.values[flag]}
 
 
 def ask(context: Context, failed: str, request: Call[Any], *, absent: str = "") -> Any:
-    """The JSON of the answer. `failed` goes before an error; `absent` is the whole text for a 404."""
+    """Send a request and return the JSON response.
+
+    `failed` prefixes errors, and `absent` replaces the message for a 404.
+    """
     try:
         return context.api().json(request)
     except APIError as error:
@@ -71,24 +77,24 @@ def ask(context: Context, failed: str, request: Call[Any], *, absent: str = "") 
 
 
 def read_of(kind: str, key: str, *, by_name: bool = False) -> Call[Any]:
-    """The read of one object."""
+    """Build the request that reads one object."""
     return lookup(kind, Unchecked(key), document, {}, by_name=by_name)
 
 
 def write_of(kind: str, key: str | None, row: Row) -> Call[Any]:
-    """The write of an object with all the fields of `row`; without a `key`, of a new one."""
+    """Build the request that writes an object with the fields of `row`, or creates one if `key` is None."""
     return storing(kind, None if key is None else Unchecked(key), document, {}).with_body(row)
 
 
 def data_of(context: Context, source: str, failed: str) -> str:
-    """The text itself, that of `@file`, or for `-` standard input."""
+    """Return `source` itself, the contents of `@file`, or standard input for `-`."""
     if source.startswith("@"):
         return file_text(source[1:], f"{failed}Failed to read file: ")
     return _text(context.stdin.read(INPUT_BYTES_MAX + 1), failed) if source == "-" else source
 
 
 def filled_data_of(context: Context, source: str, failed: str) -> str:
-    """As `data_of`, but an empty file or pipe is refused: the step that was to fill it has failed."""
+    """Read like `data_of`, but reject an empty file or pipe, since the step that should have filled it has failed."""
     text = data_of(context, source, failed)
     if (source == "-" or source.startswith("@")) and not text.strip():
         name = "standard input" if source == "-" else source[1:]
@@ -97,7 +103,7 @@ def filled_data_of(context: Context, source: str, failed: str) -> str:
 
 
 def file_text(path: str, failed: str = "") -> str:
-    """What a file holds. `failed` goes before an error."""
+    """Return a file's contents. `failed` prefixes any error."""
     with opening(failed), Path(path).open("rb") as file:
         return _text(file.read(INPUT_BYTES_MAX + 1), failed)
 
@@ -112,7 +118,7 @@ def _text(data: bytes, failed: str) -> str:
 
 
 class Kind(Record):
-    """Objects that have an ID. `builtin` maps the names that may stand for an ID."""
+    """A kind of ACL object that has IDs. `builtin` maps the names that may be used in place of an ID."""
 
     noun: str
     listing: Call[Any]
@@ -120,7 +126,7 @@ class Kind(Record):
     id_field: str = "ID"
 
     def full_id(self, context: Context, start: str, failed: str = "") -> str:
-        """The only ID that begins with `start`."""
+        """Return the only ID that starts with `start`."""
         if start in self.builtin or len(start) == UUID_CHARACTERS:
             return self.builtin.get(start, start)
         failed, noun = failed or f"Error determining {self.noun} ID", self.noun.split()[-1]
@@ -133,7 +139,7 @@ class Kind(Record):
         return found[0]
 
     def chosen_id(self, context: Context, missing: str) -> str:
-        """The ID of what -id or else -name means."""
+        """Return the ID of the object selected by -id or, failing that, -name."""
         if context.text("id"):
             return self.full_id(context, context.text("id"))
         name, failed = required(context, "name", missing), f"Error determining {self.noun} ID"
@@ -143,7 +149,7 @@ class Kind(Record):
         raise Failure(f"{failed}: No such {self.noun} with name {name}")
 
     def id_flag(self) -> Flag:
-        """Its -id."""
+        """Return the -id flag for this kind."""
         return Flag("id", "string", f"{self.id_field} of the {self.noun}, or a unique prefix of it.")
 
 
@@ -161,6 +167,6 @@ BINDING_RULE = Kind("binding rule", call(ACL.binding_rules), {})
 
 
 def delete(context: Context, noun: str, key: str) -> None:
-    """Delete an object and say so."""
+    """Delete an object and print a confirmation."""
     ask(context, f"Error deleting {noun} {quote(key)}", call(removal, noun.replace(" ", "-"), key, {}))
     context.say(f"{noun.capitalize()} {quote(key)} deleted successfully")

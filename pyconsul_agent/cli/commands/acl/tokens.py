@@ -141,7 +141,8 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
             raise Failure("Can't use -upgrade-legacy on a non-legacy token")
         token["Rules"] = ""
     named, appended = grants.of_flags(context), grants.of_flags(context, "append-")
-    # Consul 1.10 empties the lists that are not named, today's keeps them. The flags or the agent tell which is meant.
+    # Consul 1.10 clears the lists that are not given, while current Consul keeps them. The flags or the agent's version
+    # decide which applies.
     keeps = appended or context.text("accessor-id") or "TemplatedPolicies" in named or _is_later(context)
     for field in (*MERGE_FLAGS, "TemplatedPolicies"):
         merges = field in MERGE_FLAGS and context.on(MERGE_FLAGS[field])
