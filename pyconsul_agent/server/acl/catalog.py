@@ -1,4 +1,7 @@
-"""ACL checks for catalog writes, which depend on what is registered already. Raises PermissionDenied or RPCError."""
+"""ACL checks for catalog writes, which depend on what is already registered.
+
+They raise PermissionDenied or RPCError.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +23,17 @@ from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 
 
 def allow_stored(authorizer: Authorizer, service: str, asked_as: str = "") -> None:
-    """Writing a service that was looked up. A refusal shows its name only to who may read it, else `asked_as`."""
+    """Require write access to a stored service. If the caller may not read its name, the error shows `asked_as`."""
     allow(authorizer.service_write(service), "service:write", service if authorizer.service_read(service) else asked_as)
 
 
 def judge_registration(
     store: Store, authorizer: Authorizer, request: RegisterRequest, *, reworded: bool = False
 ) -> RegisterRequest:
-    """The node if it changes or comes alone, the service and what it was, and each check by what it checks.
+    """Authorize a registration, and return the request to apply.
 
-    Returns the request as it may be applied: without the right to the node, it leaves the node alone.
+    This covers the node if it is new, changed or registered alone, the service and the one that it replaces, and each
+    check's target. If the caller may not write the node, the returned request skips the node update.
     """
     known = store.tables.nodes.get(fold(request.node))
     is_alone = request.service is None and request.check is None and not request.checks
@@ -48,7 +52,7 @@ def judge_registration(
 
 
 def _changes_node(known: Node, request: RegisterRequest) -> bool:
-    """compat: as in Consul, an empty map differs from none."""
+    """Return whether the request changes the node. compat: as in Consul, an empty map differs from none."""
     return (
         (known.id, known.node, known.address) != (request.id, request.node, request.address)
         or known.tagged_addresses != request.tagged_addresses
@@ -58,20 +62,20 @@ def _changes_node(known: Node, request: RegisterRequest) -> bool:
 
 
 def judge_node(store: Store, authorizer: Authorizer, name: str, node_id: str) -> None:
-    """The node, and that which has its ID now: a registration under another name removes that one."""
+    """Require write access to the node, and to the node that now has its ID, which a rename would remove."""
     allow(_writes_node(store, authorizer, name), "node:write", name)
     renamed = store.tables.nodes.first("id", fold(node_id)) if node_id else None
     allow(renamed is None or authorizer.node_write(renamed.node), "node:write")
 
 
 def _writes_node(store: Store, authorizer: Authorizer, name: str) -> bool:
-    """The catalog ignores letter case and rules grant one spelling, so the stored spelling counts as well."""
+    """Return whether the node is writable. The catalog ignores case but rules do not, so check the stored name too."""
     known = store.tables.nodes.get(fold(name))
     return authorizer.node_write(name) and (known is None or authorizer.node_write(known.node))
 
 
 def judge_service(store: Store, authorizer: Authorizer, node: str, service: NodeService) -> None:
-    """The service, that which has its ID now, that for which it is a proxy, and JSON for Envoy."""
+    """Authorize writing the service, the service that now has its ID, its proxy destination, and any Envoy JSON."""
     allow(_writes_service(store, authorizer, service.service), "service:write", service.service)
     known = store.tables.services.get(service_key(node, service.id))
     if known is not None and known.service.service != service.service:
@@ -86,7 +90,7 @@ def judge_service(store: Store, authorizer: Authorizer, node: str, service: Node
 
 
 def _writes_service(store: Store, authorizer: Authorizer, name: str) -> bool:
-    """A new spelling joins the instances of the stored ones, so it takes the right to those."""
+    """Return whether the service is writable. A new spelling joins the stored ones, so it needs access to those."""
     if not authorizer.service_write(name):
         return False
     first = store.tables.services.first("name", fold(name))
@@ -97,7 +101,7 @@ def _writes_service(store: Store, authorizer: Authorizer, name: str) -> bool:
 
 
 def _approved(store: Store, service: NodeService, known: ServiceRow | None) -> Iterator[NodeService]:
-    """Whose JSON may be registered again: the stored instance's, and the central one, which agents merge in."""
+    """Yield the services whose JSON may be re-registered: the stored one, and the central config that agents merge."""
     if known is not None:
         yield known.service
     upstreams = tuple(replace(upstream, config=None) for upstream in service.proxy.upstreams or ())
@@ -107,9 +111,10 @@ def _approved(store: Store, service: NodeService, known: ServiceRow | None) -> I
 def judge_check(
     store: Store, authorizer: Authorizer, check: HealthCheck, service: NodeService | None, *, reworded: bool = False
 ) -> None:
-    """The service that it checks, which may come with it (`service`), else the node.
+    """Require write access to the check's service (which may be the accompanying `service`), or else to its node.
 
-    So does the check that has its ID now: 1.10 lets who may write a service take over any check of the node.
+    The same applies to the check that now has its ID. In 1.10, write access to one service is enough to take over any
+    check on the node.
     """
     known = store.tables.checks.get(check_key(check.node, check.check_id or check.name))
     if known is not None and known.service_id != check.service_id:
@@ -132,7 +137,7 @@ def judge_check(
 def judge_deregistration(
     store: Store, authorizer: Authorizer, request: DeregisterRequest, *, reworded: bool = False
 ) -> None:
-    """Who may write the node may remove all that is on it; else the service counts."""
+    """Authorize a deregistration. Write access to the node covers everything on it; otherwise the service decides."""
     if _writes_node(store, authorizer, request.node):
         return
     word = " ID" if reworded else ""

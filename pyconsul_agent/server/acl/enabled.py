@@ -35,7 +35,7 @@ from pyconsul_agent.structs.acl_requests import ACLReplicationStatus
 
 
 def enabled(core: Core, remote: Remote, web: HTTPClient, settings: ACLSettings) -> AccessControl:
-    """See `control.access_control`."""
+    """Build the access control of a server with ACLs enabled. Called by `server.node.access_control`."""
     config, env, log, store, raft = core.config, core.env, core.log.named("acl"), core.store, core.raft
     primary = config.primary_datacenter or config.datacenter
     place = Place(

@@ -28,18 +28,18 @@ from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.slices import LARGE, Steps, batches, rows_in
 
 Refused = Callable[[str, str], None]
-"""Hears of refusals: the method, and the accessor of the token (empty: there is none)."""
+"""A callback for denied calls. It receives the method and the token's accessor, which is empty if there is none."""
 
 _FILTERED_WITHOUT_VIEW = frozenset(
     {"ACL.TokenBatchRead", "ACL.TokenList", "KVS.ListKeys", "KVS.Page", "PreparedQuery.Get"}
 )
-"""Blocking reads that show more or less by the caller's rights, besides those that declare a view."""
+"""The blocking reads whose results depend on the caller's permissions, other than those that declare a view."""
 _TOKENLESS = {"ACL.Bootstrap": "acl:bootstrap", "ACL.BootstrapTokens": "acl:bootstrap", "ACL.Login": "acl:login"}
 """The journal's actors for methods that write without a token."""
 
 
 class Guard:
-    """Enforces what methods declare. Implements `server.protocols.EndpointGuard`."""
+    """Enforces the permissions that each method declares. Implements `server.protocols.EndpointGuard`."""
 
     def __init__(
         self,
@@ -53,10 +53,12 @@ class Guard:
         is_local: Callable[[str], bool] = lambda secret: False,
         basis: Callable[[str], RightsBasis] = no_basis,
     ) -> None:
-        """`key_list_policy`: listing keys takes a permission of its own (`acl.enable_key_list_policy`).
+        """Create the guard.
 
-        `tells_filtered`: replies say whether rows were left out. `is_local` knows the secrets of local tokens.
-        `names_permissions`: refusals say what is missing. `basis` dates the last change of a secret's rights.
+        With `key_list_policy`, listing keys needs its own permission (`acl.enable_key_list_policy`). With
+        `tells_filtered`, replies report whether rows were omitted. With `names_permissions`, denials name the missing
+        permission. `is_local` recognizes the secrets of local tokens. `basis` reports when a secret's permissions last
+        changed.
         """
         self._basis = basis
         self._is_local = is_local
@@ -67,7 +69,7 @@ class Guard:
         self._methods = {**methods, **KEY_LIST_POLICY} if key_list_policy else methods
 
     def __call__(self, endpoint: Endpoint) -> Run:
-        """Raises LookupError for a method that declares no access."""
+        """Wrap an endpoint with its ACL checks. Raises LookupError for a method that declares no access."""
         method, run = endpoint.method, endpoint.run
         access = self._methods.get(method.name)
         if access is None:
@@ -99,7 +101,7 @@ class Guard:
                     who = tokens.at_once(request.token) or await tokens.resolve(request.token)
             except (PermissionDenied, TokenNotFound) as error:
                 raise self._refusal(method.name, error, None if isinstance(error, TokenNotFound) else who) from None
-            if who.authorizer is not rights:  # the read has waited, and the caller's rights have changed meanwhile
+            if who.authorizer is not rights:  # the caller's permissions changed while the read was blocked
                 return await guarded(replace(request, min_query_index=0))
             if changed_at and changed_at > reply.index:
                 fill(reply, index=changed_at)
@@ -115,12 +117,12 @@ class Guard:
         return guarded
 
     def strip_local_token(self, request: Any) -> Any:
-        """A request as it may leave this datacenter: the secret of a token that is only good here stays."""
+        """Prepare a request for another datacenter by removing its secret if the token is local to this one."""
         secret = getattr(request, "token", "")
         return replace(request, token="") if secret and self._is_local(secret) else request
 
     async def admit_large(self, method: str, secret: str, size: int) -> None:
-        """Whether a call of this size may be decoded. Raises TokenNotFound, PermissionDenied or RPCError."""
+        """Authorize decoding a call of this size. Raises TokenNotFound, PermissionDenied or RPCError."""
         access = self._methods[method]
         if size <= access.free_bytes:
             return
@@ -130,7 +132,7 @@ class Guard:
             raise PermissionDenied
 
     async def admit(self, what: str, access: Access, secret: str) -> None:
-        """For what does not go through the dispatcher. Raises TokenNotFound or PermissionDenied."""
+        """Authorize an operation that bypasses the dispatcher. Raises TokenNotFound or PermissionDenied."""
         who = self._tokens.at_once(secret) or await self._tokens.resolve(secret)
         try:
             enforce(access, who.authorizer, None)
@@ -151,7 +153,7 @@ def _as_actor(run: Run, actor: str) -> Run:
 
 
 def _hidden(hide: Filter, reply: Any, rights: Authorizer) -> Steps[tuple[Any, bool]]:
-    """`hide` of a large reply, slice by slice of its longest list."""
+    """Apply `hide` to a large reply, one slice of its longest list at a time."""
     name = max((each.name for each in fields(reply)), key=lambda each: rows_in(getattr(reply, each)))
     if type(getattr(reply, name)) is not tuple:
         return hide(reply, rights)
@@ -166,6 +168,8 @@ def _hidden(hide: Filter, reply: Any, rights: Authorizer) -> Steps[tuple[Any, bo
 
 
 def _may_know_of_filtering(who: ResolvedToken, request: Any) -> bool:
-    """Not anonymous callers, and nobody who selects rows by content: the flag would say what hidden rows hold."""
+    """Return whether to reveal that rows were hidden: not to anonymous callers, and not if the request selects rows by
+    content, because the flag would then leak what the hidden rows contain.
+    """
     selectors = ("filter", "node_meta_filters", "tag_filter")
     return not who.is_anonymous and not any(getattr(request, name, None) for name in selectors)

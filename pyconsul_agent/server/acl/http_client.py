@@ -6,10 +6,11 @@ from typing import Protocol
 
 
 class HTTPClient(Protocol):
-    """Asks over HTTP. See `agent.outgoing.providers`."""
+    """Makes HTTP requests. See `agent.outgoing.providers`."""
 
     async def __call__(self, url: str, *, ca_cert: str = "", bearer: str = "", body: bytes | None = None) -> bytes:
-        """The body of a good answer; with `body` it is a POST of JSON. Raises NetError, which holds no secret.
+        """Return the body of a successful response. With `body`, the request is a JSON POST.
 
-        `ca_cert` is the only authority that is trusted, in PEM; empty: those of the system.
+        `ca_cert` is the only trusted CA, in PEM. If it is empty, the system's CAs are trusted. Raises NetError, whose
+        text contains no secret.
         """

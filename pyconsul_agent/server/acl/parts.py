@@ -14,48 +14,48 @@ from pyconsul_agent.state.rights import RightsBasis, no_basis
 
 
 class Family(Protocol):
-    """Endpoints that belong together."""
+    """A group of related endpoints."""
 
     def endpoints(self) -> list[Endpoint]: ...
 
 
 class Admit(Protocol):
-    """`guard.Guard.admit`."""
+    """The signature of `guard.Guard.admit`."""
 
     async def __call__(self, what: str, access: Access, secret: str) -> None: ...
 
 
 def unchanged(request: Any) -> Any:
-    """While ACLs are off, a request goes to other datacenters as it is."""
+    """Return the request unchanged. With ACLs disabled, there is no local token to strip."""
     return request
 
 
 async def everybody(what: str, access: Access, secret: str) -> None:
-    """While ACLs are off."""
+    """Admit every caller. Used when ACLs are disabled."""
 
 
 Duty = tuple[str, Callable[[], Coroutine[Any, Any, None]]]
 
 
 class AccessControl(Record):
-    """As the parts of a server want it. The defaults are those of a server whose ACLs are off."""
+    """The access control hooks that a server's parts use. The defaults are for a server with ACLs disabled."""
 
     tokens: TokenResolver = Unrestricted()
     basis: Callable[[str], RightsBasis] = no_basis
-    """What the rights of a secret follow from."""
+    """Returns the state on which a secret's permissions depend."""
     guard: EndpointGuard = unguarded
     strip_local_token: Callable[[Any], Any] = unchanged
-    """What a request becomes that goes to another datacenter."""
+    """Prepares a request for another datacenter."""
     admit: Admit = everybody
-    """Judges callers of what does not go through the dispatcher."""
+    """Authorizes operations that bypass the dispatcher."""
     admit_large: AdmitLarge | None = None
-    """Judges callers before their large calls are decoded."""
+    """Authorizes callers before their large calls are decoded."""
     default_allow: bool = True
-    """What holds between services that no intention names."""
+    """Whether connections are allowed between services that no intention matches."""
     families: Callable[[Blocking], Sequence[Family]] = lambda blocking: ()
-    """The methods of ACLs."""
+    """Builds the ACL endpoint families."""
     establish: Sequence[Callable[[], Awaitable[None]]] = ()
-    """What a new leader writes before it answers reads."""
+    """The writes that a new leader makes before it serves reads."""
     duties: Sequence[Duty] = ()
-    """What it does all the time."""
+    """The tasks that the leader runs continuously."""
     close: Callable[[], Awaitable[None]] | None = None

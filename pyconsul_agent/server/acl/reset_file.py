@@ -1,4 +1,7 @@
-"""The ACL bootstrap reset file: with the last bootstrap's index in it, an operator without tokens gets one more."""
+"""The ACL bootstrap reset file.
+
+An operator without a token writes the last bootstrap's index to it to get a new one.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ BYTES_MAX = 4096
 
 
 class ResetFile:
-    """`<data_dir>/acl-bootstrap-reset` of the leader."""
+    """The file `<data_dir>/acl-bootstrap-reset` on the leader."""
 
     def __init__(self, files: Files, blocking: Blocking, data_dir: str, log: Log) -> None:
         self._files = files
@@ -21,7 +24,7 @@ class ResetFile:
         self._log = log
 
     async def index(self) -> int:
-        """Its first number; 0 if it is not there, or does not begin with one."""
+        """Return the number at the start of the file, or 0 if the file is missing or invalid."""
         return await self._blocking(self._read)
 
     def _read(self) -> int:
@@ -39,5 +42,5 @@ class ResetFile:
             return 0
 
     async def remove(self) -> None:
-        """It counts once."""
+        """Remove the file, so that it takes effect only once."""
         await self._blocking(lambda: self._files.remove(self._path))

@@ -1,6 +1,6 @@
-"""A server's ACL token resolver: by its own tables, or by the primary's in a datacenter that has no tokens.
+"""Resolves ACL tokens on a server: from its own tables, or through the primary datacenter if it stores no tokens.
 
-What was found is kept by secret until a table of ACLs changes, so a known token costs one look into a dict.
+Results are cached by secret until an ACL table changes, so a known token costs one dict lookup.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ NOT_BOOTSTRAPPED = (
 )
 SET_UP_POLL_S = 0.05
 SECRETS_MAX = 32_768
-"""Resolved tokens that are kept; all go when there are more."""
+"""The maximum number of cached tokens. The whole cache is cleared when it overflows."""
 
 T = TypeVar("T")
 
@@ -62,7 +62,7 @@ class StoredLinks(NamedTuple):
 
 
 class Primary(NamedTuple):
-    """The primary datacenter, as another one asks it."""
+    """The means by which a secondary datacenter resolves tokens in the primary."""
 
     tokens: RemoteTokens
     source: TokenSource
@@ -87,9 +87,12 @@ class ServerTokens:
         names_bootstrap: bool = False,
         elsewhere: Primary | None = None,
     ) -> None:
-        """`elsewhere` knows the tokens of the primary datacenter. Other datacenters ask there, unless they have copies
-        (`has_tokens`) and those have come. The primary waits so long for its first leader. While ACLs are turned
-        on server by server, and the leader's are still off, there are no tokens and everybody has the default policy.
+        """Create the resolver.
+
+        `elsewhere` resolves tokens in the primary datacenter. Secondaries use it unless they replicate tokens
+        (`has_tokens`) and the copies have arrived. The primary waits up to `patience_s` for its first leader. While
+        ACLs are being enabled server by server and the leader still has them disabled, there are no tokens and every
+        caller gets the default policy.
         """
         self._leader_has_acls_off = leader_has_acls_off
         self._has_tokens = has_tokens
@@ -103,7 +106,7 @@ class ServerTokens:
         self._elsewhere = elsewhere
         self._recovery = ResolvedToken(recovery_authorizer(node_name), alias=f"agent-recovery:{node_name}")
         self._known = BoundedCache[str, tuple[ResolvedToken, int]](SECRETS_MAX)
-        """With the time at which it ends, in nanoseconds since 1970."""
+        """The resolved tokens by secret, each with its expiration time in nanoseconds since 1970."""
         self._bases = BoundedCache[str, RightsBasis](SECRETS_MAX)
         watch = WatchSet()
         for table in acl.DECIDING:
@@ -116,7 +119,7 @@ class ServerTokens:
         self._bases.clear()
 
     def basis(self, secret: str) -> RightsBasis:
-        """What the rights of a secret follow from."""
+        """Return the state on which a secret's permissions depend."""
         found = self._bases.get(secret)
         if found is None:
             found = basis_of(self._store, effective_secret(secret))
@@ -125,7 +128,7 @@ class ServerTokens:
         return found
 
     async def close(self) -> None:
-        """Stop asking."""
+        """Stop watching tokens and looking them up in the primary datacenter."""
         await self._watch.close()
         if self._elsewhere is not None:
             await self._elsewhere.tokens.close()
@@ -163,7 +166,7 @@ class ServerTokens:
         return self._watch.while_holds(secret, holds, work)
 
     async def _when_set_up(self, secret: str) -> ResolvedToken:
-        """Wait until the first leader has written what every datacenter has. Raises NoLeader."""
+        """Wait until the first leader has initialized ACLs, then resolve the secret. Raises NoLeader on timeout."""
         try:
             async with timeout(self._patience_s):
                 while True:
@@ -183,7 +186,7 @@ class ServerTokens:
         return found is not None and found[1] == NEVER_NS
 
     def is_local(self, secret: str) -> bool:
-        """Whether this is the secret of a token that is good in this datacenter only."""
+        """Return whether the secret belongs to a token that is valid only in this datacenter."""
         token = self._stored(secret)
         return token.local if token is not None else self._is_server_token(secret)
 
@@ -217,17 +220,19 @@ class ServerTokens:
         return self._known.put(secret, (self.of(token), ends))[0]
 
     def _current(self, found: ResolvedToken) -> ResolvedToken:
-        """A token of the primary datacenter with its policies and roles as they are here by now."""
+        """Re-evaluate a token from the primary datacenter against the current local copies of its
+        policies and roles.
+        """
         if self._elsewhere is None or found.token is None or found.fetched is None:
             return found
         return self._elsewhere.source.with_rights(found.token, found.fetched)
 
     def of(self, token: ACLToken) -> ResolvedToken:
-        """What a token allows in this datacenter."""
+        """Resolve a token's permissions in this datacenter."""
         return ResolvedToken(self._authorizers.of(texts_of(self._store, token, self._datacenter)), token)
 
 
 def texts_of(store: Store, token: ACLToken, datacenter: str) -> list[PolicyText]:
-    """The rules that count for a token in a datacenter."""
+    """Return the rules that apply to a token in a datacenter."""
     stored = StoredLinks(store)
     return policies_of(token, role=stored.role, policy=stored.policy, datacenter=datacenter)

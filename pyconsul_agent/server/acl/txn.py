@@ -18,17 +18,17 @@ DELETES = frozenset({"delete", "delete-cas"})
 
 
 class TxnJudge:
-    """Judges the operations of one transaction, in their order."""
+    """Authorizes the operations of one transaction, in order."""
 
     def __init__(self, store: Store, authorizer: Authorizer, *, reworded: bool = False) -> None:
         self._store = store
         self._by = authorizer
         self._reworded = reworded
         self._written: dict[bytes, NodeService] = {}
-        """Services that earlier operations register: later ones may bring their checks."""
+        """The services that earlier operations register, for which later operations may register checks."""
 
     def judge(self, op: TxnOp) -> None:
-        """Raises PermissionDenied, or RPCError for a check of an unknown service. Reads are for `hides`."""
+        """Raise PermissionDenied, or RPCError for a check of an unknown service. Reads are handled by `hides`."""
         if op.kv is not None:
             allow(self._may_key(op.kv), "key:read" if op.kv.verb in CHECKS else "key:write", op.kv.dir_ent.key)
         elif op.node is not None:
@@ -44,7 +44,10 @@ class TxnJudge:
             raise PermissionDenied  # sessions and intentions come only from servers themselves
 
     def hides(self, op: TxnOp) -> bool:
-        """Whether it reads only what the caller may not read. It is not run: its error would tell what exists."""
+        """Return whether the operation reads only hidden data.
+
+        It is then skipped, as its error would reveal what exists.
+        """
         if op.kv is not None:
             key = op.kv.dir_ent.key
             if op.kv.verb == "get-tree":
@@ -84,7 +87,7 @@ class TxnJudge:
     def _judge_check(self, op: TxnCheckOp) -> None:
         check = op.check
         if op.verb in DELETES:
-            # It hangs on the check that is there, whatever the request says of it.
+            # Authorize against the stored check, regardless of what the request claims.
             known = self._store.tables.checks.get(check_key(check.node, check.check_id))
             if known is not None and known.service_name:
                 allow_stored(self._by, known.service_name)
@@ -94,7 +97,7 @@ class TxnJudge:
             key = service_key(check.node, check.service_id)
             service = self._written.get(key)
             if check.service_id and service is None and self._store.tables.services.get(key) is None:
-                allow_stored(self._by, check.service_name, check.service_name)  # a lacking right is named first
-                if self._by.service_write_all():  # whatever gets this ID meanwhile may be written: the state decides
+                allow_stored(self._by, check.service_name, check.service_name)  # report a missing permission first
+                if self._by.service_write_all():  # any service that gets this ID is writable: the state decides
                     service = NodeService(id=check.service_id, service=check.service_name)
             judge_check(self._store, self._by, check, service, reworded=self._reworded)

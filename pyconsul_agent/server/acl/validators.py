@@ -20,26 +20,26 @@ from pyconsul_agent.structs.unsupported import AUTH_METHODS, Unsupported
 from pyconsul_agent.wire.go.gotypes import quote
 
 REFETCH_S = 5.0
-"""How long a failure to fetch keys stands before they are asked for again."""
+"""How long a failure to fetch keys is cached before the fetch is retried."""
 FETCH_GAP_S = 1.0
-"""A token with an unknown key waits for the next fetch, of which there is at most one in this time."""
+"""The minimum time between fetches. A token with an unknown key waits for the next one."""
 KEYS_AGE_MAX_S = 600.0
-"""Older keys are fetched again: one that its provider has withdrawn must not stay good."""
+"""The age at which keys are fetched again, so that a key withdrawn by its provider does not stay valid."""
 KEPT_MAX = 256
 
 
 class Validator(Protocol):
-    """Judges the credentials of one auth method."""
+    """Validates the credentials of one auth method."""
 
     @property
     def blank(self) -> Identity:
-        """The names that are known of everybody."""
+        """An identity with the field names that every login provides, but without values."""
 
     async def prove(self) -> None:
-        """Try what the configuration leads to. Raises ValueError or NetError."""
+        """Test the external services that the configuration refers to. Raises ValueError or NetError."""
 
     async def login(self, credential: str) -> Identity:
-        """Whose credential it is. Raises ValueError or NetError with the reason, which holds no secret."""
+        """Return the credential's identity. Raises ValueError or NetError, whose text contains no secret."""
 
 
 class Validators:
@@ -51,13 +51,13 @@ class Validators:
         self._kept = BoundedCache[str, tuple[ACLAuthMethod, Validator]](KEPT_MAX)
 
     def make(self, method: ACLAuthMethod) -> Validator:
-        """A new one. Raises ValueError for a configuration that cannot work."""
+        """Create a validator. Raises ValueError for an invalid configuration."""
         if method.type == "kubernetes":
             return KubernetesValidator(jwt.config_of(KubernetesConfig, method.config), self._web)
         return JWTValidator(jwt.config_of(JWTConfig, method.config), self._web, self._clock)
 
     def of(self, method: ACLAuthMethod) -> Validator:
-        """The one of a stored auth method. Raises RPCError."""
+        """Return the cached validator for a stored auth method, creating it if needed. Raises RPCError."""
         known = self._kept.get(method.name)
         if known is not None and known[0] is method:
             return known[1]
@@ -71,10 +71,10 @@ class Validators:
 
 
 class JWTValidator:
-    """For tokens that somebody else signs: with keys of the configuration, or with keys that are published."""
+    """Validates JWTs signed by a third party, using configured or published keys."""
 
     def __init__(self, config: JWTConfig, web: HTTPClient, clock: Clock) -> None:
-        """Raises ValueError."""
+        """Check the configuration and parse its keys. Raises ValueError."""
         jwt.check(config)
         self._config = config
         self._clock = clock
@@ -112,7 +112,10 @@ class JWTValidator:
         return jwt.identity(self._config, claims)
 
     async def _is_vouched_for(self, signed: jws.SignedToken) -> bool:
-        """Published keys may have been exchanged since they were fetched."""
+        """Return whether a trusted key signed the token.
+
+        On a mismatch, refetch published keys, which may have rotated.
+        """
         if self._published is None:
             return signed.is_signed_by(self._keys)
         if signed.is_signed_by(await self._published.keys(KEYS_AGE_MAX_S)):
@@ -121,7 +124,7 @@ class JWTValidator:
 
 
 class PublishedKeys:
-    """The keys behind an address, or behind a provider that tells the address (OpenID Connect Discovery)."""
+    """The keys published at a JWKS URL, which is either configured or found by OpenID Connect Discovery."""
 
     def __init__(self, config: JWTConfig, web: HTTPClient, clock: Clock) -> None:
         self._config = config
@@ -133,9 +136,10 @@ class PublishedKeys:
         self._turn = asyncio.Lock()
 
     async def keys(self, age_max_s: float) -> list[jws.Key]:
-        """The keys, fetched if they are older than that. Raises ValueError.
+        """Return the keys, fetching them if they are older than `age_max_s`. Raises ValueError.
 
-        Anybody may try to log in, so one request at a time is made, which serves all who came before it began.
+        Anyone can attempt a login, so only one fetch runs at a time. It serves all callers that arrived before it
+        began.
         """
         oldest = self._clock.monotonic() - age_max_s
         if self._known_at > oldest:
@@ -167,7 +171,7 @@ class PublishedKeys:
             raise ValueError(f"error checking {name}: {error}") from None
 
     async def _discovered(self, issuer: str) -> str:
-        """Where a provider publishes its keys; it must be who it was asked as."""
+        """Return the URL of a provider's keys. The provider must report the same issuer that was requested."""
         try:
             body = await self._web(
                 f"{issuer.rstrip('/')}/.well-known/openid-configuration", ca_cert=self._config.oidc_discovery_ca_cert
@@ -187,17 +191,17 @@ class PublishedKeys:
 
 
 class KubernetesValidator:
-    """For service accounts, whose tokens the API server of their cluster reviews."""
+    """Validates service account tokens by having their cluster's API server review them."""
 
     def __init__(self, config: KubernetesConfig, web: HTTPClient) -> None:
-        """Raises ValueError."""
+        """Check the configuration. Raises ValueError."""
         kubernetes.check(config)
         self._config = config
         self._web = web
         self.blank = kubernetes.identity(KubernetesFields().service_account)
 
     async def prove(self) -> None:
-        """See `Validator`. As in the original the API server is first asked when somebody logs in."""
+        """Do nothing. As in Consul, the API server is not contacted until the first login."""
 
     async def login(self, credential: str) -> Identity:
         """See `Validator`."""
@@ -221,6 +225,6 @@ class KubernetesValidator:
 
 
 def checked_type(method: ACLAuthMethod) -> None:
-    """Raises RPCError for a type that there is not."""
+    """Raise RPCError for an unknown auth method type."""
     if method.type not in AUTH_METHODS:
         raise RPCError(Unsupported.AUTH_METHOD.refusal())

@@ -31,7 +31,7 @@ ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
 class VisibleRows(Generic[RowT]):
-    """The reading half of a `Table`, without the rows that `sees` refuses. `blind`: it refuses every row."""
+    """The read-only part of a `Table`, without the rows that `sees` rejects. `blind` means that it rejects all rows."""
 
     def __init__(self, view: View, table: Table[RowT], sees: Callable[[Authorizer, RowT], bool], blind: bool) -> None:
         self._view = view
@@ -41,7 +41,7 @@ class VisibleRows(Generic[RowT]):
 
     @property
     def rows(self) -> dict[bytes, RowT]:
-        """By primary key. Rows that are missing here do not count as left out of an answer."""
+        """The visible rows by primary key. Rows omitted here do not mark the reply as filtered."""
         rights = self._view.rights
         return {} if self._blind else {key: row for key, row in self._table.rows.items() if self._sees(rights, row)}
 
@@ -96,7 +96,7 @@ class _Instances(VisibleRows[ServiceRow]):
 
 class _Checks(VisibleRows[HealthCheck]):
     def lookup(self, index: str, key: bytes) -> list[HealthCheck]:
-        """The checks of a visible instance all count for its health, also one that bears its former name."""
+        """Look up checks. All checks of a visible instance affect its health, even one with its former service name."""
         return self._table.lookup(index, key) if index == "node_service" else super().lookup(index, key)
 
 
@@ -125,9 +125,9 @@ def _sees_gateways(rights: Authorizer, row: FederationState) -> bool:
 
 
 class View:
-    """Stands for `Tables` during one read.
+    """Stands in for `Tables` during one read.
 
-    Config entries stay whole, since they decide what the visible rows mean; `EntryView` is for showing them.
+    Config entries are not filtered, because they determine what the visible rows mean. Use `EntryView` to list them.
     """
 
     def __init__(self, whole: Tables, rights: Authorizer) -> None:
@@ -148,7 +148,7 @@ class View:
         kinds: Sequence[Any],
         form: type[VisibleRows[Any]] = VisibleRows,
     ) -> Any:
-        """`kinds` are the rules that a row must all pass."""
+        """Return the table as the caller may see it. A row must pass all the rule sets in `kinds`."""
         if all(rules.lowest >= READ for rules in kinds):
             return table
         return form(self, table, sees, any(rules.highest < READ for rules in kinds))
@@ -178,7 +178,7 @@ class View:
 
     @cached_property
     def federation_states(self) -> Any:
-        """For the list of mesh gateways; the reply's filter takes the hidden ones out of the rows that stay."""
+        """The states, for listing mesh gateways. The reply's filter removes hidden gateways from the remaining rows."""
         return self._table(self._whole.federation_states, _sees_gateways, (self.rights.nodes, self.rights.services))
 
     @cached_property
@@ -191,7 +191,7 @@ class View:
 
     @cached_property
     def tombstones(self) -> Any:
-        """They only make indexes: skipped where no key may be read, which leaves nothing out of an answer."""
+        """The tombstones, which only affect indexes. Skipping those of unreadable keys does not count as filtering."""
         aside = View(self._whole, self.rights)
         return aside._table(self._whole.tombstones, lambda rights, row: True, (self.rights.keys,), _Keys)
 
@@ -204,7 +204,7 @@ class View:
 
 
 class NameView(View):
-    """For lists of service names and tags, which take `service:read` alone."""
+    """The view for lists of service names and tags, which require only `service:read`."""
 
     @cached_property
     def nodes(self) -> Any:
@@ -219,7 +219,7 @@ class NameView(View):
 
 
 class EntryView(View):
-    """For reads that show config entries."""
+    """The view for reads that return config entries."""
 
     @cached_property
     def config_entries(self) -> Any:
@@ -228,7 +228,7 @@ class EntryView(View):
 
 
 class _Viewed:
-    """What queries use of a `Store`."""
+    """The part of a `Store` that queries use, backed by a view."""
 
     __slots__ = ("hidden_services", "index", "tables")
 
@@ -239,7 +239,7 @@ class _Viewed:
 
 
 def view_of(store: Store, rights: Authorizer, form: type[View] = View) -> Store:
-    """The store as it is now, for reading with these rights."""
+    """Return the current store as seen with these permissions."""
     return store if rights is MANAGE else cast(Store, _Viewed(store, form(store.tables, rights)))
 
 
@@ -260,7 +260,7 @@ def _at_peer(peer: str, rights: Authorizer, query: Callable[[Store, WatchSet], A
 
 
 def has_hidden(view: Store) -> bool:
-    """Whether what was read from a view lacks rows."""
+    """Return whether any rows were omitted from what was read through a view."""
     seen: object = view.tables
     return isinstance(seen, View) and seen.has_hidden
 
@@ -268,7 +268,7 @@ def has_hidden(view: Store) -> bool:
 def on_view(
     store: Store, rights: Authorizer, query: Callable[[Store, WatchSet], ReplyT], form: type[View] = View
 ) -> Callable[[WatchSet], ReplyT]:
-    """A query for `Blocking.run` that reads a fresh view each time. Its reply says whether rows were left out."""
+    """Wrap a query for `Blocking.run` so that each run reads a fresh view and reports whether rows were omitted."""
 
     def run(watch: WatchSet) -> ReplyT:
         view = view_of(store, rights, form)
@@ -288,7 +288,7 @@ def on_frozen_view(
     *,
     peer: str = "",
 ) -> Callable[[WatchSet], ReplyT | Steps[ReplyT]]:
-    """As `on_view`, for a query in slices. One that wants a pause is begun again, on a frozen store.
+    """Like `on_view`, for a query that runs in slices. If it needs to yield, it is restarted on a frozen store.
 
     With `peer`, the query reads the rows that were imported from that cluster peer.
     """

@@ -1,8 +1,7 @@
-"""Guards catalog writes to nodes without an agent, so that none stops an external check unnoticed.
+"""Guards catalog writes to agentless nodes, so that no write silently stops an external check.
 
-This applies in a datacenter that runs their checks.
-
-The leader decides before the write enters the log, so every server applies the same.
+This applies only in a datacenter that runs external checks. The leader decides before the write enters the log, so
+every server applies the same command.
 """
 
 from __future__ import annotations
@@ -21,9 +20,10 @@ Meta = Mapping[str, str] | None
 
 
 def with_marks(store: Store, node: str, meta: Meta) -> Meta:
-    """The metadata to store. The marks stay unless `meta` names `external-node`, or an agent has the node now.
+    """Return the metadata to store. External-node markers are kept unless `meta` sets `external-node` or the node now
+    has an agent.
 
-    compat: Consul replaces all metadata, so that registering another service ends the checks of the node.
+    compat: Consul replaces all metadata, so registering another service stops the node's checks.
     """
     known = store.tables.nodes.get(fold(node))
     stored = (known.meta if known else None) or {}
@@ -35,9 +35,9 @@ def with_marks(store: Store, node: str, meta: Meta) -> Meta:
 
 
 def refuse_unstored(store: Store, gate: VersionGate, node: str, meta: Meta, checks: Iterable[HealthCheck]) -> None:
-    """Raises RPCError for a check of an external node that would run otherwise than it is defined.
+    """Raise RPCError for an external node's check that would not run as it is defined.
 
-    `meta` is what the node will have, None if it stays. compat: Consul drops these fields.
+    `meta` is the node's new metadata, or None if it is unchanged. compat: Consul drops these fields.
     """
     if meta is None and (known := store.tables.nodes.get(fold(node))):
         meta = known.meta

@@ -27,7 +27,10 @@ NO_JOURNAL = HistoryConfig(max_age_s=0, max_bytes=0)
 
 
 class KeptValuesSetting:
-    """`unconfirmed` takes the caller's token, waits for the servers, and returns those that have not confirmed."""
+    """The endpoints for the kept-values setting.
+
+    `unconfirmed` takes the caller's token, waits for the servers, and returns those that have not confirmed.
+    """
 
     def __init__(
         self,
@@ -79,7 +82,7 @@ class KeptValuesSetting:
 async def establish_setting(
     store: Store, proposer: Proposer, journal: Journal | None, enrollment: ServerEnrollment | None
 ) -> None:
-    """Give a state without a setting the one from before a restore, or a new cluster's default. Raises RPCError."""
+    """If the state has no setting, store the one from before a restore, or a new cluster's default. Raises RPCError."""
     if setting.stored(store.tables) is not None:
         return
     if journal is not None and journal.setting is not None:

@@ -28,7 +28,7 @@ from pyconsul_agent.structs.slices import LARGE, in_slices
 
 
 class ExpiringKeys:
-    """`write` commits a KV command. `unable` returns the names of the servers that would not expire keys."""
+    """The key expiry endpoints. `write` commits a KV command. `unable` names the servers that cannot expire keys."""
 
     def __init__(
         self,

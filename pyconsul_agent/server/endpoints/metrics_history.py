@@ -1,4 +1,4 @@
-"""Internal.MetricsHistory: the leader's last hour, since only a leader measures commits."""
+"""Internal.MetricsHistory: the last hour of metrics from the leader, which is the only server that measures commits."""
 
 from __future__ import annotations
 
@@ -17,5 +17,5 @@ class RecordedMetrics(Family):
 
     @serves(methods.INTERNAL_METRICS_HISTORY)
     async def history(self, request: DCSpecificRequest) -> MetricsHistory:
-        """The points of this server."""
+        """Return the data points that this server has recorded."""
         return self._recorder.history()

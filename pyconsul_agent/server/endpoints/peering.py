@@ -1,4 +1,4 @@
-"""The RPCs by which agents learn what their proxies need of cluster peering: exports and trust bundles."""
+"""The RPCs with which agents fetch the cluster peering data that their proxies need: exports and trust bundles."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Peerings(StoreFamily):
 
     @queries(methods.INTERNAL_PEERED_UPSTREAMS)
     def upstreams(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedPeeredServiceList:
-        """The imported services that have a virtual IP."""
+        """List the imported services that have a virtual IP."""
         watch.table(virtual_ip.TABLE)
         services = tuple(row.service for row in store.tables.virtual_ips.scan() if row.service.peer)
         return IndexedPeeredServiceList(index=store.index(f"{virtual_ip.TABLE}.imported"), services=services)

@@ -1,4 +1,4 @@
-"""`?expanded`: a token with everything that decides what it may do."""
+"""`?expanded`: a token together with everything that determines its permissions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from pyconsul_agent.structs.acl_requests import ACLTokenResponse
 def expanded(
     store: Store, settings: ACLSettings, node_name: str, watch: WatchSet, reply: ACLTokenResponse
 ) -> ACLTokenResponse:
-    """The reply with the token's roles, all policies that it and they have, and this server's defaults."""
+    """Add the token's roles, the policies of the token and those roles, and this server's defaults to the reply."""
     if reply.token is None:
         return reply
     role_index, roles = acl_reads.roles(store, watch, [link.id for link in reply.token.roles or ()])

@@ -1,6 +1,6 @@
-"""The legacy ACL RPCs of before 1.4: tokens that carry rules of their own, in which every kind means a prefix.
+"""The legacy ACL RPCs from before Consul 1.4, whose tokens carry their own rules, all of which match by prefix.
 
-Such a token gets an accessor from the leader afterwards (`server.leader.acl`), so that today's API can show it.
+The leader later assigns such a token an accessor (`server.leader.acl`), so that the current API can show it.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ SET, DELETE = "set", "delete"
 
 
 class LegacyACLs(ACLFamily):
-    """Reads from the local store, writes through the log."""
+    """The legacy ACL endpoints."""
 
     @serves(methods.APPLY)
     async def apply(self, request: ACLRequest) -> str:
-        """Set a token or delete it; the reply is its secret."""
+        """Set or delete a token, and return its secret."""
         row = request.acl
         if request.op == SET:
             row = self._checked(row)
@@ -61,12 +61,12 @@ class LegacyACLs(ACLFamily):
         return row.id
 
     def _checked(self, row: ACL) -> ACL:
-        """The token as it may go into the log. Raises RPCError."""
+        """Validate the token, and return it normalized for the log. Raises RPCError."""
         if row.type not in (CLIENT, MANAGEMENT):
             raise RPCError("Invalid ACL Type")
         if row.id in ROOT_SECRETS:
             raise PermissionDenied("Permission denied: Cannot modify root ACL")
-        if row.id == HIDDEN:  # who has read a token without its secret, and writes it back
+        if row.id == HIDDEN:  # a client read a redacted token and is writing it back
             raise RPCError(f"Invalid ACL ID: {HIDDEN} stands for a secret that the reader may not see")
         known = self._store.tables.acl_tokens.get(raw(row.id)) if row.id else None
         if known is not None and not known.type:
@@ -83,19 +83,19 @@ class LegacyACLs(ACLFamily):
 
     @queries(methods.GET, row="acls")
     def get(self, request: ACLSpecificRequest, store: Store, watch: WatchSet) -> IndexedACLs:
-        """The token of a secret in the old form, if it has one."""
+        """Read a token by its secret, if it is a legacy token."""
         index, token = acl_reads.token_by_secret(store, watch, request.acl)
         return IndexedACLs(index=index, acls=None if token is None or not token.type else (acl.legacy_of(token),))
 
     @queries(methods.LIST)
     def list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedACLs:
-        """All tokens that have the old form."""
+        """List all legacy tokens."""
         index, rows = acl_reads.tokens(store, watch, lambda token: bool(token.type))
         return IndexedACLs(index=index, acls=tuple(map(acl.legacy_of, sorted(rows, key=_secret))))
 
     @serves(methods.GET_POLICY)
     async def get_policy(self, request: ACLPolicyResolveLegacyRequest) -> ACLPolicyResolveLegacyResponse:
-        """What a secret allows, merged and parsed, for agents that resolve tokens in the old way."""
+        """Return a secret's merged and parsed rules, for agents that use legacy token resolution."""
         token = acl_reads.token_by_secret(self._store, WatchSet(), request.acl)[1]
         if token is None or expires_ns(token) <= self._wall_ns():
             raise TokenNotFound
@@ -113,7 +113,7 @@ class LegacyACLs(ACLFamily):
 
     @serves(methods.BOOTSTRAP)
     async def bootstrap(self, request: DCSpecificRequest) -> ACL:
-        """The first management token, in the old form."""
+        """Create the first management token, and return it in the legacy format."""
         asked = ACLInitialTokenBootstrapRequest(datacenter=self._place.datacenter)
         token = await self._remote(methods.BOOTSTRAP_TOKENS, asked)
         return acl.legacy_of(token)

@@ -1,6 +1,6 @@
 """ACL.AuthMethod*, ACL.BindingRule*, ACL.Login and ACL.Logout: tokens in exchange for external credentials.
 
-They belong to each datacenter, if that stores tokens.
+Each datacenter that stores tokens has its own auth methods and binding rules.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ GLOBAL = "global"
 
 
 class AuthMethods(ACLFamily):
-    """Who vouches for others, and what that is good for."""
+    """The endpoints for auth methods, which verify identities, and binding rules, which grant them permissions."""
 
     def __init__(self, parts: ACLParts, validators: Validators) -> None:
         super().__init__(parts)
@@ -73,14 +73,14 @@ class AuthMethods(ACLFamily):
 
     @queries(methods.AUTH_METHOD_READ, row="auth_method")
     def read(self, request: ACLAuthMethodGetRequest, store: Store, watch: WatchSet) -> ACLAuthMethodResponse:
-        """One auth method, or none."""
+        """Read one auth method, if it exists."""
         self._place.require_tokens(NO_TOKENS)
         index, method = acl_reads.auth_method(store, watch, request.auth_method_name)
         return ACLAuthMethodResponse(index=index, auth_method=method)
 
     @queries(methods.AUTH_METHOD_LIST)
     def list(self, request: ACLAuthMethodListRequest, store: Store, watch: WatchSet) -> ACLAuthMethodListResponse:
-        """All auth methods, without their configuration."""
+        """List all auth methods, without their configuration."""
         self._place.require_tokens(NO_TOKENS)
         index, rows = acl_reads.auth_methods(store, watch)
         return ACLAuthMethodListResponse(
@@ -89,7 +89,7 @@ class AuthMethods(ACLFamily):
 
     @serves(methods.AUTH_METHOD_SET)
     async def set(self, request: ACLAuthMethodSetRequest) -> ACLAuthMethod:
-        """Create an auth method, or replace the one with its name. Where it leads is tried first."""
+        """Create an auth method, or replace the one with the same name. Its configuration is tested first."""
         self._place.require_tokens(NO_TOKENS)
         method = self._checked(request.auth_method)
         try:
@@ -101,7 +101,7 @@ class AuthMethods(ACLFamily):
         return acl_reads.auth_method(self._store, WatchSet(), method.name)[1] or method
 
     def _checked(self, method: ACLAuthMethod) -> ACLAuthMethod:
-        """Raises RPCError for what is wrong whatever its type."""
+        """Validate the fields that all auth method types share, and return the method. Raises RPCError."""
         if not method.name:
             raise RPCError("Invalid Auth Method: no Name is set")
         if not NAME.fullmatch(method.name):
@@ -124,7 +124,7 @@ class AuthMethods(ACLFamily):
 
     @serves(methods.AUTH_METHOD_DELETE)
     async def delete(self, request: ACLAuthMethodDeleteRequest) -> bool:
-        """Delete an auth method with its rules and the tokens that it gave out."""
+        """Delete an auth method, its binding rules and the tokens that it issued."""
         self._place.require_tokens(NO_TOKENS)
         if acl_reads.auth_method(self._store, WatchSet(), request.auth_method_name)[1] is not None:
             body = ACLAuthMethodBatchDeleteRequest(auth_method_names=(request.auth_method_name,))
@@ -137,7 +137,7 @@ class AuthMethods(ACLFamily):
 
     @queries(methods.BINDING_RULE_READ, row="binding_rule")
     def read_rule(self, request: ACLBindingRuleGetRequest, store: Store, watch: WatchSet) -> ACLBindingRuleResponse:
-        """One binding rule, or none."""
+        """Read one binding rule, if it exists."""
         self._place.require_tokens(NO_TOKENS)
         index, rule = acl_reads.binding_rule(store, watch, request.binding_rule_id)
         return ACLBindingRuleResponse(index=index, binding_rule=rule)
@@ -146,7 +146,7 @@ class AuthMethods(ACLFamily):
     def list_rules(
         self, request: ACLBindingRuleListRequest, store: Store, watch: WatchSet
     ) -> ACLBindingRuleListResponse:
-        """All binding rules, or those of an auth method."""
+        """List all binding rules, or those of one auth method."""
         self._place.require_tokens(NO_TOKENS)
         index, rows = acl_reads.binding_rules(store, watch, request.auth_method)
         return ACLBindingRuleListResponse(index=index, binding_rules=tuple(rows))
@@ -170,7 +170,7 @@ class AuthMethods(ACLFamily):
         return acl_reads.binding_rule(self._store, WatchSet(), rule.id)[1] or rule
 
     def _owned(self, rule: ACLBindingRule) -> ACLBindingRule:
-        """A rule that is there already, with its auth method. Raises RPCError."""
+        """Validate an update to an existing rule, and fill in its auth method. Raises RPCError."""
         if node_id_problem(rule.id):
             raise RPCError("Binding Rule ID invalid UUID")
         known = acl_reads.binding_rule(self._store, WatchSet(), rule.id)[1]
@@ -193,7 +193,7 @@ class AuthMethods(ACLFamily):
 
 
 class Logins(ACLFamily):
-    """Exchanges credentials for tokens, and takes such tokens back."""
+    """Exchanges credentials for tokens, and revokes those tokens on logout."""
 
     def __init__(self, parts: ACLParts, tokens: Tokens, validators: Validators) -> None:
         super().__init__(parts)
@@ -202,7 +202,7 @@ class Logins(ACLFamily):
 
     @serves(methods.LOGIN)
     async def login(self, request: ACLLoginRequest) -> ACLToken:
-        """A token with the rights that the binding rules give to whoever the credential belongs to."""
+        """Issue a token with the permissions that the binding rules grant to the credential's identity."""
         self._place.require_tokens(NO_TOKENS)
         if request.token:
             raise RPCError("do not provide a token when logging in")
@@ -251,7 +251,7 @@ class Logins(ACLFamily):
 
 
 def described(meta: Mapping[str, str] | None) -> str:
-    """What a token of a login says of itself."""
+    """Return the description of a token that was created by a login."""
     text = "token created via login"
     if not meta:
         return text

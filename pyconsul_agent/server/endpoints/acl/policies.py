@@ -35,11 +35,11 @@ NAME_LENGTH_MAX = 128
 
 
 class Policies(ACLFamily):
-    """Reads from the local store, writes through the log."""
+    """The `ACL.Policy*` endpoints."""
 
     @queries(methods.POLICY_READ, row="policy")
     def read(self, request: ACLPolicyGetRequest, store: Store, watch: WatchSet) -> ACLPolicyResponse:
-        """One policy by ID or by name, or none."""
+        """Read one policy by ID or name, if it exists."""
         if request.policy_id:
             index, policy = acl_reads.policy(store, watch, request.policy_id)
         else:
@@ -48,13 +48,13 @@ class Policies(ACLFamily):
 
     @queries(methods.POLICY_LIST)
     def list(self, request: ACLPolicyListRequest, store: Store, watch: WatchSet) -> ACLPolicyListResponse:
-        """All policies, without their rules."""
+        """List all policies, without their rules."""
         index, rows = acl_reads.policies(store, watch)
         return ACLPolicyListResponse(index=index, policies=tuple(converted(row, ACLPolicyListStub) for row in rows))
 
     @queries(methods.POLICY_BATCH_READ)
     def batch_read(self, request: ACLPolicyBatchGetRequest, store: Store, watch: WatchSet) -> ACLPolicyBatchResponse:
-        """Those of the asked policies that exist."""
+        """Return the requested policies, omitting any that do not exist."""
         index, rows = acl_reads.policies(store, watch, request.policy_ids or ())
         return ACLPolicyBatchResponse(index=index, policies=tuple(rows) or None)
 
@@ -68,7 +68,7 @@ class Policies(ACLFamily):
         return policy if stored is None else stored
 
     def _checked(self, policy: ACLPolicy) -> ACLPolicy:
-        """The policy as it may go into the log. Raises RPCError."""
+        """Validate the policy, and return it normalized for the log. Raises RPCError."""
         if not policy.name:
             raise RPCError("Invalid Policy: no Name is set")
         existing = None
@@ -105,7 +105,7 @@ class Policies(ACLFamily):
 
     @serves(methods.POLICY_DELETE)
     async def delete(self, request: ACLPolicyDeleteRequest) -> str:
-        """Delete a policy; the reply is its name, empty if there is none."""
+        """Delete a policy. Return its name, or an empty string if it does not exist."""
         policy = acl_reads.policy(self._store, WatchSet(), request.policy_id)[1]
         if policy is None:
             self._nothing_to_delete("policy")
@@ -118,7 +118,7 @@ class Policies(ACLFamily):
 
 
 def _check_builtin(policy: ACLPolicy, builtin: ACLPolicy) -> None:
-    """A built-in policy may only get another name and description."""
+    """Raise RPCError if an update changes more of a built-in policy than its name and description."""
     if policy.rules != builtin.rules:
         raise RPCError(f"Changing the Rules for the builtin {builtin.name} policy is not permitted")
     if policy.datacenters:

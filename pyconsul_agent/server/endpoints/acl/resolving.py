@@ -30,7 +30,7 @@ RowT = TypeVar("RowT", bound=ACLPolicy | ACLRole)
 
 
 class TokenResolution(StoreFamily):
-    """Answers other agents' ACL reads. `replication` tells how far copying from the primary datacenter has come."""
+    """Serves other agents' ACL reads. `replication` returns the status of replication from the primary datacenter."""
 
     def __init__(self, store: Store, blocking: Blocking, replication: Callable[[], ACLReplicationStatus]) -> None:
         super().__init__(store, blocking)
@@ -38,7 +38,7 @@ class TokenResolution(StoreFamily):
 
     @serves(methods.POLICY_RESOLVE)
     async def policies(self, request: ACLPolicyBatchGetRequest, *, who: ResolvedToken) -> ACLPolicyBatchResponse:
-        """Policies of the caller's token and of its roles; others to those who may read ACLs."""
+        """Return the requested policies. Those not linked to the caller's token or its roles require `acl:read`."""
         token = who.token
         links = {link.id for link in (token.policies or () if token is not None else ())}
         for role in self._roles_of(who):
@@ -50,7 +50,7 @@ class TokenResolution(StoreFamily):
 
     @serves(methods.ROLE_RESOLVE)
     async def roles(self, request: ACLRoleBatchGetRequest, *, who: ResolvedToken) -> ACLRoleBatchResponse:
-        """Roles of the caller's token; others to those who may read ACLs."""
+        """Return the requested roles. Those not linked to the caller's token require `acl:read`."""
         _allow_linked(who, request.role_ids, {role.id for role in self._roles_of(who)})
         index, rows = acl_reads.roles(self._store, WatchSet(), request.role_ids or ())
         rows = _with_fetched(rows, request.role_ids, who.fetched.roles if who.fetched else {})
@@ -66,7 +66,7 @@ class TokenResolution(StoreFamily):
     async def authorize(
         self, request: RemoteACLAuthorizationRequest, *, who: ResolvedToken
     ) -> list[ACLAuthorizationResponse]:
-        """Whether the caller may do each of several things."""
+        """Return whether the caller is allowed each of several accesses."""
         return [
             ACLAuthorizationResponse(
                 resource=asked.resource,
@@ -79,19 +79,19 @@ class TokenResolution(StoreFamily):
 
     @serves(methods.REPLICATION_STATUS)
     async def replication_status(self, request: DCSpecificRequest) -> ACLReplicationStatus:
-        """How far this datacenter has copied the primary's tables."""
+        """Return the status of ACL replication from the primary datacenter."""
         return self._replication()
 
 
 def _with_fetched(stored: Sequence[RowT], asked: Iterable[str] | None, fetched: Mapping[str, RowT]) -> list[RowT]:
-    """With those of the caller's rows that this datacenter has no copy of, as the primary gave them."""
+    """Add the caller's requested rows that were fetched from the primary but have not been replicated here."""
     lacking = set(asked or ()) - {row.id for row in stored}
     return [*stored, *(row for each, row in fetched.items() if each in lacking)]
 
 
 def _allow_linked(who: ResolvedToken, asked: Iterable[str] | None, linked: set[str]) -> None:
-    """Raises PermissionDenied when something is asked for that is not the caller's own."""
-    if who.down_policy:  # an outage for the agent that asks too, not a refusal
+    """Raise PermissionDenied if a caller without `acl:read` requests a row that is not linked to its token."""
+    if who.down_policy:  # report an outage to the calling agent too, not a denial
         raise RPCError("the token cannot be resolved: the primary datacenter does not answer")
     if not set(asked or ()) <= linked and not who.authorizer.acl_read():
         raise PermissionDenied

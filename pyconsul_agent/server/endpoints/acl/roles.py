@@ -30,11 +30,11 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 
 class Roles(ACLFamily):
-    """Reads from the local store, writes through the log."""
+    """The `ACL.Role*` endpoints."""
 
     @queries(methods.ROLE_READ, row="role")
     def read(self, request: ACLRoleGetRequest, store: Store, watch: WatchSet) -> ACLRoleResponse:
-        """One role by ID or by name, or none."""
+        """Read one role by ID or name, if it exists."""
         if request.role_id:
             index, role = acl_reads.role(store, watch, request.role_id)
         else:
@@ -43,14 +43,14 @@ class Roles(ACLFamily):
 
     @queries(methods.ROLE_LIST)
     def list(self, request: ACLRoleListRequest, store: Store, watch: WatchSet) -> ACLRoleListResponse:
-        """All roles, or those with a policy."""
+        """List all roles, or those linked to one policy."""
         index, rows = acl_reads.roles(store, watch)
         wanted = [row for row in rows if not request.policy or _has_policy(row, request.policy)]
         return ACLRoleListResponse(index=index, roles=tuple(wanted))
 
     @queries(methods.ROLE_BATCH_READ)
     def batch_read(self, request: ACLRoleBatchGetRequest, store: Store, watch: WatchSet) -> ACLRoleBatchResponse:
-        """Those of the asked roles that exist."""
+        """Return the requested roles, omitting any that do not exist."""
         index, rows = acl_reads.roles(store, watch, request.role_ids or ())
         return ACLRoleBatchResponse(index=index, roles=tuple(rows) or None)
 
@@ -64,7 +64,7 @@ class Roles(ACLFamily):
         return role if stored is None else stored
 
     def _checked(self, role: ACLRole) -> ACLRole:
-        """The role as it may go into the log. Raises RPCError."""
+        """Validate the role, and return it normalized for the log. Raises RPCError."""
         if not role.name:
             raise RPCError("Invalid Role: no Name is set")
         if not ROLE_NAME.fullmatch(role.name):
@@ -92,7 +92,7 @@ class Roles(ACLFamily):
 
     @serves(methods.ROLE_DELETE)
     async def delete(self, request: ACLRoleDeleteRequest) -> str:
-        """Delete a role; the reply is its name, empty if there is none."""
+        """Delete a role. Return its name, or an empty string if it does not exist."""
         role = acl_reads.role(self._store, WatchSet(), request.role_id)[1]
         if role is None:
             self._nothing_to_delete("role")

@@ -27,7 +27,7 @@ NAME_CHARACTERS = "Only alphanumeric characters, '-' and '_' are allowed"
 
 
 class Place(Record):
-    """Where a server stands among the datacenters."""
+    """The role of this server's datacenter in a federation, as far as ACLs are concerned."""
 
     datacenter: str
     primary: str
@@ -38,7 +38,7 @@ class Place(Record):
 
     @property
     def lifetime_max(self) -> Duration:
-        """Of a token that expires."""
+        """The maximum lifetime of a token that expires."""
         return Duration(2**63 - 1) if self.presented.long_token_lifetime else duration(86_400.0)
 
     @property
@@ -47,13 +47,13 @@ class Place(Record):
         return self.datacenter == self.primary
 
     def require_tokens(self, text: str) -> None:
-        """Raises RPCError with this text where no tokens are stored."""
+        """Raise RPCError with this text if this datacenter stores no tokens."""
         if not self.has_tokens:
             raise RPCError(text)
 
 
 class ACLParts(Record):
-    """What the families of ACL endpoints share."""
+    """The dependencies that all ACL endpoint families share."""
 
     store: Store
     proposer: Proposer
@@ -67,7 +67,7 @@ class ACLParts(Record):
 
 
 class ACLFamily(StoreFamily):
-    """Reads from the local store, writes through the log."""
+    """The base class of ACL endpoint families, which read from the local store and write through the log."""
 
     def __init__(self, parts: ACLParts) -> None:
         super().__init__(parts.store, parts.blocking)
@@ -83,7 +83,7 @@ class ACLFamily(StoreFamily):
         return await self._remote(method, replace(request, datacenter=self._place.primary))
 
     def _nothing_to_delete(self, what: str) -> None:
-        """Raises RPCError in later versions, where deleting what does not exist is no success."""
+        """Raise RPCError if the presented version treats deleting a missing item as an error."""
         if self._place.presented.missing_policy_404:
             raise RPCError(f"{what} does not exist: {TokenNotFound()}")
 
@@ -91,7 +91,7 @@ class ACLFamily(StoreFamily):
 def linked(
     table: Table[ACLPolicy] | Table[ACLRole], links: Iterable[LinkT] | None, what: str
 ) -> tuple[LinkT, ...] | None:
-    """The links by ID, each once, with the names of what they lead to. Raises RPCError where there is nothing."""
+    """Resolve links to their targets' IDs and names, and remove duplicates. Raises RPCError for a missing target."""
     found: dict[str, LinkT] = {}
     for link in links or ():
         row = table.get(row_id(link.id)) if link.id else table.first("name", fold(link.name))

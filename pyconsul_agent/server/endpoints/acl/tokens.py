@@ -53,12 +53,12 @@ INITIAL_NAMES = ("Master Token", "Initial Management Token")
 
 
 def deletion_mark(secret: str) -> str:
-    """The key of system metadata which says that an initial management token was deleted."""
+    """Return the system metadata key that records the deletion of an initial management token."""
     return f"pyconsul-deleted-token-{hashlib.sha256(raw(secret)).hexdigest()}"
 
 
 class Tokens(ACLFamily):
-    """Reads from the local store, writes through the log of the datacenter that owns the token."""
+    """The `ACL.Token*` endpoints. Writes go through the log of the datacenter that owns the token."""
 
     def __init__(self, parts: ACLParts, resolver: TokenResolver, reset_file: ResetFile, node_name: str) -> None:
         super().__init__(parts)
@@ -71,9 +71,9 @@ class Tokens(ACLFamily):
 
     @serves(methods.TOKEN_READ)
     async def read(self, request: ACLTokenGetRequest) -> ACLTokenResponse:
-        """One token: by secret to whoever knows it, by accessor to those who may read ACLs.
+        """Read one token: by secret, which needs no permission, or by accessor, which requires `acl:read`.
 
-        For an unknown one, 1.10 answers without a token and later versions with an error.
+        For an unknown token, 1.10 returns an empty reply and later versions return an error.
         """
         if not self._place.has_tokens or self._awaits_copy(request):
             return await self._in_primary(methods.TOKEN_READ, request)
@@ -95,14 +95,14 @@ class Tokens(ACLFamily):
         return reply if by_secret else visible(reply, await self._reader(request.token))[0]  # it may have waited
 
     def _awaits_copy(self, request: ACLTokenGetRequest) -> bool:
-        """Whether a secret is unknown here only because this secondary datacenter has copied no tokens yet."""
+        """Return whether a secret is unknown only because this secondary datacenter has not replicated tokens yet."""
         if request.token_id_type != BY_SECRET or self._place.datacenter == self._place.primary:
             return False
         secrets = (request.token_id, ANONYMOUS)
         return not any(acl_reads.token_by_secret(self._store, WatchSet(), each)[1] for each in secrets)
 
     async def _reader(self, secret: str) -> Authorizer:
-        """The rights of who may read ACLs. Raises RPCError for others."""
+        """Return the caller's permissions. Raises RPCError unless they include `acl:read`."""
         who = await self._resolver.resolve(secret)
         if not who.authorizer.acl_read():
             refusal = PermissionDenied(lacks="acl:read")
@@ -114,7 +114,7 @@ class Tokens(ACLFamily):
 
     @serves(methods.TOKEN_LIST)
     async def list(self, request: ACLTokenListRequest) -> ACLTokenListResponse:
-        """Tokens, those of both kinds if neither is asked for."""
+        """List the tokens. If neither local nor global tokens are requested, both are included."""
         if not self._place.has_tokens:
             return await self._in_primary(methods.TOKEN_LIST, request)
         both = request.include_local == request.include_global
@@ -136,7 +136,7 @@ class Tokens(ACLFamily):
 
     @queries(methods.TOKEN_BATCH_READ)
     def batch_read(self, request: ACLTokenBatchGetRequest, store: Store, watch: WatchSet) -> ACLTokenBatchResponse:
-        """Those of the asked tokens that exist."""
+        """Return the requested tokens, omitting any that do not exist."""
         asked = frozenset(request.accessor_ids or ())
         index, rows = acl_reads.tokens(store, watch, lambda token: token.accessor_id in asked)
         return ACLTokenBatchResponse(index=index, tokens=tuple(rows) or None)
@@ -145,7 +145,7 @@ class Tokens(ACLFamily):
 
     @serves(methods.TOKEN_SET)
     async def set(self, request: ACLTokenSetRequest) -> ACLToken:
-        """Create a token, or replace what may change of the one with its accessor."""
+        """Create a token, or update the mutable fields of the token with the same accessor."""
         token = request.acl_token
         if not self._is_here(token):
             return await self._in_primary(methods.TOKEN_SET, request)
@@ -161,22 +161,22 @@ class Tokens(ACLFamily):
         return await self.store(self.created(token))
 
     def _is_here(self, token: ACLToken) -> bool:
-        """Whether this datacenter owns a token. Raises RPCError where it would but stores none."""
+        """Return whether this datacenter owns a token. Raises RPCError for a local token if none are stored here."""
         if token.local and not self._place.has_tokens:
             raise RPCError(LOCAL_TOKENS_OFF)
         return token.local or self._place.is_primary
 
     async def store(self, token: ACLToken, *, privileged: bool = False) -> ACLToken:
-        """Write a token; returns it as it is stored. `privileged`: it must allow something."""
+        """Write a token, and return it as stored. With `privileged`, it must grant some permission."""
         token = replace(token, hash=acl.token_hash(token))
-        # A role or policy may go between now and then: the token is none the worse for it.
+        # A linked role or policy may be deleted before this is applied, which does not invalidate the token.
         body = ACLTokenBatchSetRequest(tokens=(token,), allow_missing_links=True, prohibit_unprivileged=privileged)
         await propose(self._proposer, CommandType.ACL_TOKEN_SET, body)
         stored = acl_reads.token_by_secret(self._store, WatchSet(), token.secret_id)[1]
         return token if stored is None else stored
 
     def created(self, token: ACLToken) -> ACLToken:
-        """A new token as it may go into the log. Raises RPCError."""
+        """Validate a new token, and return it completed for the log. Raises RPCError."""
         if token.accessor_id:
             if not self._place.presented.reworded_acl_errors:
                 self._by_accessor(token.accessor_id)  # compat: what is no UUID is refused in the words of the look-up
@@ -204,7 +204,7 @@ class Tokens(ACLFamily):
             raise RPCError(f"Invalid Token: UUIDs with the prefix {RESERVED_IDS!r} are reserved for {what}")
         if node_id_problem(text):
             raise RPCError(f"Invalid Token: {what} {'-' if reworded else 'is'} not a valid UUID")
-        # As either kind of ID, of expired tokens too: accessors are public, so none may be a secret.
+        # Check both kinds of ID, including those of expired tokens. Accessors are public, so none may equal a secret.
         table = self._store.tables.acl_tokens
         if table.get(raw(text)) is not None or table.first("accessor", row_id(text)) is not None:
             raise RPCError(f"Invalid Token: {what} is already in use")
@@ -231,7 +231,7 @@ class Tokens(ACLFamily):
         )
 
     def _changed(self, token: ACLToken) -> ACLToken:
-        """The stored token with what a request may change of it. Raises RPCError."""
+        """Return the stored token with the request's changes to its mutable fields. Raises RPCError."""
         accessor, reworded = token.accessor_id, self._place.presented.reworded_acl_errors
         known = self._by_accessor(accessor)
         if known is None:
@@ -263,7 +263,7 @@ class Tokens(ACLFamily):
 
     @serves(methods.TOKEN_CLONE)
     async def clone(self, request: ACLTokenSetRequest) -> ACLToken:
-        """A new token with the rights, and the time to end, of another."""
+        """Create a token with the same permissions and expiration time as another."""
         known = None
         if self._place.has_tokens:
             known = acl_reads.token_by_accessor(self._store, WatchSet(), request.acl_token.accessor_id)[1]
@@ -293,7 +293,7 @@ class Tokens(ACLFamily):
 
     @serves(methods.TOKEN_DELETE)
     async def delete(self, request: ACLTokenDeleteRequest, *, who: ResolvedToken) -> str:
-        """Delete a token; the reply is its accessor, empty if there is none."""
+        """Delete a token. Return its accessor, or an empty string if it does not exist."""
         if request.token_id == ANONYMOUS_ID:
             raise RPCError("Delete operation not permitted on the anonymous token")
         known = None
@@ -310,7 +310,7 @@ class Tokens(ACLFamily):
         return known.accessor_id
 
     async def remove(self, token: ACLToken) -> None:
-        """Take a token out of the state. One that a configuration has made is marked first, so that it stays away."""
+        """Delete a token. The deletion of a configured token is recorded first, so that it is not recreated."""
         if token.description in INITIAL_NAMES or token.secret_id == self._initial_management:
             mark = SystemMetadataEntry(key=deletion_mark(token.secret_id), value="true")
             await propose(self._proposer, CommandType.SYSTEM_METADATA, SystemMetadataRequest(op="upsert", entry=mark))
@@ -321,7 +321,7 @@ class Tokens(ACLFamily):
 
     @serves(methods.BOOTSTRAP_TOKENS)
     async def bootstrap(self, request: ACLInitialTokenBootstrapRequest) -> ACLToken:
-        """Give the first management token, once; again to an operator who wrote the last one's index into a file."""
+        """Issue the first management token. Repeating this requires the last bootstrap's index in the reset file."""
         if not self._place.is_primary:
             raise RPCError(ACLS_OFF)
         last, told = acl_reads.bootstrap_index(self._store), await self._reset_file.index()
@@ -343,13 +343,13 @@ class Tokens(ACLFamily):
 
 
 def management_token(description: str, secret_id: str = "") -> ACLToken:
-    """A token that may do everything. Its type shows it to the API of before 1.4 too."""
+    """Build a token with all permissions. Its type also makes it visible to the legacy API from before 1.4."""
     link = ACLTokenPolicyLink(id=MANAGEMENT_POLICY.id, name=MANAGEMENT_POLICY.name)
     return ACLToken(secret_id=secret_id, description=description, policies=(link,), type="management")
 
 
 def _expiration(token: ACLToken, now_ns: int, most: Duration, *, reworded: bool) -> GoTime | None:
-    """When a new token ends. Raises RPCError."""
+    """Return a new token's expiration time, or None if it does not expire. Raises RPCError."""
     ends, ttl = token.expiration_time, token.expiration_ttl
     if ends is None or ends.is_zero:
         if not ttl:
