@@ -9,7 +9,7 @@ from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, later, wire
 
 
 class ACL(GoStruct):
-    """A legacy token of before 1.4, which carries its own rules."""
+    """A legacy token from before Consul 1.4, which carries its own rules."""
 
     id: str = wire("ID", default="", secret=True)
     name: str = wire("Name", default="")

@@ -6,13 +6,13 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs.acl import ACLPolicy
 
 RESERVED_IDS = "00000000-0000-0000-0000-0000000000"
-"""How the IDs begin that only built-in rows have."""
+"""The prefix of the IDs reserved for built-in rows."""
 
 ANONYMOUS_ID = "00000000-0000-0000-0000-000000000002"
 
 
 def _everything(level: str, *unnamed: str) -> str:
-    """Rules that give one level on everything. `unnamed` are further resources, which else follow `operator`."""
+    """Return rules that grant `level` on everything. `unnamed` adds resources that otherwise follow `operator`."""
 
     def prefix(name: str, *more: str) -> str:
         lines = "".join(f'\t{word} = "{level}"\n' for word in ("policy", *more))
@@ -37,14 +37,17 @@ MANAGEMENT_POLICY = ACLPolicy(
     description="Builtin Policy that grants unlimited access",
     rules=_everything("write"),
 )
-"""Every byte of its rules counts: Consul's leaders replace other ones, and replication compares their hash."""
+"""The management policy.
+
+Its rules must match byte for byte: Consul leaders replace any others, and replication compares their hash.
+"""
 
 LATER_MANAGEMENT_POLICY = replace(
     MANAGEMENT_POLICY,
     description="A built-in policy that grants read and write access to all Consul features",
     rules=_everything("write", "mesh", "peering"),
 )
-"""As in 1.16. It allows the same."""
+"""The management policy as worded in Consul 1.16. It grants the same permissions."""
 
 READ_ONLY_POLICY = ACLPolicy(
     id="00000000-0000-0000-0000-000000000002",
@@ -52,13 +55,13 @@ READ_ONLY_POLICY = ACLPolicy(
     description="A built-in policy that grants read-only access to all Consul features",
     rules=_everything("read", "mesh", "peering"),
 )
-"""As in 1.16; it needs a version of Consul that allows the slash in its name."""
+"""The read-only policy of Consul 1.16. It needs a Consul version that allows the slash in its name."""
 
 BUILTIN_POLICIES = {policy.id: policy for policy in (MANAGEMENT_POLICY, READ_ONLY_POLICY)}
 
 
 def covers(rules: str, builtin: ACLPolicy) -> bool:
-    """Whether `rules` are those of a built-in policy in this or a later version: they have every line of 1.10's."""
+    """Return whether `rules` match a built-in policy of this or a later version, by containing every line of 1.10's."""
     level = "read" if builtin.id == READ_ONLY_POLICY.id else "write"
     lines = iter(rules.splitlines())
     return all(line in lines for line in _everything(level).splitlines()) and '"deny"' not in rules

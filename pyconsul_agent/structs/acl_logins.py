@@ -34,14 +34,14 @@ class KubernetesConfig(GoStruct):
 
 
 class JWTFields(GoStruct):
-    """What selectors may ask of a JWT."""
+    """The fields of a JWT that selectors can use."""
 
     value: Mapping[str, str] | None = wire("value", default=None)
     list: Mapping[str, tuple[str, ...]] | None = wire("list", default=None)
 
 
 class ServiceAccount(GoStruct):
-    """Who a pod runs as."""
+    """The service account under which a pod runs."""
 
     namespace: str = wire("namespace", default="")
     name: str = wire("name", default="")
@@ -49,6 +49,6 @@ class ServiceAccount(GoStruct):
 
 
 class KubernetesFields(GoStruct):
-    """What selectors may ask of a service account."""
+    """The fields of a service account that selectors can use."""
 
     service_account: ServiceAccount = wire("serviceaccount", default=ServiceAccount())

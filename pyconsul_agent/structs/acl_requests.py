@@ -60,7 +60,7 @@ class ACLAuthMethodSetRequest(WriteRequest):
 
 
 class ACLAuthorizationRequest(GoStruct):
-    """One access to be decided: a kind of resource, a name (`segment`) and a level."""
+    """One access to authorize: a resource type, a name (`segment`) and an access level."""
 
     resource: str = wire("Resource", default="")
     segment: str = wire("Segment", default="", json_omit=True)
@@ -129,7 +129,7 @@ class AgentToken(GoStruct):
 
 
 class ACLInitialTokenBootstrapRequest(QueryOptions):
-    """Consul's struct of that name, of 1.13: before, it was a `DCSpecificRequest`, which reads the same."""
+    """Arguments of `ACL.BootstrapTokens` since Consul 1.13. The earlier `DCSpecificRequest` decodes the same way."""
 
     bootstrap_secret: str = wire("BootstrapSecret", default="")
     datacenter: str = wire("Datacenter", default="")

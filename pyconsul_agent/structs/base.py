@@ -59,12 +59,12 @@ ZERO_TIME_UNIX_SECONDS = -62_135_596_800
 
 
 def duration(seconds: float) -> Duration:
-    """`seconds` as nanoseconds, rounded to the nearest."""
+    """Convert seconds to the nearest whole number of nanoseconds."""
     return Duration(round(seconds * NANOSECONDS_PER_SECOND))
 
 
 def seconds(value: int) -> float:
-    """Nanoseconds as float seconds."""
+    """Convert nanoseconds to seconds."""
     return value / NANOSECONDS_PER_SECOND
 
 
@@ -85,17 +85,17 @@ class GoTime(Record):
 
 
 def instant(unix_ns: int) -> GoTime:
-    """Nanoseconds since 1970 as an instant."""
+    """Convert nanoseconds since 1970 to a `GoTime`."""
     return GoTime(*divmod(unix_ns, NANOSECONDS_PER_SECOND))
 
 
 def unix_ns(when: GoTime) -> int:
-    """An instant as nanoseconds since 1970."""
+    """Convert a `GoTime` to nanoseconds since 1970."""
     return when.unix_seconds * NANOSECONDS_PER_SECOND + when.nanoseconds
 
 
 def wire(name: str, default: Any, **more: Any) -> Any:
-    """Declare a struct field: its Go name, its zero value, and what codecs may want to know of it."""
+    """Declare a struct field with its Go name, its zero value, and metadata for the codecs."""
     return field(default=default, repr=not more.get("secret"), metadata={"wire": name, **more})
 
 
@@ -106,11 +106,11 @@ def later(name: str, default: Any, **more: Any) -> Any:
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(wire, later))
 class GoStruct(Record, kw_only=True):
-    """A struct that travels or is stored: frozen, with keyword-only fields that `wire` and `later` declare."""
+    """The base of transmitted or stored structs: frozen, with keyword-only fields declared by `wire` and `later`."""
 
 
 def written_if(field_: Field, hint: Any, mark: str) -> str:
-    """For compiled codecs: the condition on `value` under which a field is written; empty if it always is."""
+    """Return the condition on `value` under which a generated codec writes a field, or "" if it always does."""
     if field_.metadata.get("omit_true"):
         return f"value.{field_.name} is not True"
     if not field_.metadata.get(mark):
@@ -120,7 +120,7 @@ def written_if(field_: Field, hint: Any, mark: str) -> str:
 
 
 def converted(source: Any, form: type[ClassT], **fields_: Any) -> ClassT:
-    """A struct of type `form` with `fields_`, and else with the fields of `source` that have the same names."""
+    """Return a `form` struct built from `fields_`, taking the other fields from those of the same name in `source`."""
     kind: Any = type(source)
     shared = {name: getattr(source, name) for name in _shared_names(kind, cast(type, form))}
     return form(**(shared | fields_))
@@ -133,13 +133,13 @@ def _shared_names(kind: type, form: type) -> tuple[str, ...]:
 
 @cache
 def _values(kind: type, *left_out: str) -> Callable[[Any], Any]:
-    """What reads the fields of a struct, as something that compares and hashes as they do."""
+    """Return a function that extracts a struct's field values for comparison and hashing."""
     names = [each.name for each in fields(kind) if each.name not in left_out]
     return attrgetter(*names) if names else lambda value: ()
 
 
 def equal_but_for_indexes(one: ClassT, other: ClassT) -> bool:
-    """Whether two rows differ in nothing but their raft indexes (nil and empty maps are different)."""
+    """Return whether two rows are equal apart from their Raft indexes. Nil and empty maps are not equal."""
     kind: Any = type(one)
     values = _values(kind, "create_index", "modify_index")
     return bool(values(one) == values(other))
@@ -148,7 +148,7 @@ def equal_but_for_indexes(one: ClassT, other: ClassT) -> bool:
 OWN_FORMS: set[type] = set()
 """Structs that travel as a raw string with msgpack of their own inside; `wire.config_entry` knows what is in it."""
 OWN_FORMS_PLUGIN = "pyconsul_agent.wire.config_entry"
-"""It is built on the general codec, which loads it by name when it first meets such a struct."""
+"""The codec module for `OWN_FORMS`. It depends on the general codec, which therefore imports it lazily by name."""
 
 
 def own_form(cls: type[ClassT]) -> type[ClassT]:
@@ -161,7 +161,7 @@ class Open(GoStruct):
     """A struct that keeps the fields of later versions that it does not know, and sends them on unchanged."""
 
     unknown: Any = wire("", default=None, json_hidden=True, omit_zero=True, own=True, key="")
-    """Their unpacked values by name; None unless one of them is set."""
+    """The unpacked values of unknown fields by name, or None if none of them is set."""
 
 
 class Deferred:

@@ -96,7 +96,7 @@ class AccessLogsConfig(GoStruct):
     text_format: str = wire("TextFormat", default="", json_omit=True, snake=True)
 
     def __bool__(self) -> bool:
-        """Whether anything is set; codecs leave it out otherwise."""
+        """Return whether any field is set. Otherwise codecs omit the block."""
         return any((self.enabled, self.disable_listener_logs, self.type, self.path, self.json_format, self.text_format))
 
 
@@ -130,7 +130,7 @@ class Upstream(GoStruct):
 
 
 class ConnectProxyConfig(GoStruct):
-    """The `proxy` block of a service: whom the proxy stands for, and its upstreams."""
+    """The `proxy` block of a service: the service that the proxy represents, and its upstreams."""
 
     envoy_extensions: tuple[EnvoyExtension, ...] | None = later("EnvoyExtensions", default=None, key="")
     destination_service_name: str = wire("DestinationServiceName", default="", json_omit=True, snake=True)

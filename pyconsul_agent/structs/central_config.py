@@ -24,15 +24,15 @@ TRANSPARENT = "transparent"
 OUTBOUND_PORT = 15001
 """The default port to which the connections of a service with a transparent proxy are redirected."""
 Peered = tuple[str, str]
-"""Peer, empty for a local service, and name."""
+"""A (peer, service name) pair. The peer is empty for a local service."""
 ANY: Peered = ("", "*")
 Configs = dict[Peered, dict[str, Any]]
 
 
 def request_for(service: NodeService) -> ServiceConfigRequest:
-    """What to ask the servers. Those of 1.10 read one list of upstreams, those of 1.16 the other.
+    """Build the request for central configuration. Consul 1.10 reads one list of upstreams, and 1.16 the other.
 
-    Only the form of 1.16 can name a peer. Our servers use it if the first list is absent.
+    Only the 1.16 form can name a peer. pyconsul servers use it if the first list is absent.
     """
     own = service.proxy
     keys = [_key(each) for each in own.upstreams or () if _is_service(each)]
@@ -65,7 +65,7 @@ def merged_proxy(
 
 
 def with_gateway_modes(configs: Configs, own: MeshGatewayConfig, central: ServiceConfigResponse) -> Configs:
-    """The form of 1.16, in which upstreams inherit the central gateway mode, and the wildcard the proxy's too."""
+    """Return the 1.16 form, in which upstreams inherit the central gateway mode, and the wildcard also the proxy's."""
     gateway = central.mesh_gateway if central.mesh_gateway.mode else (central.proxy_config or {}).get("mesh_gateway")
     inherited = {"mesh_gateway": gateway} if gateway else {}
     wildcard = configs.get(ANY, {}) | ({"mesh_gateway": own} if own.mode else {})
@@ -74,7 +74,7 @@ def with_gateway_modes(configs: Configs, own: MeshGatewayConfig, central: Servic
 
 
 def _by_name(central: ServiceConfigResponse) -> Configs:
-    """The configurations of upstreams, from whichever form the server has answered in."""
+    """Return the upstream configurations from whichever form the server's response uses."""
     named = central.named_upstream_configs or ()
     found = (
         {("", name): config for name, config in (central.upstream_configs or {}).items()}
@@ -109,7 +109,10 @@ def _access_logs(own: AccessLogsConfig, central: AccessLogsConfig) -> AccessLogs
 
 
 def _upstreams(proxy: ConnectProxyConfig, central: Configs, *, inherit_gateway: bool) -> tuple[Upstream, ...] | None:
-    """A transparent proxy also gets the upstreams that only central configuration names."""
+    """Merge central settings into the upstreams.
+
+    A transparent proxy also gets those that are only defined centrally.
+    """
     rows = list(proxy.upstreams or ())
     for place, own in enumerate(rows):
         if _is_service(own) and not own.destination_peer:
@@ -154,7 +157,7 @@ def _is_service(upstream: Upstream) -> bool:
 
 
 def _overlaid(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
-    """Maps are merged key by key, anything else is replaced."""
+    """Overlay `above` on `below`. Maps are merged key by key, and other values are replaced."""
     merged = dict(below)
     for key, item in above.items():
         under = _as_map(below[key]) if is_record(below.get(key)) else below.get(key)
@@ -163,7 +166,7 @@ def _overlaid(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, A
 
 
 def _as_map(item: Any) -> Any:
-    """A server has structs in its own answer where one that came over the network has maps."""
+    """Convert structs to maps. A server's local response has structs where one received over the network has maps."""
     if is_record(item):
         item = {each.metadata["wire"]: getattr(item, each.name) for each in fields(item) if each.metadata["wire"]}
     return (

@@ -24,7 +24,7 @@ LOCAL_SCRIPTS_OFF = (
 
 
 class Expectation(GoStruct):
-    """Ours: what the answer to an HTTP check must be. `wire.expectations` validates and applies it."""
+    """A pyconsul extension: the required response to an HTTP check. `wire.expectations` validates and applies it."""
 
     status: tuple[int, ...] | None = later("Status", default=None)
     body: str = later("Body", default="")
@@ -66,15 +66,15 @@ class CheckType(GoStruct):
     )
     output_max_size: int = wire("OutputMaxSize", default=0)
     tcp_use_tls: bool = later("TCPUseTLS", default=False, snake=True)
-    """As in today's Consul. Like the next ones it is no field of 1.10: no agent of ours sends one that is not set."""
+    """A field of current Consul. Like the following ones, it is not in 1.10, so pyconsul sends it only if it is set."""
     h2ping_use_tls: bool = wire("H2PingUseTLS", default=True, omit_true=True, own=True, snake=True)
     failures_before_warning: int = later("FailuresBeforeWarning", default=0)
     udp: str = later("UDP", default="")
-    """As in 1.13."""
+    """The target of a UDP check, as in Consul 1.13."""
     os_service: str = later("OSService", default="", snake=True)
-    """Ours for units of systemd. Consul 1.15 has the field for services of Windows, and implements it only there."""
+    """The systemd unit to check. Consul 1.15 has this field too, but implements it only for Windows services."""
     python: str = later("Python", default="")
-    """Ours: `module:function`."""
+    """A pyconsul extension: the function to call, as `module:function`."""
     expect: Expectation | None = later("Expect", default=None)
 
 
@@ -89,12 +89,12 @@ class CheckDefinition(CheckType):
     token: str = wire("Token", default="")
 
     def check_type(self) -> CheckType:
-        """The check alone, as it runs and as it is kept."""
+        """Return only the `CheckType` fields, which is the form that is run and stored."""
         return CheckType(**{field.name: getattr(self, field.name) for field in fields(CheckType)})
 
 
 WITHOUT_MEANING = ("service_id", "serviceid")
-"""Names that a service's check may have, and that mean nothing there: it belongs to that service."""
+"""Keys that are accepted but ignored in a service's check, since it always belongs to that service."""
 WITHOUT_MEANING_IN_FILES = (*WITHOUT_MEANING, "token")
 
 
@@ -123,17 +123,17 @@ class Kind(Record):
 
     name: str
     fields: tuple[str, ...]
-    """It is asked for when one of these is set."""
+    """The fields that select this kind if any of them is set."""
     repeats: bool = True
-    """It runs again and again, so it needs an interval."""
+    """Whether the check runs periodically and therefore needs an interval."""
     runs_code: bool = False
-    """It executes what the definition's author wrote, so the agent's options must allow it."""
+    """Whether the check executes code from its definition, which the agent's options must allow."""
     problem: Callable[[CheckType], str | None] = _fine
-    """Why its fields cannot be used, empty if they can."""
+    """Returns why the kind's fields are invalid, or None if they are valid."""
     type_rank: int = 9
 
     def asked(self, check: CheckType) -> bool:
-        """Whether `check` asks for this kind."""
+        """Return whether `check` selects this kind."""
         return any(getattr(check, field) for field in self.fields)
 
 
@@ -156,17 +156,17 @@ KINDS = (
 
 
 def kinds_of(check: CheckType) -> list[Kind]:
-    """The kinds that a definition asks for; the first is what runs."""
+    """Return the kinds that a definition selects. The first one is run."""
     return [kind for kind in KINDS if kind.asked(check)]
 
 
 def type_of(check: CheckType) -> str:
-    """The `Type` text of a check's row."""
+    """Return the `Type` value for a check's catalog row."""
     return min(kinds_of(check), key=lambda kind: kind.type_rank, default=Kind("", ())).name
 
 
 def runs_code(check: CheckType) -> bool:
-    """Whether running it executes what the definition's author wrote."""
+    """Return whether the check executes code from its definition."""
     return any(kind.runs_code for kind in kinds_of(check))
 
 

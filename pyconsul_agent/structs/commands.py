@@ -18,7 +18,7 @@ class CommandType(enum.IntEnum):
     KVS = 2
     SESSION = 3
     ACL = 4
-    """ACLs of before Consul 1.4."""
+    """Legacy ACLs from before Consul 1.4."""
     TOMBSTONE = 5
     COORDINATES = 6
     PREPARED_QUERY = 7
@@ -29,13 +29,13 @@ class CommandType(enum.IntEnum):
     ACL_BOOTSTRAP = 11
     INTENTION = 12
     CONNECT_CA = 13
-    """As a record: a root certificate."""
+    """A CA command. As a snapshot record, it holds a root certificate."""
     CONNECT_CA_PROVIDER = 14
-    """Only a record."""
+    """Used only as a snapshot record."""
     CONNECT_CA_CONFIG = 15
-    """Only a record."""
+    """Used only as a snapshot record."""
     INDEX = 16
-    """Only a record: a row of the index table."""
+    """Used only as a snapshot record, for a row of the index table."""
     ACL_TOKEN_SET = 17
     ACL_TOKEN_DELETE = 18
     ACL_POLICY_SET = 19
@@ -49,7 +49,7 @@ class CommandType(enum.IntEnum):
     ACL_AUTH_METHOD_SET = 27
     ACL_AUTH_METHOD_DELETE = 28
     CHUNKING = 29
-    """Only a record: pieces of long commands that wait for the rest."""
+    """Used only as a snapshot record, for the chunks of incomplete large commands."""
     FEDERATION_STATE = 30
     SYSTEM_METADATA = 31
     SERVICE_VIRTUAL_IP = 32
@@ -69,4 +69,4 @@ class CommandType(enum.IntEnum):
 
 
 IGNORE_UNKNOWN = 0x80
-"""Bit of a command's first byte: a server that does not know the number passes the command over."""
+"""A bit in a command's first byte that makes servers skip the command if they do not know its type."""

@@ -36,7 +36,7 @@ AFTER_1_16 = {
 
 
 def unserved(entry: ConfigEntry) -> list[str]:
-    """One line for each kind of thing in an entry that our agents store and do not act on."""
+    """Return a line for each feature of an entry that pyconsul stores but does not act on."""
     kind = kind_of(entry)
     if kind not in kinds.KINDS:
         return [f"config entries of kind {ascii(kind)[1:-1][:NAME_MAX]}"]
@@ -50,7 +50,7 @@ def unserved(entry: ConfigEntry) -> list[str]:
 
 
 def later_part(entry: ConfigEntry) -> str:
-    """Names the first thing in an entry that a server of Consul 1.10 would lose; empty if none."""
+    """Return the first part of an entry that a Consul 1.10 server would lose, or "" if there is none."""
     if (kind := kind_of(entry)) not in kinds.REFERENCE_KINDS:
         return f"config entry kind {ascii(kind)[1:-1][:NAME_MAX]}"
     for owner, name, value in _later_values(entry):
@@ -82,12 +82,12 @@ def _names_certificate_files(gateway: Any) -> bool:
 
 
 def _says_something(value: Any) -> bool:
-    """False for an empty block, which Nomad and the Go client send for what is not set."""
+    """Return False for an empty block, which Nomad and the Go client send for unset values."""
     return value != type(value)() if is_record(value) and not isinstance(value, type) else True
 
 
 def _later_values(item: Any, inside: bool = False) -> Iterator[tuple[str, str, Any]]:
-    """Struct, name and value of each field that is set and is later than 1.10, or lies in such a field."""
+    """Yield (struct, name, value) for each set field that is newer than Consul 1.10 or nested in such a field."""
     if type(item) is tuple or isinstance(item, Mapping):
         for each in item.values() if isinstance(item, Mapping) else item:
             yield from _later_values(each, inside)

@@ -294,12 +294,12 @@ def rights_of(kind: str) -> Rights:
 
 
 def kind_of(entry: Any) -> str:
-    """The kind of an entry. Its `Kind` field counts only if the kind is unknown."""
+    """Return an entry's kind. Its `Kind` field is used only for unknown kinds."""
     return _KIND_OF.get(type(entry)) or getattr(entry, "KIND", "") or str(entry.kind)
 
 
 def name_of(entry: ConfigEntry) -> str:
-    """The name of an entry; the mesh has one and only one."""
+    """Return an entry's name. The single `mesh` entry has a fixed name."""
     return MESH if isinstance(entry, MeshConfigEntry) else entry.name
 
 

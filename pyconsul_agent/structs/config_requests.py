@@ -57,7 +57,7 @@ class ConfigEntryListAllRequest(QueryOptions):
     kinds: tuple[str, ...] | None = wire("Kinds", default=None)
     datacenter: str = wire("Datacenter", default="")
     knows_header_fields: bool = later("KnowsHeaderFields", default=False)
-    """Ours. A sender that does not set it gets `Contains` and `IgnoreCase` as regular expressions."""
+    """A pyconsul extension. Senders that do not set it receive `Contains` and `IgnoreCase` as regular expressions."""
 
 
 @own_form
@@ -102,7 +102,7 @@ class ServiceConfigRequest(QueryOptions):
     upstream_ids: tuple[ServiceID, ...] | None = wire("UpstreamIDs", default=None)
     upstreams: tuple[str, ...] | None = wire("Upstreams", default=None)
     upstream_service_names: tuple[PeeredServiceName, ...] | None = later("UpstreamServiceNames", default=None)
-    """None only if the sender does not have the field: that tells which form of the reply it can read."""
+    """None only if the sender lacks this field, which determines the reply format that it can read."""
 
 
 @own_form
@@ -127,6 +127,6 @@ class ServiceConfigResponse(QueryMeta):
 
 
 class ConfigEntryDeleteResponse(GoStruct):
-    """Empty, as in 1.10, unless a deletion with a condition was carried out."""
+    """The reply of `ConfigEntry.Delete`. As in 1.10 it is empty, unless a conditional delete succeeded."""
 
     deleted: bool = later("Deleted", default=False)

@@ -53,7 +53,7 @@ class ServiceRouteMatch(Open):
 
 
 class ServiceRouteDestination(Open):
-    """Where a route sends its requests, with rewrites, time-outs and retries."""
+    """The destination of a route's requests, with rewrites, timeouts and retries."""
 
     request_timeout: Duration = wire("RequestTimeout", default=Duration(0), json_omit=True, json_duration=True)
     idle_timeout: Duration = later("IdleTimeout", default=Duration(0), json_duration=True)

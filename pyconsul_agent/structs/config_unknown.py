@@ -8,7 +8,10 @@ from pyconsul_agent.structs.base import Open, later, wire
 
 
 class UnknownConfigEntry(Open):
-    """Stored, replicated and sent on whole; never written by users or served. Its content is in `unknown`."""
+    """An entry that is stored, replicated and forwarded intact, but never written by users or served.
+
+    Its content is in `unknown`.
+    """
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")

@@ -15,7 +15,7 @@ SEALED_ID = "pyconsul-sealed-v1"
 
 
 def trust_domain(cluster_id: str) -> str:
-    """The domain of a cluster's identities."""
+    """Return the trust domain of a cluster's identities."""
     return f"{cluster_id}.consul".lower()
 
 

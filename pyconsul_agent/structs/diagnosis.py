@@ -9,13 +9,13 @@ from pyconsul_agent import patterns
 from pyconsul_agent.structs.base import GoStruct, later, wire
 
 CRITICAL, WARNING, UNKNOWN = SEVERITIES = ("critical", "warning", "unknown")
-"""It is broken; it will break; it could not be observed."""
+"""The severities, which mean: it is broken, it will break, and it could not be observed."""
 ERROR_CLASS = patterns.pattern(r"(?<=\()(?:DialRefused|NetTimeout|ConnectionLost|\w+Error): ")
-"""What a `Reason` has in front of a failed dial, for the log."""
+"""Matches the error class that precedes a dial failure in a `Reason`, which is meant for the log."""
 
 
 class Finding(GoStruct):
-    """One thing that is wrong, or not known to be right. `node` is empty for the cluster, `since` is RFC 3339."""
+    """A problem, or something that could not be verified. `node` is empty for the cluster; `since` is RFC 3339."""
 
     kind: str = wire("Kind", default="")
     severity: str = wire("Severity", default=UNKNOWN)
@@ -26,10 +26,10 @@ class Finding(GoStruct):
 
 
 class DiagnosedServer(GoStruct):
-    """One server that raft or gossip knows.
+    """A server known to Raft or gossip.
 
-    `gossip` is serf's word or `unknown`; `vote` and `dial` say why it did not help to elect this server: what it
-    answered last to our candidacy, and why it could not be dialed. Both are empty when there is nothing to tell.
+    `gossip` is serf's status or `unknown`. `vote` and `dial` explain why it did not help elect this server: its last
+    response to our vote request, and why it could not be reached. Both are empty if there is nothing to report.
     """
 
     name: str = wire("Name", default="")
@@ -43,7 +43,7 @@ class DiagnosedServer(GoStruct):
 
 
 class Diagnosis(GoStruct):
-    """What this agent knows of who leads. `reason` is one line, empty while there is a leader."""
+    """This agent's view of leadership. `reason` is one line, and is empty while there is a leader."""
 
     leader: str = wire("Leader", default="")
     reason: str = wire("Reason", default="")
@@ -56,7 +56,7 @@ class Diagnosis(GoStruct):
     quorum: int = wire("Quorum", default=0)
     servers: tuple[DiagnosedServer, ...] = wire("Servers", default=())
     divergence: tuple[str, ...] = later("Divergence", default=())
-    """Why servers hold different states, or may come to; left out when there is no reason."""
+    """The reasons why the servers' data has diverged or may diverge. Omitted if there are none."""
     release: str = wire("Release", default="")
     findings: tuple[Finding, ...] = wire("Findings", default=())
-    """Causes first."""
+    """The findings, with causes listed first."""

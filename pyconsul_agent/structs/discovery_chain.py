@@ -25,7 +25,7 @@ class DiscoveryFailover(GoStruct):
 
 
 class DiscoveryResolver(GoStruct):
-    """The last step of a chain: a target, its time-outs and its failover."""
+    """The last step of a chain: a target, its timeouts and its failover."""
 
     connect_timeout: Duration = wire("ConnectTimeout", default=Duration(0), json_omit=True, json_duration=True)
     default: bool = wire("Default", default=False, json_omit=True)

@@ -19,13 +19,13 @@ SERVER, CLIENT = "server", "client"
 CONSUL, HTTPS = "consul", "https"
 """The roles of those who hold credentials: a Consul client agent, and a remote user."""
 AUDIENCE = "pyconsul://server/"
-"""With a fingerprint, the URI in a request that says which server it is for."""
+"""The prefix of the URI that names, by fingerprint, the server that a request is meant for."""
 CREDENTIALS_AUDIENCE = "credentials"
 """In place of a server's fingerprint, in the certificate requests of `cluster credentials`."""
 SHUT, SPREAD, SWITCH, DROP = "shut", "spread", "switch", "drop"
 """The stages of a rotation, in their order."""
 NODE_NAME = patterns.pattern(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
-"""What an enrolled node may be called: the name becomes part of its token's rules."""
+"""The valid names of enrolled nodes. They are restricted because the name becomes part of the token's rules."""
 JOIN_TOKEN_TTL_S_MAX = 10 * 365 * 86400
 GENERATION_TAG = "enrolled"
 """The gossip tag with the generation of the trust that a machine has stored."""
@@ -53,7 +53,7 @@ class Takeover(GoStruct):
     """The terms on which a restored or recovered cluster takes over the machines of the earlier one."""
 
     authority: str = wire("Authority", default="")
-    """The fingerprint of the CA with which it began."""
+    """The fingerprint of the CA with which the new cluster started."""
     recovery: str = wire("Recovery", default="")
     """After `operator recover`, a digest of the servers that went on. Empty after `-restore`."""
     began: int = wire("Began", default=0)
@@ -69,27 +69,27 @@ class Takeover(GoStruct):
 
 
 class Trust(GoStruct):
-    """What the machines of a cluster share. Each change has the next `generation`."""
+    """The trust material that a cluster's machines share. Each change increments `generation`."""
 
     format: int = wire("Format", default=FORMAT)
     cluster: str = wire("Cluster", default="")
-    """The fingerprint of its founder."""
+    """The fingerprint of the cluster's founding server."""
     generation: int = wire("Generation", default=0)
     datacenter: str = wire("Datacenter", default="")
     domain: str = wire("Domain", default="")
     begins: int = wire("Begins", default=0)
-    """When all its certificates begin."""
+    """The start of validity for all of the cluster's certificates."""
     authorities: tuple[Authority, ...] = wire("Authorities", default=())
-    """The first signs, the last is the newest."""
+    """The CAs. The first one signs, and the last one is the newest."""
     succession: tuple[str, ...] = wire("Succession", default=())
     """The first CA, and each later one signed by the one that signed at that time."""
     gossip_keys: tuple[str, ...] = wire("GossipKeys", default=(), secret=True)
-    """In hex. The first encrypts, the last is the newest."""
+    """The gossip keys in hex. The first one encrypts, and the last one is the newest."""
     seeds: tuple[str, ...] = wire("Seeds", default=(), secret=True)
-    """Of the secrets of tokens; the last is in use."""
+    """The seeds from which token secrets are derived. The last one is in use."""
     servers: tuple[str, ...] = wire("Servers", default=())
     removed: tuple[str, ...] = wire("Removed", default=())
-    """Both are fingerprints."""
+    """The fingerprints of removed keys. `servers` holds fingerprints too."""
     leaving: tuple[str, ...] = wire("Leaving", default=())
     """The names of the machines whose removal is under way."""
     stage: str = wire("Stage", default="")
@@ -115,14 +115,17 @@ class Machine(GoStruct):
     join_token: str = wire("JoinToken", default="")
     ends: int = wire("Ends", default=0, json_omit=True)
     holds: str = wire("Holds", default="", json_omit=True)
-    """Only of credentials: when their files end, and a digest of the cluster's secrets in them."""
+    """For credentials only: a digest of the cluster secrets in their files. `ends` is when those files expire."""
     signs_nonce: bool = wire("SignsNonce", default=False, json_omit=True)
     """Whether it has signed a server's nonce. From then on, a request without one may be a replay."""
     retire_after_s: int = wire("RetireAfter", default=0, json_omit=True)
-    """Of an ephemeral machine: how long it may be absent. 0 for all others."""
+    """How long an ephemeral machine may be absent. 0 for all other machines."""
     last_contact: int = wire("LastContact", default=0, json_omit=True)
     release: str = wire("Release", default="", json_omit=True)
-    """Both are written when it has gone absent, since gossip forgets them."""
+    """The machine's release.
+
+    It is stored with `last_contact` when the machine goes absent, since gossip forgets both.
+    """
 
 
 class Departures(GoStruct):
@@ -137,7 +140,7 @@ class Departures(GoStruct):
 
 
 class StoredJoinToken(GoStruct):
-    """What servers know of a join token. `uses_max` 0 is any number."""
+    """The servers' record of a join token. A `uses_max` of 0 means unlimited."""
 
     id: str = wire("ID", default="")
     role: str = wire("Role", default="")
@@ -151,7 +154,7 @@ class StoredJoinToken(GoStruct):
 
 
 class Grant(GoStruct):
-    """What one machine holds."""
+    """The credentials and trust that one machine holds."""
 
     role: str = wire("Role", default="")
     certificate: str = wire("Certificate", default="")
@@ -171,10 +174,10 @@ class Identity(GoStruct):
     name: str = wire("Name", default="")
     grant: Grant = wire("Grant", default=Grant())
     servers: tuple[str, ...] = wire("Servers", default=())
-    """`host:port` of their server ports."""
+    """The `host:port` address of each server's server port."""
     founding: bool = wire("Founding", default=False)
     join_tokens: tuple[StoredJoinToken, ...] = wire("JoinTokens", default=())
-    """Those of `cluster prepare`, which a founder writes to the state."""
+    """The join tokens from `cluster prepare`, which a founding server writes to the state."""
     restored_from: str = wire("RestoredFrom", default="")
     """The archive of `-restore`."""
     is_trial: bool = wire("Trial", default=False, json_omit=True)
@@ -193,12 +196,12 @@ class Span(GoStruct):
 
 
 class Greeting(GoStruct):
-    """What a server tells anybody."""
+    """The information that a server gives to any caller."""
 
     succession: tuple[str, ...] = wire("Succession", default=())
     now: int = wire("Now", default=0)
     begins: int = wire("Begins", default=0)
-    """That of its trust, which tells two clusters of one `init.secret` apart."""
+    """The `begins` of the server's trust, which distinguishes two clusters created from one `init.secret`."""
     restored: int = wire("Restored", default=0)
     has_leader: bool = wire("Leader", default=False)
     nonce: str = wire("Nonce", default="")
@@ -210,7 +213,10 @@ class Greeting(GoStruct):
 
 
 class GrantRequest(GoStruct):
-    """`generation` is that of the machine. With `wait_ms` it wants a grant only if a later one comes in that time."""
+    """A request for a grant.
+
+    `generation` is the machine's; with `wait_ms`, only a newer grant within that time is wanted.
+    """
 
     name: str = wire("Name", default="")
     csr: str = wire("CSR", default="")
@@ -228,7 +234,7 @@ class GrantRequest(GoStruct):
 
 
 class GrantReply(GoStruct):
-    """A grant; or a refusal, which asking again does not change; or neither, when the wait brought nothing."""
+    """A grant, a permanent refusal, or neither if the wait timed out."""
 
     grant: Grant | None = wire("Grant", default=None)
     refusal: str = wire("Refusal", default="")
@@ -245,7 +251,7 @@ GRANT = Method("Enrollment.Grant", GrantRequest, GrantReply)
 
 
 class AdmitRequest(WriteRequest):
-    """For a machine with an unknown key, which brings a join token's secret or its own token."""
+    """A request to admit a machine with an unknown key, which presents a join token's secret or its own token."""
 
     name: str = wire("Name", default="")
     agent_token: str = wire("AgentToken", default="", secret=True)
@@ -282,7 +288,7 @@ class Credentials(GoStruct):
 
 
 class JoinTokenInfo(GoStruct):
-    """A join token as operators see it; `token` only when it is made."""
+    """A join token as operators see it. `token` is set only at creation."""
 
     id: str = wire("ID", default="")
     role: str = wire("Role", default="")
@@ -294,7 +300,7 @@ class JoinTokenInfo(GoStruct):
 
 
 class JoinTokens(GoStruct):
-    """Those that have not ended."""
+    """The join tokens that have not expired."""
 
     tokens: tuple[JoinTokenInfo, ...] = wire("Tokens", default=())
 
@@ -342,7 +348,7 @@ class Progress(GoStruct):
     """Only a leader of release 0.3.0 sets it."""
     knew_backup_key: bool = wire("KnewBackupKey", default=False)
     revoked_tokens: tuple[str, ...] = wire("RevokedTokens", default=())
-    """The IDs of the join tokens that were still good before this removal."""
+    """The IDs of the join tokens that were still valid before this removal."""
     exposed_peerings: tuple[str, ...] = wire("ExposedPeerings", default=())
     """At a server's removal, the names of the peerings whose secrets it knew."""
 

@@ -54,7 +54,7 @@ def _rewritten(permissions: Iterable[IntentionPermission]) -> Iterable[Intention
 
 
 def _as_regex(header: IntentionHTTPHeaderPermission) -> IntentionHTTPHeaderPermission:
-    """Raises ValueError for a text that an expression cannot stand for in every Envoy."""
+    """Rewrite a header condition as a regex. Raises ValueError if no regex expresses it in every Envoy."""
     text = header.exact or header.prefix or header.suffix or header.contains
     if not text or not (header.contains or header.ignore_case):
         return replace(header, ignore_case=False)
@@ -69,7 +69,10 @@ def _as_regex(header: IntentionHTTPHeaderPermission) -> IntentionHTTPHeaderPermi
 
 
 def _character(character: str, *, ignore_case: bool) -> str:
-    """Envoy ignores the case of ASCII letters only, where `(?i)` would also equate `k` with the Kelvin sign."""
+    """Return the regex for one character.
+
+    Envoy folds only ASCII case, while `(?i)` also matches `k` to the Kelvin sign.
+    """
     if ignore_case and character.isalpha():
         return f"[{character.lower()}{character.upper()}]"
     return character if character.isalnum() else rf"\x{ord(character):02x}"

@@ -48,7 +48,7 @@ class HealthCheckDefinition(GoStruct):
     session_name: str = later("SessionName", default="")
     expect: Expectation | None = later("Expect", default=None)
     success_before_passing: int = later("SuccessBeforePassing", default=0)
-    """Like the next two it is never stored: a leader reads it in order to refuse it."""
+    """Never stored, like the next two fields. The leader decodes it only to reject it."""
     failures_before_warning: int = later("FailuresBeforeWarning", default=0)
     failures_before_critical: int = later("FailuresBeforeCritical", default=0)
 
@@ -76,7 +76,7 @@ class HealthCheck(GoStruct):
 
 
 class ExternalCheck(GoStruct):
-    """Ours: who runs a check of a node without an agent. `state` is `running`, `unknown` or `unattended`."""
+    """A pyconsul extension: which agent runs an external check. `state` is `running`, `unknown` or `unattended`."""
 
     node: str = wire("Node", default="")
     check_id: str = wire("CheckID", default="")

@@ -8,7 +8,7 @@ from pyconsul_agent.structs.slices import HoldsRows, HoldsValue
 
 KINDS = ("kv", "node", "service", "check", "config", "acl", "restore", "forget")
 UNKNOWN, HIDDEN = "unknown", "hidden"
-"""Actors that are not told."""
+"""Placeholders for actors that are not reported."""
 LIMIT_DEFAULT, LIMIT_MAX = 1000, 10_000
 FROM_COMMAND, FROM_DEFAULT, FROM_CONFIGURATION = "command", "default", "configuration"
 """Where the prefixes come from under which a server keeps values."""
@@ -27,7 +27,7 @@ class Change(GoStruct, HoldsValue):
     has_value: bool = wire("HasValue", default=False, omit_zero=True)
     value: bytes | None = wire("Value", default=None, omit_zero=True)
     previous_index: int = wire("PreviousIndex", default=0, omit_zero=True)
-    """Of the version that was replaced or deleted; 0 unless its value is kept."""
+    """The index of the version that was replaced or deleted, or 0 if its value is not kept."""
     previous_flags: int = wire("PreviousFlags", default=0, omit_zero=True)
     previous_value: bytes | None = wire("PreviousValue", default=None, omit_zero=True)
     node: str = wire("Node", default="", omit_zero=True)
@@ -37,7 +37,7 @@ class Change(GoStruct, HoldsValue):
     status: str = wire("Status", default="", omit_zero=True)
     previous_status: str = wire("PreviousStatus", default="", omit_zero=True)
     actor: str = wire("Actor", default="", omit_zero=True)
-    """Empty if it is not known."""
+    """The actor that made the change, or empty if unknown."""
     action: str = wire("Action", default="", omit_zero=True)
     is_new: bool = wire("IsNew", default=False, omit_zero=True)
     """Whether a key is known not to have existed before."""
@@ -52,16 +52,16 @@ class Change(GoStruct, HoldsValue):
 
 
 class ChangesRequest(QueryOptions):
-    """`min_query_index` only says whether the call may wait; `after` is the position."""
+    """A request for changes after the index `after`. `min_query_index` only determines whether the call may block."""
 
     datacenter: str = wire("Datacenter", default="")
     follows: bool = wire("Follows", default=False)
-    """Whether every change after `after` must be there. Else: whatever the journal has."""
+    """Whether all changes after `after` are required. Otherwise the reply has whatever the journal contains."""
     after: int = wire("After", default=0)
     before: int = wire("Before", default=0)
     """Only changes below this index; such a call never waits. 0: up to the present."""
     rest: bytes = wire("Rest", default=b"")
-    """Asks only for the keys behind this one that commit `after` deleted."""
+    """If set, request only the keys after this one that commit `after` deleted."""
     kinds: tuple[str, ...] | None = wire("Kinds", default=None)
     key: bytes = wire("Key", default=b"")
     prefix: bytes = wire("Prefix", default=b"")
@@ -71,7 +71,7 @@ class ChangesRequest(QueryOptions):
     newest: bool = wire("Newest", default=False)
     values: bool = wire("Values", default=False)
     history: str = wire("History", default="", omit_zero=True)
-    """That of `after`, if the caller knows it."""
+    """The history to which `after` belongs, if the caller knows it."""
     node_checks: bool = wire("NodeChecks", default=False, omit_zero=True)
     type: str = wire("Type", default="", omit_zero=True)
     name: str = wire("Name", default="", omit_zero=True)
@@ -82,23 +82,23 @@ class ChangesRequest(QueryOptions):
 
 
 class IndexedChanges(QueryMeta):
-    """`index` is the position to go on from."""
+    """The reply of `History.Changes`. `index` is the position from which to continue."""
 
     changes: tuple[Change, ...] | None = wire("Changes", default=None)
     more: bool = wire("More", default=False)
-    """Whether a limit ended the answer."""
+    """Whether a limit truncated the response."""
     rest: bytes = wire("Rest", default=b"")
     """Set when commit `index` is cut short: the `rest` of the next request."""
     since_index: int = wire("SinceIndex", default=0)
     since_time: GoTime = wire("SinceTime", default=GoTime())
     gone: str = wire("Gone", default="")
-    """Why the journal cannot vouch for all changes after the asked index; `index` is then the present."""
+    """Why the journal cannot guarantee all changes after the requested index. `index` is then the current one."""
     disabled: bool = wire("Disabled", default=False)
     """This server keeps no journal."""
     history: str = wire("History", default="")
     unattributed: bool = wire("Unattributed", default=False)
     knows_actors: bool = wire("KnowsActors", default=False)
-    """False from a release that passes over the selectors which came with actors."""
+    """False from a release that ignores the selectors introduced with actors."""
 
 
 class RollbackRequest(WriteRequest):
@@ -123,7 +123,7 @@ class RollbackStep(GoStruct, HoldsValue):
 
 
 class RollbackReply(GoStruct, HoldsRows):
-    """`index` is that of the state that the plan was made from."""
+    """The reply of `History.Rollback`. `index` identifies the state on which the plan is based."""
 
     index: int = wire("Index", default=0)
     done: bool = wire("Done", default=False)
@@ -143,7 +143,7 @@ class ForgetRequest(WriteRequest):
 
 
 class ForgetReply(GoStruct):
-    """`pending` are the names of the servers that have not confirmed it."""
+    """The reply to a `ForgetRequest`. `pending` names the servers that have not confirmed it."""
 
     index: int = wire("Index", default=0)
     pending: tuple[str, ...] | None = wire("Pending", default=None)

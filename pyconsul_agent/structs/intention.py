@@ -131,9 +131,9 @@ class IntentionDecisionSummary(GoStruct):
 
 
 def enforced(rows: Iterable[Intention]) -> list[Intention]:
-    """Intentions for a decision on local callers that checks no JWT. The result never allows more than `rows`.
+    """Return the intentions for authorizing local callers without JWT checks. They never allow more than `rows`.
 
-    Sources at a peer are left out. An intention or permission with a JWT or an unknown condition denies.
+    Sources at a peer are omitted. An intention or permission with a JWT or an unknown condition denies.
     """
     return [_denying(row) for row in rows if not (row.source_peer or row.source_sameness_group)]
 
@@ -193,6 +193,6 @@ def later_header_field(permissions: Iterable[IntentionPermission]) -> str:
 
 
 def jwt_providers(entry: ServiceIntentionsConfigEntry) -> set[str]:
-    """Names of the `jwt-provider` entries that an entry refers to."""
+    """Return the names of the `jwt-provider` entries that an entry refers to."""
     required = [entry.jwt, *(each.jwt for source in entry.sources or () for each in source.permissions or ())]
     return {provider.name for each in required if each is not None for provider in each.providers or ()}

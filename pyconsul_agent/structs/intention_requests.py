@@ -22,7 +22,7 @@ class IntentionMatchEntry(GoStruct):
     namespace: str = wire("Namespace", default="")
     name: str = wire("Name", default="")
     knows_header_fields: bool = later("KnowsHeaderFields", default=False)
-    """Ours. A sender that does not set it gets `Contains` and `IgnoreCase` as regular expressions."""
+    """A pyconsul extension. Senders that do not set it receive `Contains` and `IgnoreCase` as regular expressions."""
 
 
 class IntentionQueryMatch(GoStruct):

@@ -10,7 +10,7 @@ PAGE_MAX = 1_000_000
 
 
 class KeyPageRequest(KeyListRequest):
-    """At most `limit` (0: all) of the names or entries behind `after`."""
+    """A request for at most `limit` (0 means all) names or entries that sort after `after`."""
 
     names_only: bool = wire("NamesOnly", default=False)
     after: bytes = wire("After", default=b"")
@@ -18,7 +18,7 @@ class KeyPageRequest(KeyListRequest):
 
 
 class KeyPage(QueryMeta):
-    """One of the two is set."""
+    """One page of a KV listing. Either `entries` or `keys` is set."""
 
     entries: tuple[DirEntry, ...] | None = wire("Entries", default=None)
     keys: tuple[str, ...] | None = wire("Keys", default=None)

@@ -56,7 +56,7 @@ PLACES: Mapping[type, tuple[str, ...]] = {
     TxnServiceOp: ("service",),
     TxnCheckOp: ("check",),
 }
-"""Of each struct, those fields and the ones that lead to them."""
+"""For each struct, its newer fields and the fields that contain them."""
 
 
 def unavailable(item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED + THRESHOLDS) -> str | None:
@@ -79,9 +79,9 @@ def unavailable(item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED
 
 
 def as_presented(item: T, gate: VersionGate) -> T:
-    """`item` without the fields that cannot be stored.
+    """Return `item` without the fields that cannot be stored.
 
-    Raises RPCError where that would change the meaning: for an upstream at a peer, and for a check with expectations.
+    Raises RPCError if that would change its meaning: for an upstream at a peer, and for a check with expectations.
     """
     return _without(item, gate) if unavailable(item, gate, ignored=()) else item
 

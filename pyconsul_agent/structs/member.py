@@ -32,7 +32,7 @@ class MemberStatus(enum.IntEnum):
 
     @property
     def word(self) -> str:
-        """As `consul members` prints it."""
+        """The status as `consul members` prints it."""
         return self.name.lower()
 
 
@@ -53,7 +53,7 @@ class Member(Record, kw_only=True):
 
 
 def release_of(member: Member) -> str:
-    """Which release of ours a member runs; empty for Consul, and for the releases that do not say."""
+    """Return the pyconsul release that a member runs, or "" for Consul and for releases that do not report it."""
     release = member.tags.get(OURS, "")
     return "" if release == "1" else release
 

@@ -147,10 +147,13 @@ class Empty(GoStruct):
 
 
 class Where(enum.Enum):
-    """Which server answers a method."""
+    """The server that handles a method."""
 
     FORWARD = "F"
-    """This one if it leads or the caller allows stale reads, else the leader; other datacenters by WAN."""
+    """This server if it is the leader or stale reads are allowed, or else the leader.
+
+    Other datacenters are reached by WAN.
+    """
     PRIMARY = "P"
     """As FORWARD, but in the primary datacenter whatever the request names."""
     LOCAL = "L"
@@ -160,7 +163,7 @@ class Where(enum.Enum):
 
 
 _UNSHARED = ("Internal.EventFire", "PreparedQuery.Execute", "ACL.Bootstrap")
-"""Reads by their form that do something, or shuffle their rows, each time."""
+"""Methods that look like reads but have side effects or shuffle their rows, so their replies cannot be shared."""
 
 
 class Method(Record, Generic[RequestT, ReplyT]):
@@ -171,21 +174,21 @@ class Method(Record, Generic[RequestT, ReplyT]):
     reply: type[ReplyT]
     where: Where = Where.FORWARD
     write: bool = False
-    """Changes something, so that it is not tried again when it may have been carried out."""
+    """Whether the method changes state. If so, it is not retried when it may already have been executed."""
     may_be_stale: bool = True
-    """Whether a read is answered without the leader if its caller allows that."""
+    """Whether a read can be served without the leader if the caller allows it."""
     tells_leader: bool = True
-    """Whether the reply of a read says who leads."""
+    """Whether the reply to a read includes leader information."""
     metric: str = ""
-    """Under which name its time is measured where it is carried out; most are not."""
+    """The metric that times the method on the server that executes it. Most methods have none."""
     is_ours: bool = False
-    """Whether a client asks its other servers when one does not know the method, as those of Consul do not."""
+    """Whether a client tries its other servers if one does not know the method, since Consul servers do not know it."""
     reads_peers: bool = False
     """Whether `peer_name` in the request selects the rows that were imported from that cluster peer."""
     is_read: bool = False
     """Whether it takes `QueryOptions`: such calls are counted as queries, and tried again when a leader is lost."""
     is_shared: bool = False
-    """Whether equal calls may be given one reply."""
+    """Whether identical calls may share one reply."""
 
     def __post_init__(self) -> None:
         is_read = not self.write and issubclass(self.request, QueryOptions)
@@ -233,7 +236,7 @@ FEDERATION_STATE_LIST_MESH_GATEWAYS = Method(
 )
 HEALTH_CHECKS_IN_STATE = Method("Health.ChecksInState", ChecksInStateRequest, IndexedHealthChecks, reads_peers=True)
 HEALTH_EXTERNAL_CHECKS = Method("Health.ExternalChecks", NodeSpecificRequest, IndexedExternalChecks)
-"""Ours."""
+"""A pyconsul extension."""
 HEALTH_NODE_CHECKS = Method("Health.NodeChecks", NodeSpecificRequest, IndexedHealthChecks, reads_peers=True)
 HEALTH_SERVICE_CHECKS = Method("Health.ServiceChecks", ServiceSpecificRequest, IndexedHealthChecks, reads_peers=True)
 HEALTH_SERVICE_NODES = Method("Health.ServiceNodes", ServiceSpecificRequest, IndexedCheckServiceNodes, reads_peers=True)
@@ -244,7 +247,7 @@ HISTORY_KEEP = Method("History.Keep", KeepRequest, KeptPrefixes, write=True, is_
 HISTORY_KEPT = Method("History.Kept", DCSpecificRequest, KeptPrefixes, is_ours=True)
 HISTORY_HEAD = Method("History.Head", JournalHeadRequest, JournalHead, where=Where.LOCAL)
 HISTORY_ROLLBACK = Method("History.Rollback", RollbackRequest, RollbackReply, write=True, is_ours=True)
-"""All methods of `History` are ours."""
+"""All `History` methods are pyconsul extensions."""
 INTENTION_APPLY = Method("Intention.Apply", IntentionRequest, str, where=Where.PRIMARY, write=True)
 INTENTION_CHECK = Method("Intention.Check", IntentionQueryRequest, IntentionQueryCheckResponse)
 INTENTION_GET = Method("Intention.Get", IntentionQueryRequest, IndexedIntentions)
@@ -267,7 +270,7 @@ INTERNAL_KEYRING_OPERATION = Method(
     "Internal.KeyringOperation", KeyringRequest, KeyringResponses, where=Where.LOCAL, write=True
 )
 INTERNAL_METRICS_HISTORY = Method("Internal.MetricsHistory", DCSpecificRequest, MetricsHistory, may_be_stale=False)
-"""Ours."""
+"""A pyconsul extension."""
 INTERNAL_NODE_DUMP = Method("Internal.NodeDump", DCSpecificRequest, IndexedNodeDump, reads_peers=True)
 INTERNAL_NODE_INFO = Method("Internal.NodeInfo", NodeSpecificRequest, IndexedNodeDump, reads_peers=True)
 INTERNAL_PEERED_UPSTREAMS = Method("Internal.PeeredUpstreams", DCSpecificRequest, IndexedPeeredServiceList)
@@ -277,12 +280,12 @@ INTERNAL_SERVICE_TOPOLOGY = Method("Internal.ServiceTopology", ServiceSpecificRe
 KVS_APPLY = Method("KVS.Apply", KVSRequest, bool, write=True, metric="kvs.apply")
 KVS_APPLY_EXPIRING = Method("KVS.ApplyExpiring", KVSRequest, bool, write=True, metric="kvs.apply", is_ours=True)
 KVS_EXPIRIES = Method("KVS.Expiries", KeyExpiryRequest, IndexedKeyExpiries, is_ours=True)
-"""These two are ours."""
+"""This method and `KVS_APPLY_EXPIRING` are pyconsul extensions."""
 KVS_GET = Method("KVS.Get", KeyRequest, IndexedDirEntries)
 KVS_LIST = Method("KVS.List", KeyRequest, IndexedDirEntries)
 KVS_LIST_KEYS = Method("KVS.ListKeys", KeyListRequest, IndexedKeyList)
 KVS_PAGE = Method("KVS.Page", KeyPageRequest, KeyPage)
-"""Ours."""
+"""A pyconsul extension."""
 NOTIFICATION_TEST = Method("Notification.Test", NotificationTestRequest, NotificationTest, write=True, is_ours=True)
 ORDER_FINISH = Method("Order.Finish", OrderReport, Empty, write=True, is_ours=True)
 ORDER_GIVE = Method("Order.Give", OrderRequest, OrderOutcome, write=True, is_ours=True)
@@ -298,7 +301,7 @@ OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS = Method(
 )
 OPERATOR_RAFT_REMOVE_PEER_BY_ID = Method("Operator.RaftRemovePeerByID", RaftRemovePeerRequest, Empty, write=True)
 OPERATOR_RAFT_TRANSFER_LEADER = Method("Operator.RaftTransferLeader", TransferLeaderRequest, Empty, write=True)
-"""Ours; Consul asks for it by gRPC."""
+"""A pyconsul extension. Consul uses gRPC for this."""
 OPERATOR_SERVER_HEALTH = Method("Operator.ServerHealth", DCSpecificRequest, AutopilotHealthReply, may_be_stale=False)
 OPERATOR_USAGE = Method("Operator.Usage", OperatorUsageRequest, Usage)
 PEERING_DELETE = Method("Peering.Delete", PeeringRequest, Empty, write=True)
@@ -309,7 +312,7 @@ PEERING_GENERATE_TOKEN = Method("Peering.GenerateToken", PeeringRequest, str, wr
 PEERING_SIGN = Method("Peering.Sign", PeeringSignRequest, IssuedCert, write=True)
 PEERING_STATES = Method("Peering.States", DCSpecificRequest, IndexedPeerings)
 PEERING_TRUST_BUNDLES = Method("Peering.TrustBundles", ServiceSpecificRequest, IndexedMessages, where=Where.LOCAL)
-"""Ours. Consul has them as gRPC calls, which `server/grpc_peering.py` translates."""
+"""The `Peering` methods are pyconsul extensions. Consul uses gRPC calls, which `server/grpc_peering.py` translates."""
 PREPARED_QUERY_APPLY = Method(
     "PreparedQuery.Apply", PreparedQueryRequest, str, write=True, metric="prepared-query.apply"
 )
@@ -340,4 +343,4 @@ TXN_READ = Method("Txn.Read", TxnReadRequest, TxnReadResponse, metric="txn.read"
 METHODS: dict[str, Method[Any, Any]] = {
     value.name: value for value in list(globals().values()) if isinstance(value, Method)
 }
-"""By name."""
+"""All methods, keyed by name."""

@@ -20,9 +20,9 @@ class Receiver(Record, kw_only=True):
     format: str = "json"
     after_s: float = 30.0
     severity: str = WARNING
-    """The least severity that it is told about."""
+    """The minimum severity that is sent to this receiver."""
     services: tuple[str, ...] = ()
-    """If set, it is told only about these services, and about failed nodes that have one of them."""
+    """If set, the receiver is notified only about these services and about failed nodes that run one of them."""
 
 
 class Problem(GoStruct):
@@ -40,7 +40,7 @@ class Problem(GoStruct):
 
     @property
     def key(self) -> tuple[str, str, str]:
-        """What stays the same while the problem lasts."""
+        """The identity of the problem, which stays the same while it lasts."""
         return self.kind, self.name, self.node
 
 

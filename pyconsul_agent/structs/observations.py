@@ -10,13 +10,13 @@ from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.peering import Peering
 
 OWN_NODE = "its node"
-"""Among `Observations.refusals`."""
+"""The key in `Observations.refusals` for the agent's own node."""
 ACLS_OFF = "off"
-"""In the place of a default policy."""
+"""The value used instead of a default policy when ACLs are disabled."""
 
 
 class ReportedFault(GoStruct):
-    """A finding as one agent tells it to another, whose clock may differ."""
+    """A finding as one agent reports it to another, whose clock may differ."""
 
     kind: str = wire("Kind", default="")
     severity: str = wire("Severity", default="")
@@ -26,7 +26,7 @@ class ReportedFault(GoStruct):
 
 
 class Report(GoStruct):
-    """A question for an agent's findings, or the answer. `stamp` is the asker's monotonic time, and is sent back."""
+    """A request for an agent's findings, or the response. `stamp` is the requester's monotonic time, and is echoed."""
 
     sender: str = wire("From", default="")
     stamp: float = wire("Stamp", default=0.0)
@@ -37,17 +37,17 @@ class Report(GoStruct):
     """The sender's default policy, or `ACLS_OFF`."""
     faults: tuple[ReportedFault, ...] = wire("Findings", default=())
     omitted: int = wire("Omitted", default=0)
-    """How many more did not fit into the packet."""
+    """The number of additional faults that did not fit into the packet."""
     certificate_ends: int = later("CertificateEnds", default=0)
-    """Of the certificate that the cluster issued to the sender, in Unix seconds; left out without one."""
+    """When the sender's cluster-issued certificate expires, in Unix seconds. Omitted if it has none."""
     has_probes: bool = later("Probes", default=False)
     """Whether the sender's release checks commits, links and disk writes. 0.3.0 does not."""
     has_orders: bool = later("Orders", default=False)
-    """Makes the packet no question, but the leader's request to fetch orders."""
+    """If set, the packet is the leader's request to fetch orders rather than a request for findings."""
 
 
 class Peer(Record, kw_only=True):
-    """Another member of the pool. `report` and `clock_ahead_s` are None without a recent answer."""
+    """Another member of the pool. `report` and `clock_ahead_s` are None without a recent response."""
 
     name: str
     status: MemberStatus = MemberStatus.ALIVE
@@ -57,7 +57,7 @@ class Peer(Record, kw_only=True):
     report: Report | None = None
     clock_ahead_s: float | None = None
     lapses: int = 0
-    """How often its answers have stopped and come back lately."""
+    """How often the peer has recently stopped and resumed responding."""
 
 
 CA_REPLACEMENT = "ca-replacement"
@@ -115,20 +115,20 @@ class TakeoverStatus(Record, kw_only=True):
 
 
 class ServerObservations(Record, kw_only=True):
-    """What only a server can see."""
+    """The observations that only a server can make."""
 
     leads: bool = False
     judged: tuple[JudgedServer, ...] = ()
-    """Empty unless it leads and has asked the servers."""
+    """The leader's view of the servers. Empty unless this server is the leader and has polled them."""
     expected_servers: int = 0
     enrolled_servers: tuple[str, ...] = ()
     failure_tolerance: int | None = None
-    """Autopilot's, if this server leads."""
+    """Autopilot's failure tolerance, if this server is the leader."""
     broken_links: tuple[BrokenLink, ...] = ()
-    """Its own, and on the leader those of all servers."""
+    """This server's broken links. On the leader, those of all servers."""
     commit_stalled_s: float = 0.0
     commit_slow_s: float = 0.0
-    """Both are 0 unless it leads and its commits are that late."""
+    """Like `commit_stalled_s`, 0 unless this server is the leader and its commits are delayed that much."""
     elections: int = 0
     """The length of the current series of elections."""
     is_stray: bool = False
@@ -140,7 +140,7 @@ class ServerObservations(Record, kw_only=True):
     lacks_connect_ca: bool = False
     lifetimes: tuple[Lifetime, ...] = ()
     unattended: Mapping[str, str] = field(default_factory=dict)
-    """Nodes with checks that nobody runs, and why."""
+    """The nodes with checks that no agent runs, and the reasons."""
     peerings: tuple[Peering, ...] = ()
     unknown_peers: Mapping[str, str] = field(default_factory=dict)
     """Names of peers that no peering has, each with what uses it. This and `peerings` are empty unless it leads."""
@@ -156,7 +156,7 @@ class ProxyFault(Record):
 
 
 class Observations(Record, kw_only=True):
-    """One look. The defaults are those of a healthy agent."""
+    """One snapshot of an agent's observations. The defaults describe a healthy agent."""
 
     node: str
     wall_s: float = 0.0
@@ -165,31 +165,31 @@ class Observations(Record, kw_only=True):
     peers: tuple[Peer, ...] = ()
     server: ServerObservations = field(default_factory=ServerObservations)
     leaderless: str = ""
-    """Why it knows no leader."""
+    """The reason why the agent knows no leader."""
     call_errors: Mapping[str, str] = field(default_factory=dict)
-    """By server, if none of those that were called has answered."""
+    """The RPC errors by server, if none of the called servers responded."""
     broken_client_links: tuple[BrokenLink, ...] = ()
     """From a client to the servers that it avoids, while another server responds."""
     has_leader_report: bool = True
     """Whether this agent leads, or has a recent report from a server that does."""
     join_error: str = ""
-    """Of the last join, while it knows no living member."""
+    """The error of the last join, while the agent knows no live member."""
     name_taken_by: str = ""
     wrong_keys: Mapping[str, str] = field(default_factory=dict)
     """Hosts whose gossip cannot be read here, and why."""
     lifetimes: tuple[Lifetime, ...] = ()
     unfit_certificates: tuple[str, ...] = ()
     acls: str = ACLS_OFF
-    """Its default policy."""
+    """The agent's default ACL policy."""
     lacks_agent_token: bool = False
     unknown_tokens: tuple[str, ...] = ()
-    """Keys of the configuration."""
+    """The configuration keys that hold unknown tokens."""
     has_synced: bool = True
     node_denied: bool = False
     coordinate_denied: bool = False
     """Whether its present token was denied the last update of its coordinate."""
     refusals: Mapping[str, str] = field(default_factory=dict)
-    """What the servers do not register, and their answer."""
+    """The registrations that the servers reject, with their responses."""
     disk: tuple[int, int] | None = None
     """Free and total bytes of the data directory."""
     disk_stalled_s: float = 0.0
@@ -197,12 +197,12 @@ class Observations(Record, kw_only=True):
     disk_error: str = ""
     """Why the last test write failed."""
     unused_raft: str = ""
-    """A server's folder in a client's data directory."""
+    """A server's directory that was found in a client's data directory."""
     damaged_logs: tuple[str, ...] = ()
     """The directories with the damaged Raft logs that this server has set aside."""
     is_trial: bool = False
     set_aside: tuple[str, ...] = ()
-    """The folders with a server's data from before a restore."""
+    """The directories that hold a server's data from before a restore."""
     takeover: TakeoverStatus = field(default_factory=TakeoverStatus)
     backups: BackupStatus = field(default_factory=BackupStatus)
     lacks_descriptors: bool = False

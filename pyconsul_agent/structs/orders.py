@@ -30,7 +30,10 @@ def maintenance_check(node: str, service_id: str, reason: str) -> HealthCheck:
 
 
 class Order(GoStruct):
-    """What the target's agent receives. It has no token: a machine must not learn the secret of who drains it."""
+    """An order as the target agent receives it.
+
+    It has no token, so that a machine cannot learn the operator's secret.
+    """
 
     id: str = wire("ID", default="")
     action: str = wire("Action", default="")

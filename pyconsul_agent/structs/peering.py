@@ -23,7 +23,7 @@ TOKEN_REFUSED = "a new peering token must be generated"  # noqa: S105  (an error
 
 
 class PeeringState(enum.IntEnum):
-    """ACTIVE and FAILING are never stored: the leader derives them from the stream."""
+    """The state of a peering. ACTIVE and FAILING are never stored: the leader derives them from the stream."""
 
     UNDEFINED = 0
     PENDING = 1
@@ -35,7 +35,7 @@ class PeeringState(enum.IntEnum):
 
 
 class RemoteInfo(GoStruct):
-    """Where a peer is, as it says itself."""
+    """The location that a peer reports for itself."""
 
     partition: str = wire("Partition", default="")
     datacenter: str = wire("Datacenter", default="")
@@ -51,9 +51,9 @@ class StreamStatus(GoStruct):
     last_receive: GoTime | None = wire("LastReceive", default=None)
     last_send: GoTime | None = wire("LastSend", default=None)
     cause: str = wire("Cause", default="", json_omit=True)
-    """Ours: why the peering is not active, or what fails although it is."""
+    """A pyconsul extension: why the peering is not active, or what is failing even though it is."""
     since: GoTime | None = wire("Since", default=None, json_omit=True)
-    """Ours: since when this leader has seen the current state."""
+    """A pyconsul extension: when this leader first observed the current state."""
 
 
 class Peering(GoStruct):

@@ -51,7 +51,7 @@ class ServiceQuery(GoStruct):
 
 
 class PreparedQuery(GoStruct):
-    """A stored look-up of a service, which is run by its ID or name."""
+    """A stored service lookup, which is executed by ID or name."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")

@@ -34,7 +34,7 @@ class Suffrage(enum.IntEnum):
 
 
 class LogState(enum.IntEnum):
-    """Ours: whether a server's log is known to hold every entry that the server has ever acknowledged."""
+    """A pyconsul extension: whether a server's log is known to hold every entry that it has ever acknowledged."""
 
     COMPLETE = 0
     NEW = 1
@@ -69,24 +69,27 @@ class Configuration(GoStruct):
 
 
 class RPCHeader(GoStruct):
-    """In every request and response. `id` and `addr` are filled by us and by raft 1.7, absent in 1.3."""
+    """The header of every request and response. pyconsul and raft 1.7 set `id` and `addr`; raft 1.3 does not."""
 
     protocol_version: int = wire("ProtocolVersion", default=0)
     id: bytes | None = wire("ID", default=None, omit_zero=True)
     addr: bytes | None = wire("Addr", default=None, omit_zero=True)
     log_id: bytes | None = wire("LogID", default=None, omit_zero=True)
-    """Ours: the identity of the sender's log, if it has one (`raft.identity`). Others do not read it."""
+    """A pyconsul extension that Consul ignores: the identity of the sender's log, if it has one (`raft.identity`)."""
 
 
 class EntryDigest(GoStruct):
-    """Ours: what distinguishes two entries with the same index and term. `time_ns` is 0 for an entry without a time."""
+    """A pyconsul extension that distinguishes entries with the same index and term.
+
+    `time_ns` is 0 if there is no time.
+    """
 
     checksum: int = wire("Checksum", default=0)
     time_ns: int = wire("Time", default=0)
 
 
 class Claim(GoStruct):
-    """Ours: the size of a leader's cluster, for a server that has the log of another."""
+    """A pyconsul extension: the size of a leader's cluster, sent to a server that has another cluster's log."""
 
     voters: int = wire("Voters", default=0)
     last_index: int = wire("LastIndex", default=0)
@@ -102,26 +105,26 @@ class AppendEntriesRequest(RPCHeader):
     entries: tuple[LogEntry, ...] | None = wire("Entries", default=None)
     leader_commit_index: int = wire("LeaderCommitIndex", default=0)
     prev_log_digest: EntryDigest | None = wire("PrevLogDigest", default=None, omit_zero=True)
-    """Ours: sent while the leader looks for the place where the two logs match."""
+    """A pyconsul extension, sent while the leader searches for the point where the two logs match."""
     claim: Claim | None = wire("Claim", default=None, omit_zero=True)
-    """Ours: in heartbeats to a server that has refused the leader's log."""
+    """A pyconsul extension, sent in heartbeats to a server that has rejected the leader's log."""
 
 
 class AppendEntriesResponse(RPCHeader):
-    """`last_log` is the follower's last index as it was when the request came in."""
+    """The response to AppendEntries. `last_log` is the follower's last index when the request arrived."""
 
     term: int = wire("Term", default=0)
     last_log: int = wire("LastLog", default=0)
     success: bool = wire("Success", default=False)
     no_retry_backoff: bool = wire("NoRetryBackoff", default=False)
     log_state: int = wire("LogState", default=0, omit_zero=True)
-    """Ours: the follower's LogState."""
+    """A pyconsul extension: the follower's LogState."""
     cannot_connect: bool = wire("CannotConnect", default=False, omit_zero=True)
-    """Ours: the follower cannot connect to the leader's server port."""
+    """A pyconsul extension: whether the follower is unable to connect to the leader's server port."""
 
 
 class RequestVoteRequest(RPCHeader):
-    """A candidate's plea."""
+    """A candidate's request for a vote."""
 
     term: int = wire("Term", default=0)
     candidate: bytes | None = wire("Candidate", default=None)
@@ -131,17 +134,20 @@ class RequestVoteRequest(RPCHeader):
 
 
 class RequestVoteResponse(RPCHeader):
-    """`peers` is a relic of protocol 1; nil since."""
+    """The response to a vote request. `peers` was used only in protocol 1 and is now nil."""
 
     term: int = wire("Term", default=0)
     peers: bytes | None = wire("Peers", default=None)
     granted: bool = wire("Granted", default=False)
     weak_vote: int = wire("WeakVote", default=0, omit_zero=True)
-    """Ours: the LogState of a voter that agrees, but may have lost entries. `granted` is false then."""
+    """A pyconsul extension: the LogState of a voter that agrees but may have lost entries. `granted` is then false."""
 
 
 class RequestPreVoteRequest(RPCHeader):
-    """Raft 1.7: would you vote for me? The candidate is the header's id and addr; term is current + 1."""
+    """A pre-vote request (raft 1.7).
+
+    The header's id and addr identify the candidate; `term` is its current term + 1.
+    """
 
     term: int = wire("Term", default=0)
     last_log_index: int = wire("LastLogIndex", default=0)
@@ -149,7 +155,7 @@ class RequestPreVoteRequest(RPCHeader):
 
 
 class RequestPreVoteResponse(RPCHeader):
-    """The answer changes nothing at the responder."""
+    """The response to a pre-vote request, which does not change the responder's state."""
 
     term: int = wire("Term", default=0)
     granted: bool = wire("Granted", default=False)
@@ -158,7 +164,7 @@ class RequestPreVoteResponse(RPCHeader):
 
 
 class InstallSnapshotRequest(RPCHeader):
-    """Followed on the wire by exactly `size` bytes of the FSM stream."""
+    """A request to install a snapshot. Exactly `size` bytes of the FSM stream follow it on the wire."""
 
     snapshot_version: int = wire("SnapshotVersion", default=1)
     term: int = wire("Term", default=0)
@@ -170,22 +176,22 @@ class InstallSnapshotRequest(RPCHeader):
     configuration_index: int = wire("ConfigurationIndex", default=0)
     size: int = wire("Size", default=0)
     unproven: bool = wire("Unproven", default=False, omit_zero=True)
-    """Ours: a user's restore, of which the sender does not know yet whether a quorum has it. Others do not read it."""
+    """A pyconsul extension that Consul ignores: this is a user's restore that is not yet known to be on a quorum."""
 
 
 class InstallSnapshotResponse(RPCHeader):
-    """`success` is false when the snapshot was refused or could not be restored."""
+    """The response to InstallSnapshot. `success` is false if the snapshot was rejected or could not be restored."""
 
     term: int = wire("Term", default=0)
     success: bool = wire("Success", default=False)
 
 
 class TimeoutNowRequest(RPCHeader):
-    """Stand for election at once (leadership transfer)."""
+    """A request to start an election immediately, for a leadership transfer."""
 
 
 class TimeoutNowResponse(RPCHeader):
-    """Acknowledged; the election follows."""
+    """The acknowledgment of a TimeoutNow request. The election follows."""
 
 
 RaftRequest = (

@@ -29,9 +29,9 @@ from pyconsul_agent.structs.slices import HoldsRows
 from pyconsul_agent.structs.txn import TxnError, TxnOp, TxnResult
 
 WAIT_DEFAULT, WAIT_MAX = Duration(300_000_000_000), Duration(600_000_000_000)
-"""How long a blocking query waits that does not say, and at most, unless the configuration says otherwise."""
+"""The default and maximum wait of a blocking query, unless the configuration overrides them."""
 LOST_INDEX_WAIT_S = 1.0
-"""The wait on an index that a restore has taken back. Not zero: a client may go on asking with its highest index."""
+"""The wait for an index that a restore has rolled back. Not zero, since a client may keep sending its highest index."""
 
 
 class QueryOptions(GoStruct):
@@ -165,7 +165,7 @@ class IndexedGatewayServices(QueryMeta):
 
 
 class IndexedExternalChecks(QueryMeta):
-    """Ours: the checks of nodes without an agent, with who runs them."""
+    """A pyconsul extension: the checks of nodes without an agent, and the agents that run them."""
 
     checks: tuple[ExternalCheck, ...] | None = wire("Checks", default=None)
 
@@ -330,7 +330,7 @@ class PreparedQueryExecuteResponse(QueryMeta):
     peer_name: str = later("PeerName", default="")
     failovers: int = wire("Failovers", default=0)
     is_incomplete: bool = later("Incomplete", default=False)
-    """Ours: a datacenter of the failover did not answer, and may have instances."""
+    """A pyconsul extension: whether a failover datacenter did not respond, and may have instances."""
 
 
 class PreparedQueryExplainResponse(QueryMeta):
@@ -363,7 +363,7 @@ class RaftRemovePeerRequest(WriteRequest):
 
 
 class TransferLeaderRequest(WriteRequest):
-    """Ours. An empty `id` leaves the choice to the leader."""
+    """Arguments of `Operator.RaftTransferLeader`, a pyconsul extension. With an empty `id`, the leader chooses."""
 
     datacenter: str = wire("Datacenter", default="")
     id: str = wire("ID", default="")

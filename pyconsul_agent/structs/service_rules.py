@@ -30,7 +30,7 @@ META_PAIRS_MAX, META_KEY_MAX, META_VALUE_MAX = 64, 128, 512
 META_RESERVED_PREFIX = "consul-"
 WEIGHT_MAX = PORT_MAX = 65_535
 ANY_PORT = (1, 1)
-"""Which port a sidecar gets is seen when it is registered."""
+"""A placeholder port range for validation. A sidecar's real port is assigned at registration."""
 _META_KEY = patterns.pattern(r"[a-zA-Z0-9_-]+")
 _FAMILIES = {"lan_ipv4": 4, "wan_ipv4": 4, "lan_ipv6": 6, "wan_ipv6": 6}
 
@@ -47,7 +47,7 @@ class Fault(Record):
 
 
 def faults(definition: ServiceDefinition, *, reworded: bool = False) -> Iterator[Fault]:
-    """What is wrong with a definition, the first first. `reworded`: in the words of 1.16.4."""
+    """Yield the faults of a definition in order of precedence. `reworded` selects the messages of Consul 1.16.4."""
     if not definition.name:
         yield Fault("name", "Service name missing")
     if definition.address in ("0.0.0.0", "::", "[::]"):  # noqa: S104 - refused, not bound
@@ -72,7 +72,7 @@ def faults(definition: ServiceDefinition, *, reworded: bool = False) -> Iterator
 
 
 def _proxy_faults(service: NodeService, reworded: bool) -> Iterator[Fault]:
-    """What is wrong with a proxy, a gateway, or the sidecar that a service asks for."""
+    """Yield the faults of a proxy, a gateway, or a service's sidecar."""
     if problem := service_problems(service, reworded=reworded):
         yield Fault("proxy", problem)
         return
@@ -92,7 +92,7 @@ def _proxy_faults(service: NodeService, reworded: bool) -> Iterator[Fault]:
 
 
 def service_of(definition: ServiceDefinition) -> NodeService:
-    """The service that is registered for a definition."""
+    """Return the service to register for a definition."""
     proxy = definition.proxy or ConnectProxyConfig()
     return converted(
         definition,
@@ -107,13 +107,13 @@ def service_of(definition: ServiceDefinition) -> NodeService:
 
 
 def checks_of(definition: ServiceDefinition) -> tuple[CheckType, ...]:
-    """The checks of a definition; an empty single one is none."""
+    """Return a definition's checks. An empty `check` block is ignored."""
     alone = () if definition.check == CheckType() else (definition.check,)
     return (*(definition.checks or ()), *alone)
 
 
 def ids_of(definition: ServiceDefinition) -> tuple[str, ...]:
-    """The ids of all services that a definition brings: its own, and its sidecar's."""
+    """Return the IDs of the services that a definition registers: its own and its sidecar's."""
     identity = definition.id or definition.name
     asked = definition.connect.sidecar_service if definition.connect is not None else None
     return (identity,) if asked is None else (identity, identity + SUFFIX)
@@ -145,12 +145,12 @@ def _pair_problem(key: str, value: str, allow_reserved: bool) -> str | None:
 
 
 def default_port(ports: Sequence[ServicePort] | None) -> int:
-    """Of named ports the one for callers that name none. It is stored as `Port` too, which is all that most read."""
+    """Return the default among named ports. It is also stored as `Port`, the only field that most clients read."""
     return next((each.port for each in ports or () if each.default), 0)
 
 
 def ports_problem(ports: Sequence[ServicePort] | None, port: int) -> str | None:
-    """Return why named ports cannot be taken beside this `Port`, or None if they can."""
+    """Return why the named ports are invalid together with this `Port`, or None if they are valid."""
     if not ports:
         return None
     names: set[str] = set()
@@ -168,7 +168,7 @@ def ports_problem(ports: Sequence[ServicePort] | None, port: int) -> str | None:
 
 
 def weight_problem(weights: Weights) -> str | None:
-    """Return why weights cannot be taken, or None if they can."""
+    """Return why the weights are invalid, or None if they are valid."""
     if weights.passing < 1:
         return "Passing must be greater than 0"
     if weights.warning < 0:
@@ -179,7 +179,7 @@ def weight_problem(weights: Weights) -> str | None:
 
 
 def tagged_address_problem(addresses: Mapping[str, ServiceAddress] | None) -> str | None:
-    """Return why tagged addresses cannot be taken: some names promise a family. None if they can."""
+    """Return why a tagged address does not match the IP family in its name, or None if all do."""
     for name, family in _FAMILIES.items():
         if name in (addresses or {}) and _family((addresses or {})[name].address) != family:
             return f'Service tagged address "{name}" must be a valid ipv{family} address'

@@ -13,7 +13,7 @@ class ServiceCheck(GoStruct):
 
 
 class Session(GoStruct):
-    """The holder of locks. It ends with its node, a critical check of its own, or its TTL."""
+    """The holder of locks. It is invalidated when its node goes, one of its checks is critical, or its TTL expires."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")

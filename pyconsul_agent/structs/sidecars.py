@@ -34,7 +34,7 @@ class Sidecar(Record):
 
 
 def without_sidecar(service: NodeService) -> NodeService:
-    """The service as it is registered: what it asks for beside it is no part of it."""
+    """Return the service as it is registered, without its sidecar definition."""
     if service.connect.sidecar_service is None:
         return service
     return replace(service, connect=replace(service.connect, sidecar_service=None))
@@ -43,7 +43,7 @@ def without_sidecar(service: NodeService) -> NodeService:
 def sidecar_of(
     parent: NodeService, asked: ServiceDefinition, token: str, taken: Collection[int], ports: tuple[int, int] = PORTS
 ) -> Sidecar:
-    """The sidecar of `parent`. Raises ValueError when it cannot be registered, or no port of the range is free."""
+    """Build the sidecar of `parent`. Raises ValueError if it is invalid or no port in the range is free."""
     port = asked.port or free_port(parent, taken, ports)
     proxy = asked.proxy or ConnectProxyConfig()
     if parent.socket_path and not (proxy.local_service_address or proxy.local_service_port):
@@ -80,12 +80,12 @@ def sidecar_of(
 
 
 def typed(upstream: Upstream) -> Upstream:
-    """The upstream with the default type, `service`, if it has none."""
+    """Return the upstream with its type defaulted to `service`."""
     return upstream if upstream.destination_type else replace(upstream, destination_type="service")
 
 
 def free_port(parent: NodeService, taken: Collection[int], ports: tuple[int, int]) -> int:
-    """The lowest of the range, for the sidecar of `parent`. Raises NoSidecarPort."""
+    """Return the lowest free port in the range for the sidecar of `parent`. Raises NoSidecarPort."""
     for port in range(ports[0], ports[1] + 1) if ports[0] > 0 else ():
         if port not in taken:
             return port

@@ -21,11 +21,11 @@ Steps: TypeAlias = Generator[None, None, T]
 
 LARGE = 1024
 SLICE = 256
-"""Rows. The dearest ones, instances with their checks, take some 60 µs each to decode."""
+"""The rows per slice. The most expensive rows, instances with their checks, take about 60 µs each to decode."""
 
 
 def whole(steps: Steps[T]) -> T:
-    """The result, without any pause."""
+    """Run all steps without pausing and return the result."""
     try:
         while True:
             next(steps)
@@ -35,7 +35,7 @@ def whole(steps: Steps[T]) -> T:
 
 
 def in_slices(rows: Sequence[RowT], work: Callable[[Sequence[RowT]], Iterable[T]], size: int = SLICE) -> Steps[list[T]]:
-    """The results of `work` for each slice of `rows`, joined."""
+    """Apply `work` to each slice of `rows` and return the concatenated results."""
     if len(rows) <= LARGE:
         return list(work(rows))
     done: list[T] = []
@@ -46,12 +46,12 @@ def in_slices(rows: Sequence[RowT], work: Callable[[Sequence[RowT]], Iterable[T]
 
 
 def mapped(rows: Sequence[RowT], convert: Callable[[RowT], T]) -> Steps[list[T]]:
-    """`convert` of each row."""
+    """Apply `convert` to each row, in slices."""
     return in_slices(rows, lambda part: map(convert, part))
 
 
 def selected(rows: Sequence[RowT], passes: Callable[[RowT], object]) -> Steps[list[RowT]]:
-    """The rows that pass a cheap test."""
+    """Return the rows that pass a cheap test, in slices."""
     return in_slices(rows, lambda part: filter(passes, part), LARGE)
 
 
@@ -75,7 +75,7 @@ _VALUE = attrgetter("value")
 
 
 def rows_in(value: Any) -> int:
-    """How many rows a value has, counting into `HoldsRows` and into maps of few entries."""
+    """Return the number of rows in a value, descending into `HoldsRows` and small maps."""
     kind: Any = type(value)
     if kind is tuple or kind is list:
         if value and isinstance(value[0], HoldsValue) and len(value) <= LARGE:
@@ -103,7 +103,7 @@ def _weight(row: Any) -> int:
 
 
 _FEW = 16
-"""Above the members of the answers to transactions and prepared queries, whose rows are in one of them."""
+"""The largest map that `rows_in` descends into. It covers transaction and prepared query responses, which nest rows."""
 _SCALARS = frozenset({"int", "bool", "str", "Duration"})
 
 
@@ -113,7 +113,7 @@ def _holding(kind: Any) -> tuple[str, ...]:
 
 
 def batches(rows: Sequence[RowT]) -> Iterator[Sequence[RowT]]:
-    """`rows` in runs of at most `SLICE` by `rows_in`; a larger row stands alone."""
+    """Yield `rows` in batches of at most `SLICE`, as counted by `rows_in`. A larger row forms its own batch."""
     start = count = 0
     for at, row in enumerate(rows):
         size = rows_in(row) if isinstance(row, HoldsRows) else _weight(row) if isinstance(row, HoldsValue) else 1

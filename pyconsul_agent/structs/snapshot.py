@@ -13,13 +13,13 @@ BACKUP_HEADER = "X-Pyconsul-Backup"
 """The HTTP header with `SnapshotResponse.backup`, percent-encoded."""
 
 Archive = AsyncIterator[bytes]
-"""The bytes of an archive that somebody sends us."""
+"""The bytes of an incoming archive."""
 
 
 class ArchiveStream:
-    """An archive's bytes, to be closed by whoever gets it, also when nothing was read.
+    """A stream of archive bytes that the receiver must close, even if it read nothing.
 
-    (A generator alone would not do: closed before its first step, it runs none of its own code.)
+    A plain generator is not enough: if it is closed before its first step, its cleanup code never runs.
     """
 
     def __init__(self, pieces: AsyncGenerator[bytes, None], close: Callable[[], Awaitable[None]]) -> None:
@@ -34,7 +34,7 @@ class ArchiveStream:
         return await anext(self._pieces)
 
     async def aclose(self) -> None:
-        """Let go of what it comes from. Idempotent."""
+        """Release the stream's source. Idempotent."""
         if not self._closed:
             self._closed = True
             try:
@@ -44,9 +44,9 @@ class ArchiveStream:
 
 
 class SnapshotAnswer(Record):
-    """`archive` yields the archive's bytes, nothing after a restore.
+    """The response to a snapshot request. `archive` yields the archive's bytes, and is empty after a restore.
 
-    It raises ConsulError when the rest cannot be had; what came until then is not whole.
+    It raises ConsulError if the rest cannot be read. The bytes received until then are incomplete.
     """
 
     response: SnapshotResponse
@@ -54,7 +54,7 @@ class SnapshotAnswer(Record):
 
 
 def nothing() -> ArchiveStream:
-    """An archive without bytes."""
+    """Return an empty archive stream."""
 
     async def pieces() -> AsyncGenerator[bytes, None]:
         empty: tuple[bytes, ...] = ()

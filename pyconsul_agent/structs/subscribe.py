@@ -32,7 +32,7 @@ class NamedSubject(GoStruct):
 
 
 class SubscribeRequest(GoStruct):
-    """`index` is the last one seen, 0 for a whole snapshot. `key` is the name of the service."""
+    """A subscription to the service named `key`. `index` is the last one seen, or 0 to get a full snapshot."""
 
     topic: int = wire("Topic", default=0)
     key: str = wire("Key", default="")
@@ -45,7 +45,7 @@ class SubscribeRequest(GoStruct):
 
 
 class ServiceHealthUpdate(GoStruct):
-    """An instance that came, changed or (`op` is `CatalogOp.DEREGISTER`) went."""
+    """An instance that was added, changed or (if `op` is `CatalogOp.DEREGISTER`) removed."""
 
     op: int = wire("Op", default=0)
     check_service_node: CheckServiceNode | None = wire("CheckServiceNode", default=None)
@@ -58,7 +58,7 @@ class EventBatch(GoStruct):
 
 
 class SubscribeEvent(GoStruct):
-    """One of the four, and its index."""
+    """An event with its index. Exactly one of the other four fields is set."""
 
     index: int = wire("Index", default=0)
     end_of_snapshot: bool = wire("EndOfSnapshot", default=False)

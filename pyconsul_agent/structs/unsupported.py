@@ -25,7 +25,9 @@ _ENVOY_MIN = "{}.{}".format(*ENVOY_VERSION_MIN)
 
 
 class Unsupported(enum.Enum):
-    """Each row has the words of the refusal, with `{}` for what varies, and its effect on a cluster that moves."""
+    """An unsupported feature: its error message, with `{}` for the variable part, and its effect on a migrating
+    cluster.
+    """
 
     GATEWAY_KIND = "{} is not supported by this agent", "proxies of an unknown kind: they get no configuration"
     WAN_FEDERATION = (
@@ -78,25 +80,25 @@ class Unsupported(enum.Enum):
     )
 
     def refusal(self, what: str = "") -> str:
-        """What the caller is told, or the log."""
+        """Return the message for the caller or the log."""
         words: str = self.value[0]
         return words.format(what)
 
     @property
     def effect(self) -> str:
-        """What `migrate check` says."""
+        """The effect that `migrate check` prints."""
         words: str = self.value[1]
         return words
 
 
 def _is_json_key(key: str) -> bool:
-    """Any `envoy_*_json` or `envoy_*_json_tpl`, in every spelling that we or Consul's agents read."""
+    """Return whether a key is `envoy_*_json` or `envoy_*_json_tpl`, in any spelling that pyconsul or Consul accepts."""
     folded = key.casefold().replace("_", "")
     return folded.startswith("envoy") and folded.endswith(("json", "jsontpl"))
 
 
 def json_of_proxy(proxy: ConnectProxyConfig) -> set[tuple[str, str]]:
-    """The keys that hold Envoy's JSON, with their values, in the config of a proxy and in that of its upstreams."""
+    """Return the (key, value) pairs that hold Envoy JSON in the config of a proxy and its upstreams."""
     configs = (proxy.config, *(upstream.config for upstream in proxy.upstreams or ()))
     return {
         (key, str(item)) for config in configs for key, item in (config or {}).items() if item and _is_json_key(key)
@@ -104,5 +106,7 @@ def json_of_proxy(proxy: ConnectProxyConfig) -> set[tuple[str, str]]:
 
 
 def folded_keys(config: Mapping[str, Any] | None) -> dict[str, Any]:
-    """The keys that are set, in lower case and without underscores, as Consul's decoder compares them."""
+    """Return the set values with keys lowercased and without underscores, which is how Consul's decoder
+    compares them.
+    """
     return {str(key).replace("_", "").lower(): value for key, value in (config or {}).items() if value}

@@ -25,7 +25,7 @@ class ServiceUsage(GoStruct):
 
 
 class Usage(QueryMeta):
-    """Consul's `Usage`: by datacenter."""
+    """The reply of `Operator.Usage`: the counts for each datacenter."""
 
     usage: Mapping[str, ServiceUsage] | None = wire("Usage", default=None)
 

@@ -53,7 +53,7 @@ class ManualIPsResponse(GoStruct):
 
 
 def without_assigned(stored: NodeService, registered: NodeService) -> NodeService:
-    """An instance of the catalog without the virtual IPs that servers have added to what was registered."""
+    """Return a catalog instance without the virtual IPs that the servers added to its registration."""
     own, tagged = registered.tagged_addresses or {}, stored.tagged_addresses or {}
     kept = {tag: each for tag, each in tagged.items() if tag in own or tag.partition(":")[0] != VIRTUAL_TAG}
     return replace(stored, tagged_addresses=kept)

@@ -46,12 +46,15 @@ Template = Callable[[Role, Fields], Texts]
 
 
 def expand(name: str, role: Role, fields: Fields) -> Texts:
-    """The lines of event `name`. An unknown name or a missing field is a bug of the caller: KeyError."""
+    """Return the log lines of event `name`.
+
+    Raises KeyError for an unknown name or missing field, which is a caller's bug.
+    """
     return _EVENTS[name](role, fields)
 
 
 def names() -> list[str]:
-    """Every event's name, sorted."""
+    """Return the sorted names of all events."""
     return sorted(_EVENTS)
 
 
@@ -68,7 +71,8 @@ def _simple(
     subsystem: str | None = None,
     console: tuple[Console, ...] = (),
 ) -> Template:
-    """An event of one line in each rendering. Texts are `str.format` templates over the fields and `role`.
+    """Return a template for an event with one line per format. Texts are `str.format` templates over the fields and
+    `role`.
 
     `pairs` maps a pair's key to a field's name, to a template (it holds a brace) or to a constant (`=text`).
     """
@@ -89,7 +93,9 @@ def _simple(
 
 
 def subsystem_of(module: str) -> str:
-    """The classic subsystem of a modern logger name: `agent.server.serf.lan` -> `serf`, `agent.leader` -> `consul`."""
+    """Map a modern logger name to its classic subsystem: `agent.server.serf.lan` -> `serf`,
+    `agent.leader` -> `consul`.
+    """
     parts = module.split(".")
     for word in ("raft", "serf", "memberlist", "snapshot", "http", "dns"):
         if word in parts:
@@ -105,7 +111,7 @@ def _pool(fields: Fields) -> str:
 
 
 def _list(value: object) -> str:
-    """Go's `%v` of a list of strings."""
+    """Format a list of strings like Go's `%v`."""
     return f"[{' '.join(str(item) for item in value)}]" if isinstance(value, list | tuple) else str(value)
 
 
@@ -143,7 +149,10 @@ def _join_failed(role: Role, fields: Fields) -> Texts:
 
 
 def _member_event(role: Role, fields: Fields) -> Texts:
-    """`kind` is join, leave, failed, update or reap, in any letter case, with or without serf's prefix."""
+    """Render a member event.
+
+    `kind` is join, leave, failed, update or reap, in any case, with or without serf's prefix.
+    """
     kind = str(fields["kind"]).lower().removeprefix("member-").capitalize()
     what = f"EventMember{kind}: {fields['name']} {fields['address']}"
     return Texts(

@@ -10,7 +10,7 @@ from pyconsul_agent.telemetry.server_meters import DutyMeter, FSMMeter, RaftMete
 
 
 class Instruments:
-    """Meters on one registry; without one they count into the void, for parts that are used alone."""
+    """The meters of one registry. Without a registry they discard their values, for components used on their own."""
 
     def __init__(self, registry: Registry | None = None, *, node: str = "") -> None:
         if registry is None:

@@ -1,4 +1,4 @@
-"""Rate limits for log lines that strangers can cause at will: all are logged at first, then ever fewer."""
+"""Rate limits for log lines that untrusted clients can trigger: all are logged at first, then progressively fewer."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SUBJECTS_MAX = 1024
 
 
 class ThrottledLog:
-    """Limits the lines about one kind of trouble: in a minute the first ten, then the 100th, the 1,000th and so on."""
+    """Throttles one kind of log line: each minute, it logs the first ten, then the 100th, the 1,000th and so on."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -22,7 +22,10 @@ class ThrottledLog:
         self._count = 0
 
     def say(self, write: Callable[..., None], message: str, **pairs: object) -> bool:
-        """Hand it to `write`, a level of a log, if it is due; `count` tells how many there were. True if it was."""
+        """Log the message with `write` unless it is throttled, adding `count` after the first ten.
+
+        Return whether it was logged.
+        """
         if self._now() - self._since >= WINDOW_S:
             self._since, self._count = self._now(), 0
         self._count += 1
@@ -36,7 +39,7 @@ class ThrottledLog:
 
 
 class OnceLog:
-    """Logs trouble that repeats: one line for each subject, and another only after ten minutes without it."""
+    """Logs a recurring problem once per subject, and again only after ten minutes without it."""
 
     def __init__(self, now: Callable[[], float], write: Callable[..., None], message: str) -> None:
         self._now = now
@@ -46,7 +49,7 @@ class OnceLog:
         self._seen_at = BoundedCache[tuple[str, ...], float](SUBJECTS_MAX)
 
     def say(self, subject: tuple[str, ...], **pairs: object) -> None:
-        """Log it if the subject is new. It stays new while its line is dropped among too many others."""
+        """Log the message if the subject is new. A subject whose line was throttled still counts as new."""
         before, now = self._seen_at.pop(subject, None), self._now()
         is_known = before is not None and now - before < FORGET_S
         if is_known or self._throttled.say(self._write, self._message, **pairs):

@@ -35,14 +35,14 @@ HELD_RECORDS_MAX = 4096
 """Records held back before the banner."""
 
 MODULE, MESSAGE, TIMESTAMP = "@module", "@message", "@timestamp"
-"""Keys of an event dictionary beside the pairs, with names that no pair can have."""
+"""The reserved keys of an event dictionary. Their names cannot clash with logged pairs."""
 
 _LEVELS = {"TRACE": TRACE, "DEBUG": DEBUG, "INFO": INFO, "WARN": WARN, "ERR": ERROR, "ERROR": ERROR}
 _METHODS = {"trace": TRACE, "debug": DEBUG, "info": INFO, "warn": WARN, "error": ERROR}
 
 
 def parse_level(text: str) -> int | None:
-    """The level that users name, in any letter case; None when there is none of that name."""
+    """Return the level with this case-insensitive name, or None if there is none."""
     return _LEVELS.get(text.upper())
 
 
@@ -75,7 +75,7 @@ class Logger(structlog.BoundLoggerBase):
         self._put("error", message, pairs)
 
     def named(self, name: str) -> Logger:
-        """A child logger, `parent.name`."""
+        """Return a child logger named `parent.name`."""
         return self.bind(**{MODULE: f"{self._context[MODULE]}.{name}"})
 
     def _put(self, method: str, message: str, pairs: dict[str, object]) -> None:
@@ -100,7 +100,7 @@ class Monitor(MutableRecord, eq=False, dict=True):
     dropped: int = 0
 
     def take(self) -> list[str]:
-        """Every waiting line, oldest first."""
+        """Remove and return all queued lines, oldest first."""
         lines = list(self.lines)
         self.lines.clear()
         return lines
@@ -136,11 +136,11 @@ class LogStream:
     ) -> None:
         self.format = format
         self.level = self.threshold = level
-        """Of the console; `threshold` is the lowest level that is listened at."""
+        """`level` is the console's level. `threshold` is the lowest level that any output wants."""
         self.role = role
         self.held_dropped = 0
         self.on_event: Callable[[str, Mapping[str, Any]], None] | None = None
-        """Hears every user-visible event with its fields."""
+        """A callback that receives every user-visible event with its fields."""
         self._on_debug: Callable[[bool], None] | None = None
         self._write = write
         self._write_warning = write_warning or write
@@ -152,7 +152,7 @@ class LogStream:
         self._extra_sinks: list[Callable[[str], None]] = []
 
     def logger(self, name: str = "agent") -> Logger:
-        """The root logger."""
+        """Return the root logger."""
         return Logger(self, [self._take_time, self._expand], {MODULE: name})
 
     def set_level(self, level: int) -> None:
@@ -161,22 +161,22 @@ class LogStream:
         self._find_threshold()
 
     def watch_debug(self, callback: Callable[[bool], None]) -> None:
-        """Call `callback` with whether anyone listens at the debug level: now, and after each change of a level."""
+        """Call `callback` with whether any output wants debug messages, now and after each level change."""
         self._on_debug = callback
         self._find_threshold()
 
     def add_sink(self, write: Callable[[str], None]) -> None:
-        """A further place for every console log line (a log file, syslog); same duties as `write`."""
+        """Add an output (a log file, syslog) for every console log line. It has the same contract as `write`."""
         self._extra_sinks.append(write)
 
     def release(self) -> None:
-        """End the held-back mode: the banner is out, print what waited."""
+        """Stop holding records back, and print those that were held. Call this after the banner is printed."""
         held, self._held = self._held, None
         for record in held or ():
             self._print(record)
 
     def monitor(self, *, format: Format, level: int, wake: Callable[[], None], with_backlog: bool = False) -> Monitor:
-        """Subscribe. `with_backlog`: the last records are offered first, as the legacy RPC did."""
+        """Subscribe to the log. With `with_backlog`, recent records are delivered first, as in the legacy RPC."""
         monitor = Monitor(format, level, wake)
         if with_backlog:
             for record in self._backlog:
@@ -186,13 +186,13 @@ class LogStream:
         return monitor
 
     def unmonitor(self, monitor: Monitor) -> None:
-        """Unsubscribe; closing twice does no harm."""
+        """Unsubscribe a monitor. Safe to call twice."""
         if monitor in self._monitors:
             self._monitors.remove(monitor)
             self._find_threshold()
 
     def put(self, record: Record) -> None:
-        """Hand a record to every place."""
+        """Send a record to all outputs."""
         if self.format == "classic":
             for line in record.texts.console:
                 if not line.held_only or self._held is not None:
@@ -228,7 +228,7 @@ class LogStream:
         return fields
 
     def _expand(self, logger: object, method: str, fields: MutableMapping[str, Any]) -> tuple[Any, Any]:
-        """The record, as the arguments that structlog calls for. `from_`, a word of Python's, is shown as `from`."""
+        """Build the record, in the argument form that structlog expects. The key `from_` is shown as `from`."""
         wall_ns, module, message = fields.pop(TIMESTAMP), fields.pop(MODULE), fields.pop(MESSAGE)
         if method == "event":
             if self.on_event is not None:

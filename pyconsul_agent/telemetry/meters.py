@@ -11,7 +11,7 @@ from pyconsul_agent.telemetry.registry import Registry, Series
 
 METHODS = frozenset({"GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS"})
 LOOKUPS_MAX = 512
-"""Counters of look-ups by service and tags."""
+"""The maximum number of lookup counters by service and tags."""
 DATACENTERS_MAX = 64
 
 CATALOG_CALLS = {
@@ -45,7 +45,7 @@ MEMBER_KINDS = {
 
 
 def path_parts(pattern: str) -> tuple[str, str]:
-    """A route as the label of `api.http` and as the name of 1.9: `v1_kv_` and `v1.kv._`."""
+    """Return a route's `api.http` label and its Consul 1.9 metric name, such as `v1_kv_` and `v1.kv._`."""
     parts = [part if part else "_" for part in pattern.split("/")[1:]]
     return pattern[1:].replace("/", "_"), ".".join(parts)
 
@@ -60,10 +60,10 @@ class HTTPMeter:
         self._rows: dict[tuple[str, str], tuple[Series, ...]] = {}
         self._calls: dict[str, tuple[Series, Series]] = {}
         self.cache_hits: dict[str, int] = {}
-        """Answers to GET from the cache, by pattern; they count as samples of 0 ms."""
+        """The number of GET responses served from the cache, by pattern. They count as samples of 0 ms."""
 
     def __call__(self, pattern: str, method: str, status: int, seconds: float) -> None:
-        """One request to the route `pattern` was answered."""
+        """Record a completed request to the route `pattern`."""
         rows = self._rows.get((pattern, method))
         if rows is None:
             rows = self._make(pattern, method)
@@ -104,7 +104,7 @@ class HTTPMeter:
 
 
 class RPCMeter:
-    """Measures calls: those of this agent (`client.rpc`), and on a server those that it answers."""
+    """Measures the calls that this agent makes (`client.rpc`) and, on a server, those that it handles."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
@@ -121,7 +121,7 @@ class RPCMeter:
         self.raft_handoff = registry.counter("rpc.raft_handoff")
 
     def own_call(self, *, failed: bool = False, exceeded: bool = False) -> None:
-        """This agent has called a server, or itself as one."""
+        """Record a call from this agent to a server, which may be itself."""
         self._own.add()
         if failed:
             self._own_failed.add()
@@ -129,7 +129,7 @@ class RPCMeter:
             self._exceeded.add()
 
     def own_calls(self, count: int, failed: bool) -> None:
-        """As `own_call`, for those who shared one call."""
+        """Like `own_call`, for `count` callers that shared one call."""
         self._own.add_ones(count)
         if failed:
             self._own_failed.add_ones(count)
@@ -150,15 +150,15 @@ class RPCMeter:
             self._error.add_ones(count)
 
     def network_call(self) -> None:
-        """A call came over the network."""
+        """Record a call received over the network."""
         self._request.add()
 
     def over_limit(self, limit_type: str, mode: str) -> None:
-        """A call was over `limits.request_limits`."""
+        """Record a call that exceeded `limits.request_limits`."""
         self._registry.counter("rpc.rate_limit.exceeded", limit_type=limit_type, mode=mode).add()
 
     def crossed(self, datacenter: str) -> None:
-        """A call goes to another datacenter, which gossip knows."""
+        """Record a call to another datacenter that is known through gossip."""
         series = self._datacenters.get(datacenter)
         if series is None:
             known = len(self._datacenters) < DATACENTERS_MAX
@@ -168,7 +168,7 @@ class RPCMeter:
         series.add()
 
     def answered(self, seconds: float, *, read: bool, consistent: bool, failed: bool) -> None:
-        """This server has answered a call or passed it on."""
+        """Record a call that this server handled or forwarded."""
         if read:
             self._query.add()
             if consistent:
@@ -177,11 +177,11 @@ class RPCMeter:
             self._error.add()
 
     def method(self, metric: str) -> Series:
-        """The samples, in ms, of a method that is measured under this name where it is carried out."""
+        """Return the series of execution times, in ms, for the method with this metric name."""
         return self._registry.samples(metric)
 
     def looked_up(self, area: str, service: str, tags: Sequence[str], *, old_tag: bool, found: bool) -> None:
-        """The instances of a service were asked for; `area` is `catalog.service`, `health.connect` and the like."""
+        """Record a lookup of a service's instances. `area` is `catalog.service`, `health.connect` or similar."""
         self._look_up(f"{area}.query", service, "")
         if tags:
             self._look_up(f"{area}.query-tag{'' if old_tag else 's'}", service, ",".join(sorted(tags)))
@@ -189,7 +189,7 @@ class RPCMeter:
             self._look_up(f"{area}.not-found", service, "")
 
     def _look_up(self, name: str, service: str, tags: str) -> None:
-        """Services and tags beyond a number count as `other`."""
+        """Increment a lookup counter. Beyond `LOOKUPS_MAX` counters, services and tags are labeled `other`."""
         series = self._lookups.get((name, service, tags))
         if series is None:
             known = len(self._lookups) < LOOKUPS_MAX

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pyconsul_agent.telemetry.registry import Registry, Series
 
 NAMES_MAX = 64
-"""Names of user events and queries, which clients choose; further ones count as `other`."""
+"""The maximum number of distinct user event and query names, which clients choose. Further ones count as `other`."""
 STALE_S = 5.0
 """DNS answers from a catalog older than this are stale queries."""
 QUEUES = {"event_queue": "serf.queue.Event", "intent_queue": "serf.queue.Intent", "query_queue": "serf.queue.Query"}
@@ -30,19 +30,19 @@ class GossipMeter:
         self._names: dict[tuple[str, str], tuple[Series, Series]] = {}
 
     def round(self, seconds: float) -> None:
-        """The timer has run and what it asked for was sent."""
+        """Record the duration of a gossip round, including sending."""
         self._gossip.add(seconds * 1000)
 
     def probed(self, seconds: float) -> None:
-        """A probe was answered."""
+        """Record the round-trip time of a successful probe."""
         self._probe.add(seconds * 1000)
 
     def push_pull(self, seconds: float) -> None:
-        """States were exchanged with a member that we asked."""
+        """Record the duration of a state exchange that this agent started."""
         self._push_pull.add(seconds * 1000)
 
     def heard(self, kind: str, name: str) -> None:
-        """One of `events` or `queries` of serf."""
+        """Count a received serf event or query. `kind` is `events` or `queries`."""
         found = self._names.get((kind, name))
         if found is None:
             known = len(self._names) < NAMES_MAX
@@ -54,11 +54,11 @@ class GossipMeter:
             series.add()
 
     def wrote(self, name: str, seconds: float) -> None:
-        """The snapshot file was appended to (`appendLine`) or replaced (`compact`)."""
+        """Record the time to append to (`appendLine`) or replace (`compact`) the snapshot file."""
         self._registry.sample(f"serf.snapshot.{name}", seconds * 1000)
 
     def look(self, stats: Mapping[str, str]) -> Iterator[tuple[str, float, Mapping[str, str]]]:
-        """Read a pool's statistics (`consul info`) once in an interval; returns the gauges among them."""
+        """Sample a pool's statistics (`consul info`) and yield the gauges among them. Called once per interval."""
         for field, name in QUEUES.items():
             self._registry.sample(name, float(stats[field]))
         yield "memberlist.health.score", float(stats["health_score"]), {}
@@ -73,7 +73,7 @@ class CacheHits:
         self.count = 0
 
     def take(self) -> int:
-        """What came since the last `take`."""
+        """Return the count since the last `take`, and reset it."""
         taken, self.count = self.count, 0
         return taken
 
@@ -90,11 +90,11 @@ class DNSMeter:
         self.stale_hits = CacheHits()
 
     def answered(self, seconds: float, *, reverse: bool) -> None:
-        """A query was answered by looking things up."""
+        """Record the duration of a query that needed a lookup."""
         (self._reverse if reverse else self._domain).add(seconds * 1000)
 
     def stale(self) -> None:
-        """An answer came from an old catalog."""
+        """Count a response served from stale catalog data."""
         self._stale.add()
 
     def settle(self) -> None:

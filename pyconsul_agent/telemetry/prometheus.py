@@ -22,18 +22,18 @@ class Family(MutableRecord):
 
 
 def plain_name(name: str) -> str:
-    """A name or label with everything odd replaced by `_`. Colons stay, as Consul lets them."""
+    """Replace invalid characters in a name or label with `_`. Colons are kept, as in Consul."""
     plain = "".join(c if c.isascii() and (c.isalnum() or c in "_:") else "_" for c in name)
     return f"_{plain}" if plain[:1].isdigit() else plain
 
 
 def value_line(name: str, labels: Labels, value: float, suffix: str = "") -> str:
-    """`name{label="text"} 1`."""
+    """Return a sample line such as `name{label="text"} 1`."""
     return f"{name}{suffix}{_braced(_rendered(labels))} {go_number(value)}"
 
 
 def summary_lines(name: str, labels: Labels, quantiles: Sequence[float], total: float, count: int) -> list[str]:
-    """The quantiles, then `_sum` and `_count`."""
+    """Return the lines of a summary: the quantiles, then `_sum` and `_count`."""
     lines = []
     for quantile, value in zip(QUANTILES, quantiles, strict=True):
         braced = _braced([*_rendered(labels), f'quantile="{quantile:g}"'])
@@ -44,7 +44,7 @@ def summary_lines(name: str, labels: Labels, quantiles: Sequence[float], total: 
 
 
 def text(families: Iterable[tuple[str, Family]]) -> str:
-    """The page. A family without series is shown as one that nothing was added to."""
+    """Return the metrics page. A family without series is shown with empty values."""
     return "".join(_family(name, family) for name, family in families)
 
 
@@ -70,7 +70,7 @@ def _escaped(value: str) -> str:
 
 
 def go_number(value: float) -> str:
-    """As Go's `strconv.FormatFloat(value, 'g', -1, 64)`."""
+    """Format a number like Go's `strconv.FormatFloat(value, 'g', -1, 64)`."""
     if math.isnan(value):
         return "NaN"
     if math.isinf(value):

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 QUANTILES = (0.5, 0.9, 0.99)
 SLICE_S = 2
 SLICES = 5
-"""Together the ten seconds that Consul's Prometheus sink looks back."""
+"""The number of slices, which together cover the ten-second window of Consul's Prometheus sink."""
 SLICE_VALUES = 128
 
 
@@ -46,7 +46,7 @@ class SampleWindow:
         self._slices: deque[_Slice] = deque(maxlen=SLICES)
 
     def add(self, value: float) -> None:
-        """Take one sample."""
+        """Add one sample."""
         running = self._running()
         if running.skip:
             running.skip -= 1
@@ -58,7 +58,7 @@ class SampleWindow:
         running.skip = running.stride - 1
 
     def add_zeros(self, count: int) -> None:
-        """Take so many samples of 0."""
+        """Add `count` samples of 0."""
         self._running().zeros += count
 
     def _running(self) -> _Slice:
@@ -68,7 +68,7 @@ class SampleWindow:
         return self._slices[-1]
 
     def quantiles(self, wanted: Sequence[float] = QUANTILES) -> list[float]:
-        """The value at each quantile; NaN when nothing came of late."""
+        """Return the value at each quantile, or NaN if there are no recent samples."""
         oldest = self._ticks.now - SLICES
         weighed: list[tuple[float, int]] = []
         for each in self._slices:

@@ -20,11 +20,14 @@ class Recorder:
         self._lag_ms = 0.0
 
     def note_lag(self, milliseconds: float) -> None:
-        """The loop was late; the next point has the worst value."""
+        """Record event loop lag. The next point reports the maximum."""
         self._lag_ms = max(self._lag_ms, milliseconds)
 
     def add(self, interval: Interval, leader: str, term: int) -> None:
-        """Take a complete interval, unless it is the last one again. A clock set back drops the points after it."""
+        """Add a complete interval, unless it repeats the last one.
+
+        If the clock was set back, drop the points after it.
+        """
         points = self._points
         if points and points[-1].time == interval.start:
             return
@@ -44,5 +47,5 @@ class Recorder:
         self._lag_ms = 0.0
 
     def history(self) -> MetricsHistory:
-        """What is kept."""
+        """Return the recorded history."""
         return MetricsHistory(node=self._node, points=tuple(self._points))

@@ -24,10 +24,10 @@ from pyconsul_agent.telemetry.quantiles import QUANTILES, SLICE_S, SampleWindow,
 INTERVAL_S = 10
 INTERVALS_KEPT = 6
 SERIES_MAX = 4096
-"""Different (name, labels) of one kind in one interval; more are dropped and counted."""
+"""The maximum number of distinct (name, labels) of one kind per interval. Further ones are dropped and counted."""
 
 BUFFERED_MAX = 64
-"""Values of a series that are summed up at once: one by one they took a sixth of a write's instructions."""
+"""The number of values aggregated in one batch. Aggregating them singly took a sixth of a write's instructions."""
 
 Labels = tuple[tuple[str, str], ...]
 Key = tuple[str, Labels]
@@ -43,7 +43,7 @@ class Aggregate(MutableRecord):
     highest: float = 0.0
 
     def add(self, values: Sequence[float]) -> None:
-        """Take values in, at least one."""
+        """Add a non-empty sequence of values."""
         lowest, highest = min(values), max(values)
         if self.count:
             lowest, highest = min(lowest, self.lowest), max(highest, self.highest)
@@ -76,13 +76,13 @@ class Interval(MutableRecord):
 
 
 class Emit(Protocol):
-    """Takes every single value as it is measured, for sinks outside; must be quick and never raise."""
+    """A callback that receives each value as it is measured, for external sinks. It must be fast and never raise."""
 
     def __call__(self, kind: str, key: Key, value: float) -> None: ...
 
 
 class Series:
-    """One counter or one row of samples: the running interval and the whole life. `add` is for hot paths."""
+    """One counter or sample series, with totals for the current interval and its lifetime. `add` is for hot paths."""
 
     __slots__ = ("_buffered", "_current", "_emit", "key", "kind", "life_count", "life_total", "recent")
 
@@ -112,13 +112,13 @@ class Series:
 
     @property
     def current(self) -> Aggregate:
-        """What came since the last `take`."""
+        """The aggregate of the values since the last `take`."""
         if self._buffered:
             self._sum_up()
         return self._current
 
     def add_ones(self, count: int) -> None:
-        """Add 1 to the counter so many times, at least once; emitted as one sum."""
+        """Increment the counter `count` times (at least once), and emit the increments as one sum."""
         if count == 1:
             self.add()
             return
@@ -132,7 +132,7 @@ class Series:
             self._emit(self.kind, self.key, float(count))
 
     def add_zeros(self, count: int) -> None:
-        """Take so many samples of 0. Not emitted: they are counted because one by one would be too dear."""
+        """Add `count` samples of 0. They are not emitted, because handling them individually is too expensive."""
         if count > 0:
             self._current.add((0.0,))
             self._current.count += count - 1
@@ -140,7 +140,7 @@ class Series:
                 self.recent.add_zeros(count)
 
     def take(self) -> Aggregate | None:
-        """What came since the last `take`, if anything; it now counts for the whole life too."""
+        """Return and reset the current aggregate, adding it to the lifetime totals. Return None if it is empty."""
         taken = self.current
         if not taken.count:
             return None
@@ -151,7 +151,7 @@ class Series:
 
 
 class Declared(Record):
-    """A name that Prometheus is shown from the start; `kind` is gauge, counter or summary."""
+    """A metric that is exposed to Prometheus from startup. `kind` is gauge, counter or summary."""
 
     name: str
     kind: str
@@ -161,7 +161,7 @@ class Declared(Record):
 
 
 class Registry:
-    """Where components put their numbers. Names come without the prefix: `raft.apply`."""
+    """The store of all metrics. Names are given without the prefix, such as `raft.apply`."""
 
     def __init__(
         self,
@@ -187,7 +187,7 @@ class Registry:
         self._gauges: dict[Key, tuple[float, int]] = {}
         self._ticks = Ticks()
         self._void = Series("c", ("", ()), None)
-        """Takes the values of series that are filtered or too many."""
+        """A series that discards the values of filtered or excess series."""
         self._filter_default = filter_default
         self.set_filter(prefix_filter)
         self._now()
@@ -200,11 +200,11 @@ class Registry:
         self._rules = sorted(((rule[1:], rule[:1] != "-") for rule in prefix_filter), key=lambda r: -len(r[0]))
 
     def counter(self, name: str, **labels: str) -> Series:
-        """The counter of that name and labels, to be held by hot paths."""
+        """Return the counter with this name and labels. Hot paths should keep a reference to it."""
         return self._of("c", name, labels)
 
     def samples(self, name: str, **labels: str) -> Series:
-        """The samples of that name and labels, to be held by hot paths."""
+        """Return the sample series with this name and labels. Hot paths should keep a reference to it."""
         return self._of("ms", name, labels)
 
     def gauge(self, name: str, value: float, **labels: str) -> None:
@@ -238,21 +238,21 @@ class Registry:
         self._of("ms", name, labels).add(value)
 
     def roll(self) -> None:
-        """Begin a new interval if it is time. To be called each second: quantiles need it as often."""
+        """Start a new interval if one is due. Call this every second, as the quantiles require."""
         self._now()
 
     def display(self) -> dict[str, Any]:
-        """The last complete interval, or the running one while there is no other."""
+        """Return the last complete interval, or the current one if none is complete yet."""
         running = self._now()
         return shown(self._intervals[-2]) if len(self._intervals) > 1 else shown(self._so_far(running))
 
     def completed(self, after: int) -> list[Interval]:
-        """The complete intervals that are kept and began after second `after`, oldest first."""
+        """Return the retained complete intervals that started after second `after`, oldest first."""
         self._now()
         return [interval for interval in list(self._intervals)[:-1] if interval.start > after]
 
     def prometheus(self) -> str:
-        """Everything since the start in Prometheus's text format."""
+        """Return all metrics since startup in the Prometheus text format."""
         from pyconsul_agent.telemetry import prometheus as text_format
 
         oldest = self._now().start - (self.retention_s or math.inf)
@@ -345,7 +345,7 @@ class Registry:
 
 
 def shown(interval: Interval) -> dict[str, Any]:
-    """An interval as `/v1/agent/metrics` shows it."""
+    """Return an interval in the format of `/v1/agent/metrics`."""
     moment = datetime.fromtimestamp(interval.start, UTC)
     return {
         "Timestamp": f"{moment:%Y-%m-%d %H:%M:%S} +0000 UTC",

@@ -29,7 +29,7 @@ _CLASSIC_NAMES = ("TRACE", "DEBUG", "INFO", "WARN", "ERR")
 
 
 class Record(BaseRecord):
-    """What happened, with the lines of both generations of texts."""
+    """A log record, with its lines in both the modern and the classic wording."""
 
     wall_ns: int
     texts: Texts
@@ -41,24 +41,24 @@ _ESCAPES |= {code: f"\\u{code:04x}" for code in (*range(0x202A, 0x202F), *range(
 
 
 def escape(text: str) -> str:
-    """`text` on one line, without control characters and without characters that turn the direction of text."""
+    """Return `text` on one line, with control characters and bidirectional overrides escaped."""
     if len(text) > VALUE_CHARACTERS_MAX:
         text = f"{text[:VALUE_CHARACTERS_MAX]}..."
     return text.translate(_ESCAPES)
 
 
 def render_modern(record: Record, level: int, zone: tzinfo | None = None) -> list[str]:
-    """The lines of `record` at or above `level`, without line ends; a multi-line value makes further lines."""
+    """Return the lines of `record` at or above `level`, without line endings. Multi-line values add lines."""
     return [_modern_line(record.wall_ns, line, zone) for line in record.texts.modern if line.level >= level]
 
 
 def render_json(record: Record, level: int, zone: tzinfo | None = None) -> list[str]:
-    """One JSON object per line, keys sorted, as Go's encoder writes it (`<`, `>` and `&` escaped)."""
+    """Return one JSON object per line with sorted keys, escaping `<`, `>` and `&` as Go's encoder does."""
     return [_json_line(record.wall_ns, line, zone) for line in record.texts.modern if line.level >= level]
 
 
 def render_classic(record: Record, level: int, zone: tzinfo | None = None) -> list[str]:
-    """The lines as 0.5 printed them, without the four blanks of the console (monitors get them bare)."""
+    """Return the lines as Consul 0.5 printed them, without the console's four-space indent, which monitors omit."""
     stamp = _local(record.wall_ns, zone).strftime("%Y/%m/%d %H:%M:%S")
     return [
         f"{stamp} [{_CLASSIC_NAMES[line.level]}] {_classic_text(line)}"
@@ -75,7 +75,7 @@ RENDERERS: Mapping[Format, Callable[[Record, int, tzinfo | None], list[str]]] = 
 
 
 def _local(wall_ns: int, zone: tzinfo | None) -> datetime:
-    """The instant in `zone`; None means this machine's zone. Microseconds are cut, not rounded."""
+    """Return the time in `zone`, or in the local zone if that is None. Microseconds are truncated, not rounded."""
     instant = datetime.fromtimestamp(wall_ns // 1_000_000_000, UTC).replace(microsecond=wall_ns // 1000 % 1_000_000)
     return instant.astimezone(zone)
 
@@ -140,7 +140,7 @@ def _json_value(value: object) -> object:
 
 
 def plain_text(value: object) -> str:
-    """A pair's value as Go's `%v` shows it."""
+    """Format a logged value like Go's `%v`."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, bytes):

@@ -37,7 +37,7 @@ COMMANDS: dict[int, str] = {
     CommandType.FEDERATION_STATE: "federation_state",
     CommandType.SYSTEM_METADATA: "system_metadata",
 }
-"""What the metrics call them."""
+"""The name of each command type in metrics."""
 
 
 class FSMMeter:
@@ -49,7 +49,7 @@ class FSMMeter:
         self._rows: dict[tuple[int, str, str], Series] = {}
 
     def __call__(self, kind: int, op: str, of: str, seconds: float) -> None:
-        """A command was applied. `op` and `of` (a kind of config entries, a datacenter) may be empty."""
+        """Record an applied command. `op` and `of` (a config entry kind or a datacenter) may be empty."""
         row = self._rows.get((kind, op, of))
         if row is None:
             row = self._make(kind, op, of)
@@ -84,7 +84,7 @@ class RaftMeter:
         self._peers: dict[tuple[str, str], tuple[Series, Series]] = {}
 
     def stored(self, entries: int, seconds: float, *, leads: bool) -> None:
-        """Entries were made durable, as their leader or by a leader's order."""
+        """Record the time to persist entries, as the leader or as a follower."""
         if leads:
             self._dispatched.add(seconds * 1000)
             self._registry.gauge("raft.leader.dispatchNumLogs", entries)
@@ -92,14 +92,14 @@ class RaftMeter:
             self._stored.add(seconds * 1000)
 
     def request(self, kind: str, seconds: float) -> None:
-        """A peer's request (`appendEntries`, `processHeartbeat`, `requestVote`, `installSnapshot`) was answered."""
+        """Record a handled peer request: `appendEntries`, `processHeartbeat`, `requestVote` or `installSnapshot`."""
         series = self._requests.get(kind)
         if series is None:
             series = self._requests[kind] = self._registry.samples(f"raft.rpc.{kind}")
         series.add(seconds * 1000)
 
     def replied(self, peer: str, kind: str, entries: int, seconds: float) -> None:
-        """A peer answered us: `heartbeat`, `appendEntries.rpc` with so many entries, or `installSnapshot`."""
+        """Record a peer's response to `heartbeat`, `installSnapshot`, or `appendEntries.rpc` with `entries` entries."""
         found = self._peers.get((peer, kind))
         if found is None:
             known = len(self._peers) < PEERS_MAX
@@ -116,20 +116,20 @@ class RaftMeter:
             found[1].add(entries)
 
     def rare(self, name: str, seconds: float) -> None:
-        """Something that happens now and then: `raft.snapshot.persist` and the like."""
+        """Record the duration of an infrequent operation, such as `raft.snapshot.persist`."""
         self._registry.sample(name, seconds * 1000)
 
     def restored(self) -> None:
-        """A user's snapshot is being restored."""
+        """Count a restore of a user's snapshot."""
         self._registry.count("raft.restore")
 
 
 class DutyMeter:
-    """Measures what a leader does now and then, by full name."""
+    """Measures a leader's occasional tasks, by full metric name."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
 
     def __call__(self, name: str, seconds: float) -> None:
-        """`leader.barrier` and the like took so long."""
+        """Record the duration of a task such as `leader.barrier`."""
         self._registry.sample(name, seconds * 1000)

@@ -31,7 +31,7 @@ class StreamSink:
             self.lost += 1
 
     def _ascii(self, text: str) -> None:
-        """A console that cannot show the text, or lone surrogates of bytes that were not UTF-8."""
+        """Write escaped ASCII, for a console that cannot encode the text or for lone surrogates from invalid UTF-8."""
         try:
             self._stream.write(text.encode("ascii", "backslashreplace").decode("ascii"))
             self._stream.flush()
@@ -40,13 +40,13 @@ class StreamSink:
 
 
 class FileSink:
-    """Appends to a file; past `bytes_max` or `age_s_max` it is set aside as `<stem>-<ns><extension>`.
+    """Appends to a file, and rotates it to `<stem>-<ns><extension>` after `bytes_max` or `age_s_max`.
 
-    A file that somebody else has moved or deleted (logrotate) is opened anew. When that or the setting aside fails,
-    lines go on into the file that is open.
+    A file that another program has moved or deleted (logrotate) is reopened. If reopening or rotating fails, lines
+    continue to go to the open file.
 
-    `path` ending in `/` means `consul.log` in that folder. Zero is no limit; `files_max` 0 keeps every old file, a
-    negative number none. Raises OSError from the constructor when the file cannot be opened.
+    A `path` ending in `/` means `consul.log` in that directory. Zero means no limit; a `files_max` of 0 keeps every old
+    file, and a negative one keeps none. The constructor raises OSError if the file cannot be opened.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class FileSink:
         self._opened_ns = self._wall_ns()
 
     def _is_moved(self) -> bool:
-        """Whether the path names another file than the open one, or none."""
+        """Return whether the path no longer refers to the open file."""
         try:
             found = os.stat(self.path)
         except FileNotFoundError:

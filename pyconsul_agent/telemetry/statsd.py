@@ -29,13 +29,16 @@ Render = Callable[[str, Key, float], bytes]
 
 
 def statsd_line(kind: str, key: Key, value: float) -> bytes:
-    """`name:value|kind`, label values appended to the name; for statsite as well."""
+    """Return a statsd or statsite line, `name:value|kind`, with label values appended to the name."""
     name = ".".join([key[0], *(text for _, text in key[1])])
     return f"{_plain(name)}:{value:f}|{kind}\n".encode("utf-8", "replace")
 
 
 def dogstatsd_line(tags: Sequence[str], hostname: str) -> Render:
-    """`name:value|kind|#label:text,...`; the host is a tag instead of a part of the name."""
+    """Return a renderer for `name:value|kind|#label:text,...` lines.
+
+    The host becomes a tag instead of part of the name.
+    """
 
     def render(kind: str, key: Key, value: float) -> bytes:
         name, every = key[0], list(tags)
@@ -50,7 +53,7 @@ def dogstatsd_line(tags: Sequence[str], hostname: str) -> Render:
 
 
 def _decimal(value: float) -> str:
-    """All digits that the value has, without an exponent."""
+    """Format a value with all its digits and no exponent."""
     text = repr(float(value))
     if "e" not in text:
         return text.removesuffix(".0")
@@ -91,7 +94,7 @@ class StatsdSink:
             self._queue.append((kind, key, value))
 
     async def run(self) -> None:
-        """Send what is queued, now and then; connect again when the other side was away."""
+        """Send queued values periodically, and reconnect after a failure."""
         while True:
             try:
                 await (self._over_stream() if self._stream else self._over_datagrams())
@@ -100,7 +103,7 @@ class StatsdSink:
             await sleep(RECONNECT_S)
 
     async def _address(self) -> str:
-        """Raises NetError."""
+        """Return the first address of the sink's host. Raises NetError."""
         addresses = await self._resolver.resolve(self._host)
         if not addresses:
             raise NetError(f"no address of {self._host}")
@@ -117,7 +120,7 @@ class StatsdSink:
                 socket.close()
 
     async def _send_until_moved(self, socket: Datagrams, address: str) -> str:
-        """Send until the name has another address, which is returned. A look-up that fails changes nothing."""
+        """Send until the host name resolves to a different address, and return that. Failed lookups are ignored."""
         now = address
         while now == address:
             for _ in range(round(LOOKUP_S / FLUSH_S)):
@@ -147,7 +150,7 @@ class StatsdSink:
                 await writer.wait_closed()
 
     def _packets(self) -> list[bytes]:
-        """Everything queued, in pieces that fit a datagram, none cut within a line."""
+        """Drain the queue into packets that fit a datagram, without splitting lines."""
         packets: list[bytes] = []
         lines: list[bytes] = []
         size = 0
