@@ -17,7 +17,7 @@ TIMEOUT_MS_MAX = 24 * 3600 * 1000
 
 
 class Listener(Record):
-    """The public one, or an upstream's. `mode` is that of a Unix socket."""
+    """The public listener or an upstream's listener. `mode` is the file mode if it is a Unix socket."""
 
     bind: Address
     target: LocalService | Upstream
@@ -25,14 +25,14 @@ class Listener(Record):
 
     @property
     def name(self) -> str:
-        """For the log."""
+        """The listener's name in log messages."""
         if isinstance(self.target, LocalService):
             return "public listener"
         return f"{shown(self.bind)}->{'prepared_query' if self.target.is_query else 'service'}:{self.target.name}"
 
 
 class ProxyConfig(Record):
-    """`service` is whose certificate the proxy shows."""
+    """A proxy's listeners. `service` is the service whose certificate the proxy presents."""
 
     service: str
     listeners: tuple[Listener, ...]
@@ -45,7 +45,10 @@ class ProxyConfig(Record):
 
 
 def from_registration(service: Mapping[str, Any], datacenter: str = "") -> ProxyConfig:
-    """Of an answer of /v1/agent/service/<id>. `datacenter` is for upstreams that name none. Raises ConfigError."""
+    """Build the configuration from a /v1/agent/service/<id> response. Raises ConfigError.
+
+    `datacenter` is the default for upstreams that do not name one.
+    """
     if service.get("Kind") != "connect-proxy":
         raise ConfigError(f'service "{service.get("ID")}" is not a connect-proxy; for its sidecar use -sidecar-for')
     proxy = service["Proxy"]
@@ -70,7 +73,7 @@ def _public(service: Mapping[str, Any], proxy: Mapping[str, Any]) -> Listener | 
 
 
 def _upstream(row: Mapping[str, Any], datacenter: str) -> Listener | None:
-    """None for one without an address, as central configuration adds them."""
+    """Return an upstream's listener, or None if it has no address, as when central configuration adds it."""
     name, is_query = row["DestinationName"], row.get("DestinationType") == "prepared_query"
     if row.get("DestinationPeer"):
         raise ConfigError(f'upstream "{name}": the built-in proxy does not reach peered clusters')
@@ -87,7 +90,7 @@ def _upstream(row: Mapping[str, Any], datacenter: str) -> Listener | None:
 
 
 def from_flags(service: str, listen: str, local: str, upstreams: Sequence[str], datacenter: str = "") -> ProxyConfig:
-    """Raises ConfigError."""
+    """Build the configuration from command-line flags. Raises ConfigError."""
     if not service:
         raise ConfigError("-service or -proxy-id must be specified so that proxy can configure itself.")
     if listen and not local:
@@ -114,7 +117,7 @@ def _upstream_flag(text: str, datacenter: str) -> Listener:
 
 
 def host_and_port(name: str, text: str, default_host: str) -> tuple[str, int]:
-    """Raises ConfigError that begins with `name`."""
+    """Parse `host:port` or `:port`. Raises ConfigError with a message that starts with `name`."""
     host, colon, port = text.rpartition(":")
     if not colon or "/" in host:
         raise ConfigError(f'{name} is host:port or :port, not "{text}"')

@@ -1,4 +1,4 @@
-"""The process around a proxy: its start, its own registration, the log, signals and the end."""
+"""The proxy's process: startup, self-registration, logging, signals and shutdown."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ TTL_S = 30.0
 
 
 class Options(Record):
-    """Either `config` or `proxy_id`. With `register_as`, an ID, the proxy registers its public listener."""
+    """The proxy's options, with either `config` or `proxy_id` set.
+
+    If `register_as` is set, the proxy registers its public listener under that ID.
+    """
 
     config: ProxyConfig | None = None
     register_as: str = ""
@@ -35,7 +38,7 @@ class Options(Record):
 
 
 def run(connection: Connection, options: Options, log: Log) -> None:
-    """Until SIGINT or SIGTERM. Raises ConsulError when it cannot start."""
+    """Run the proxy until SIGINT or SIGTERM. Raises ConsulError if it cannot start."""
     raise_limit()
     handler, level = _Forwarded(log), LOG.level
     LOG.addHandler(handler)

@@ -1,4 +1,4 @@
-"""A running proxy: keeps its credentials and listeners as a configuration wants them."""
+"""A running proxy, which keeps its credentials and listeners in line with its configuration."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class NotRegistered(ConfigError):
 
 
 class Proxy:
-    """`async with Proxy(...) as proxy`, then `apply`. Open connections outlive every change."""
+    """A proxy: enter it with `async with`, then call `apply`. Open connections survive every change."""
 
     def __init__(self, caller: Caller, log: Log) -> None:
         self._caller = caller
@@ -46,7 +46,7 @@ class Proxy:
             await self.credentials.stop()
 
     async def start(self, config: ProxyConfig) -> None:
-        """As `apply`, but an agent that has answered once is waited for until it has its servers."""
+        """Apply a configuration like `apply`, but once the agent has responded, wait for it to reach its servers."""
         logged = ""
         while True:
             try:
@@ -61,7 +61,7 @@ class Proxy:
             await asyncio.sleep(RETRY_S)
 
     async def apply(self, config: ProxyConfig) -> None:
-        """Raises ConsulError; a listener that cannot be opened does not hold back the others."""
+        """Apply a configuration. A listener that cannot be opened does not block the others. Raises ConsulError."""
         credentials = await self._credentials_of(config.service)
         self._close_others(config.listeners)
         failures = []
@@ -84,7 +84,7 @@ class Proxy:
             raise NetError("; ".join(failures))
 
     async def follow(self, proxy_id: str, datacenter: str = "") -> None:
-        """Apply every change of a registration, until cancelled. What fails is tried again."""
+        """Apply every change of a registration until cancelled, retrying after failures."""
         known = logged = ""
         while True:
             try:
@@ -129,7 +129,7 @@ class Proxy:
 async def registered_config(
     caller: Caller, proxy_id: str, datacenter: str = "", known: str = ""
 ) -> tuple[ProxyConfig, str]:
-    """The configuration and its hash; waits for another hash than `known`. Raises ConsulError."""
+    """Return the configuration and its hash, waiting until the hash differs from `known`. Raises ConsulError."""
     reply = await caller.get(f"/v1/agent/service/{escaped(proxy_id)}", {"hash": known, "wait": "60s"} if known else {})
     if reply.status == NOT_FOUND:
         raise NotRegistered(f'no service with the ID "{proxy_id}" is registered with the agent')

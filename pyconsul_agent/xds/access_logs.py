@@ -33,12 +33,12 @@ DEFAULT_FORMAT = {
 
 
 def of_traffic(config: AccessLogsConfig) -> list[Document]:
-    """For a filter, or the admin interface. Raises ValueError."""
+    """Return the access logs for a filter or the admin interface. Raises ValueError."""
     return [_logger("Consul Listener Filter Log", config)] if config.enabled else []
 
 
 def of_listener(config: AccessLogsConfig) -> list[Document]:
-    """For connections that no filter chain takes. Raises ValueError."""
+    """Return the access logs for connections that match no filter chain. Raises ValueError."""
     if not config.enabled or config.disable_listener_logs:
         return []
     return [{**_logger("Consul Listener Log", config), "filter": {"response_flag_filter": {"flags": ["NR"]}}}]

@@ -175,7 +175,7 @@ def respelled(secret: Document) -> Document | None:
 
 
 def _transport_socket(snapshot: ProxySnapshot, port: Port, secrets: Sequence[Document]) -> Document | None:
-    """With TLS settings but no certificate, the port shows the gateway's certificate of the mesh, as in Consul."""
+    """Return the port's TLS socket. As in Consul, TLS settings without a certificate use the gateway's mesh leaf."""
     config, *others = (_tls_config(each) for each in port.listeners)
     if any(each != config for each in others):
         raise ValueError("its listeners differ in their use of TLS, its versions or its cipher suites")

@@ -121,7 +121,10 @@ def _match(match: HTTPMatch) -> Document:
 
 
 def _condition(given: HTTPHeaderMatch | HTTPQueryMatch) -> Document:
-    """Every value has the empty prefix and suffix. compat: Consul drops a condition whose value is empty."""
+    """Return a header or query matcher. An empty prefix or suffix matches any value.
+
+    compat: Consul drops a condition whose value is empty.
+    """
     if given.match == "regex":
         return {"name": given.name, "string_match": elements.string_matcher(regex=given.value)}
     if given.match == "exact" or (given.match in ("prefix", "suffix") and given.value):

@@ -19,7 +19,7 @@ SINKS = (
     ("envoy_dogstatsd_url", "envoy.stat_sinks.dog_statsd", "envoy.config.metrics.v3.DogStatsdSink"),
 )
 REGEX_SIZE_MAX = 1024 * 1024
-"""Of a compiled regular expression. Envoy's own limit of 100 is below that of `[a-z]{1,64}`."""
+"""The size limit of a compiled regular expression. Envoy's default of 100 is too small even for `[a-z]{1,64}`."""
 NO_LOG = "/dev/null"
 LABEL = "[^.]+"
 CLUSTER_PARTS = ("custom_hash", "service_subset", "service", "namespace", "datacenter", "routing_type", "trust_domain")
@@ -43,13 +43,13 @@ class Bootstrap(Record, kw_only=True):
     admin_logs: Sequence[Document] = ()
     """Access logs of the admin interface, which replace the file `admin_log`."""
     ready: str = ""
-    """Where `/ready` is published, unless the proxy's config says so."""
+    """The address at which `/ready` is exposed, unless the proxy's config sets one."""
     metrics_tls: Document | None = None
     """The common TLS context of the listener for Prometheus."""
 
 
 def parse_address(text: str) -> Document:
-    """`IP:port` or `unix:///path`. Raises ValueError."""
+    """Parse `IP:port` or `unix:///path` into an Envoy address. Raises ValueError."""
     if text.startswith("unix://"):
         return {"pipe": {"path": text.removeprefix("unix://")}}
     host, colon, port = text.rpartition(":")
@@ -59,7 +59,7 @@ def parse_address(text: str) -> Document:
 
 
 def document(given: Bootstrap, settings: Settings, environ: Mapping[str, str]) -> Document:
-    """`settings` are the proxy's `config`. Raises ValueError."""
+    """Build the bootstrap document. `settings` is the proxy's `config`. Raises ValueError."""
     settings.refuse(BOOTSTRAP_TEMPLATE)
     clusters, listeners = _admin_paths(given, settings)
     extra = _objects(settings, "envoy_extra_static_clusters_json")
@@ -110,7 +110,7 @@ def _file_log(path: str) -> list[Document]:
 
 
 def _objects(settings: Settings, key: str) -> list[Any]:
-    """JSON objects with commas between them."""
+    """Parse a setting that holds comma-separated JSON objects."""
     try:
         return list(json.loads(f"[{settings.text(key)}]"))
     except json.JSONDecodeError as error:
@@ -142,7 +142,7 @@ def _agent_cluster(given: Bootstrap) -> Document:
 
 
 def _admin_paths(given: Bootstrap, settings: Settings) -> tuple[list[Document], list[Document]]:
-    """Clusters and listeners that publish single paths of the admin interface."""
+    """Return the clusters and listeners that expose individual paths of the admin interface."""
     metrics = BACKEND if given.backend_port else ADMIN
     clusters, listeners = {}, []
     for key, name, match, cluster, path in (
@@ -193,7 +193,10 @@ def _fixed_tags(given: Bootstrap, settings: Settings) -> list[Document]:
 
 
 def _name_tags(deprecated: bool) -> Iterator[Document]:
-    """Tags that are cut out of the names of metrics: the first group is removed, the second is the value."""
+    """Yield the tags extracted from metric names.
+
+    Each pattern's first group is removed, and its second is the value.
+    """
     parts = (*CLUSTER_PARTS, "target", "full_target")
     for part in parts:
         yield {

@@ -223,7 +223,7 @@ def _rewrite(path: str) -> Document:
 
 
 def _prefix_replacement(pattern: str, path: str) -> Document:
-    """For a route that matches by an expression, where `prefix_rewrite` would replace the whole path."""
+    """Return a prefix rewrite for a regex route, where `prefix_rewrite` would replace the whole path."""
     return {"regex_rewrite": {"pattern": {"regex": f"^{pattern}"}, "substitution": path.replace("\\", "\\\\")}}
 
 

@@ -18,9 +18,9 @@ from pyconsul_agent.xds.snapshot import ProxySnapshot, ResolvedUpstream
 PREPARED_QUERY = "prepared_query"
 WEIGHT_MAX = 128
 OVERPROVISIONING = 100_000
-"""In percent: traffic fails over only when (of up to 1,000 instances) the last healthy one is gone."""
+"""The overprovisioning factor in percent. With up to 1,000 instances, traffic fails over only when none is healthy."""
 NO_PANIC: Document = {"healthy_panic_threshold": {}}
-"""Else Envoy also uses critical instances once they are the majority."""
+"""Disables panic mode, in which Envoy also uses critical instances once they are the majority."""
 POLICIES = {"least_request": "LEAST_REQUEST", "ring_hash": "RING_HASH", "maglev": "MAGLEV", "random": "RANDOM"}
 NOBODY = "spiffe://nobody.invalid/"
 
@@ -30,14 +30,14 @@ Report = Callable[[str], None]
 
 
 def cluster_name(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> str:
-    """Of a resolver."""
+    """Return the name of a resolver's cluster."""
     target = _targets(chain, node)[0]
-    name = target.name or target.id  # one at an unknown peer has no name
+    name = target.name or target.id  # a target at an unknown peer has no name
     return f"{chain.customization_hash}~{name}" if chain.customization_hash else name
 
 
 def is_default(chain: CompiledDiscoveryChain) -> bool:
-    """Whether no router, splitter or resolver has shaped it."""
+    """Return True if no router, splitter or resolver has customized the chain."""
     resolver = (chain.nodes or {})[chain.start_node].resolver
     if resolver is None or not resolver.default:
         return False
@@ -46,18 +46,18 @@ def is_default(chain: CompiledDiscoveryChain) -> bool:
 
 
 def renamed(chain: CompiledDiscoveryChain, name: str) -> CompiledDiscoveryChain:
-    """A default chain whose cluster has this name."""
+    """Return a copy of a default chain whose cluster has this name."""
     targets = {key: replace(each, name=name) for key, each in (chain.targets or {}).items()}
     return replace(chain, targets=targets, customization_hash="")
 
 
 def by_eds(settings: Settings) -> Document:
-    """The fields of a cluster whose endpoints come as a resource of their own."""
+    """Return the fields of a cluster whose endpoints are sent as a separate resource (EDS)."""
     return {"type": "EDS", "eds_cluster_config": {"eds_config": elements.by_ads(settings)}}
 
 
 def _targets(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> list[DiscoveryTarget]:
-    """The resolver's own, then those to fail over to."""
+    """Return the resolver's own target, followed by its failover targets."""
     assert node.resolver is not None
     failover = node.resolver.failover.targets if node.resolver.failover else None
     return [(chain.targets or {})[each] for each in (node.resolver.target, *(failover or ()))]
@@ -167,7 +167,7 @@ def _cluster(snapshot: ProxySnapshot, resolved: ResolvedUpstream, node: Discover
 
 
 def balancing(balancer: LoadBalancer) -> Document:
-    """The fields of a cluster that choose among its endpoints."""
+    """Return the cluster fields that configure load balancing."""
     found: Document = {"lb_policy": POLICIES.get(balancer.policy)}
     if (ring := balancer.ring_hash_config) is not None:
         found["ring_hash_lb_config"] = {
@@ -227,7 +227,7 @@ def lb_endpoints(
     is_remote: bool = False,
     by_name: bool = False,
 ) -> Iterator[Document]:
-    """Address, health and weight of each instance. Those with a host name are left out, unless `by_name`."""
+    """Yield each instance's address, health and weight. Instances with a host name are omitted unless `by_name`."""
     for instance in instances:
         node, service = instance.node, instance.service
         if node is None or service is None:

@@ -25,12 +25,12 @@ from pyconsul_agent.wire.xds import (
 )
 
 NAME_CHARACTERS_MAX = 1024 * 1024
-"""Of all names that are subscribed to, for each type."""
+"""The maximum combined length of the subscribed names of each resource type."""
 UNKNOWN = ""
 """The version of a resource that Envoy may have in any form."""
 
 Resources = Mapping[str, Mapping[str, Resource]]
-"""By type and name."""
+"""Resources, keyed by type and then by name."""
 
 
 class _Subscription(MutableRecord):
@@ -50,7 +50,7 @@ class _Subscription(MutableRecord):
 
 
 class Delta:
-    """Feed it with `receive` and `offer`, then send what `take` gives."""
+    """The delta xDS state of one stream. Call `receive` and `offer`, then send the responses that `take` returns."""
 
     def __init__(self) -> None:
         self._subscriptions: dict[str, _Subscription] = {}
@@ -59,7 +59,7 @@ class Delta:
         self._nonce = 0
 
     def offer(self, resources: Resources, *, is_complete: bool) -> None:
-        """What Envoy should have. Nothing is removed while some resources are still being looked up."""
+        """Set the resources that Envoy should have. Nothing is removed while some are still being looked up."""
         self._wanted, self._is_complete = resources, is_complete
         for kind, subscription in self._subscriptions.items():
             if subscription.errors:
@@ -77,18 +77,18 @@ class Delta:
         }
 
     def retry(self) -> None:
-        """Offer again what was rejected: a port that was in use may be free by now."""
+        """Offer rejected resources again, since a port that was in use may be free by now."""
         for subscription in self._subscriptions.values():
             subscription.rejected.clear()
 
     def answered_by(self, request: DeltaRequest) -> list[str]:
-        """The names of the resources that a request accepts or rejects. Ask before `receive`."""
+        """Return the names of the resources that a request accepts or rejects. Call this before `receive`."""
         subscription = self._subscriptions.get(request.type_url)
         sent = subscription.unacknowledged if subscription else None
         return list(sent.resources) if sent is not None and sent.nonce == request.nonce else []
 
     def receive(self, request: DeltaRequest) -> None:
-        """Other types are never answered. Raises DecodeError."""
+        """Process a request from Envoy. Unsupported resource types get no response. Raises DecodeError."""
         kind = request.type_url
         if kind not in (CLUSTERS, ENDPOINTS, LISTENERS, FILTERS, ROUTES, SECRETS):
             return
@@ -120,12 +120,12 @@ class Delta:
                 raise DecodeError("too many subscribed resources")
 
     def take(self) -> list[DeltaResponse]:
-        """The responses that are due, in order."""
+        """Return the responses that are ready to send, in order."""
         due = self._respond(CLUSTERS) + self._respond(ENDPOINTS) + self._respond(SECRETS)
         if self._is_idle(CLUSTERS, ENDPOINTS):
             due += self._respond(LISTENERS, removing=True) + self._respond(FILTERS) + self._respond(ROUTES)
         if LISTENERS in self._subscriptions and self._is_idle(*self._subscriptions):
-            # What was rejected stays in force in its old form, which may need the old clusters.
+            # A rejected resource stays active in its old form, which may need the old clusters.
             is_current = not any(self._has_suspects(kind) for kind in (LISTENERS, ROUTES))
             due += self._respond(CLUSTERS, removing=is_current)
         return due
@@ -144,7 +144,7 @@ class Delta:
         subscription.suspects &= wanted.keys()
         changed = _changed(subscription, wanted)
         removed = sorted(subscription.versions.keys() - wanted.keys()) if removing and self._is_complete else []
-        if not changed:  # alone, so that no other resource has the removal rejected
+        if not changed:  # send the removal alone, so that no other resource can get it rejected
             removed += _outdated(subscription, wanted)
         if not changed and not removed and (subscription.is_answered or subscription.names is not None):
             return []
@@ -159,7 +159,9 @@ class Delta:
         return [subscription.unacknowledged]
 
     def _resend_dependents(self, kind: str, changed: Mapping[str, Resource]) -> None:
-        """An updated cluster waits for its endpoints again, a listener for its routes."""
+        """Mark dependents for resending: an updated cluster waits for its endpoints again, and a listener for its
+        routes.
+        """
         if kind == CLUSTERS and ENDPOINTS in self._subscriptions:
             for name in changed:
                 self._subscriptions[ENDPOINTS].versions.pop(name, None)
@@ -168,7 +170,7 @@ class Delta:
 
 
 def _changed(subscription: _Subscription, wanted: Mapping[str, Resource]) -> dict[str, Resource]:
-    """What to send next: a suspect alone, or all that is new."""
+    """Return the resources to send next: a single suspect, or else all that have changed."""
     changed = {}
     for name, offered in wanted.items():
         resource = (offered.fallback or offered) if offered.version in subscription.rejected else offered
@@ -182,7 +184,7 @@ def _changed(subscription: _Subscription, wanted: Mapping[str, Resource]) -> dic
 
 
 def _outdated(subscription: _Subscription, wanted: Mapping[str, Resource]) -> list[str]:
-    """Resources that Envoy may hold with other intentions, and that it rejects with the current ones."""
+    """Return the resources that Envoy may hold with outdated intentions, and rejects with the current ones."""
     return [
         name
         for name in sorted(subscription.suspects & subscription.versions.keys())

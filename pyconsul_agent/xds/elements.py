@@ -18,16 +18,16 @@ CONNECT_TIMEOUT_NS = 5_000_000_000
 PORT_MAX = 65535
 HTTP_PROXY = "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
 _PERCENT = patterns.pattern(r"%(?:%|[A-Z][A-Z0-9_]{2,}(?:\([^)]*\))?(?::\d+)?%)?")
-"""In a header's value: a doubled `%`, a variable such as `%REQ(x-id):8%`, or one that stands alone."""
+"""Matches a `%` in a header value: doubled, starting a variable such as `%REQ(x-id):8%`, or on its own."""
 
 
 def by_ads(settings: Settings) -> Document:
-    """The source of a proxy's endpoints and routes."""
+    """Return the ADS config source for a proxy's endpoints and routes."""
     return {**BY_ADS, "initial_fetch_timeout": settings.ms_as_ns("xds_fetch_timeout_ms")}
 
 
 def is_ip(host: str) -> bool:
-    """Whether Envoy can use it without DNS."""
+    """Return True if the host is an IP address, which Envoy can use without DNS."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -36,19 +36,19 @@ def is_ip(host: str) -> bool:
 
 
 def address(host: str, port: int, *, by_name: bool = False) -> Document:
-    """With `by_name`, also of a host name. Raises ValueError."""
+    """Return an Envoy socket address. Host names are allowed only with `by_name`. Raises ValueError."""
     if not (is_ip(host) or (by_name and host)) or not 0 <= port <= PORT_MAX:
         raise ValueError(Unsupported.HOST_NAME.refusal(f"{host}:{port}"))
     return {"socket_address": {"address": host, "port_value": port}}
 
 
 def one_endpoint(cluster: str, at: Document) -> Document:
-    """The load assignment of a static cluster."""
+    """Return the load assignment of a static cluster with one endpoint."""
     return {"cluster_name": cluster, "endpoints": [{"lb_endpoints": [{"endpoint": {"address": at}}]}]}
 
 
 def protocol_options(protocol: str) -> Document:
-    """The fields of a cluster that make it speak HTTP/2, if it should."""
+    """Return the cluster fields that enable HTTP/2, if the protocol requires it."""
     if protocol not in HTTP2:
         return {}
     name = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
@@ -57,7 +57,7 @@ def protocol_options(protocol: str) -> Document:
 
 
 def string_matcher(*, exact: str = "", prefix: str = "", suffix: str = "", regex: str = "") -> Document | None:
-    """By the first that is given."""
+    """Return a string matcher for the first argument that is set, or None."""
     for kind, text in (("exact", exact), ("prefix", prefix), ("suffix", suffix)):
         if text:
             return {kind: text}
@@ -65,7 +65,7 @@ def string_matcher(*, exact: str = "", prefix: str = "", suffix: str = "", regex
 
 
 def header_matchers(match: ServiceRouteHTTPMatch | IntentionHTTPPermission) -> list[Document]:
-    """Of its headers and methods."""
+    """Return the matchers for a match's headers and methods."""
     found: list[Document] = []
     for header in match.header or ():
         text = string_matcher(exact=header.exact, prefix=header.prefix, suffix=header.suffix, regex=header.regex)
@@ -83,12 +83,12 @@ def header_matchers(match: ServiceRouteHTTPMatch | IntentionHTTPPermission) -> l
 
 
 def _header_value(value: str) -> str:
-    """Envoy rejects a `%` that begins no variable, unless it is doubled. compat: Consul sends it as it is."""
+    """Double each `%` that starts no variable, which Envoy would reject. compat: Consul sends it unescaped."""
     return _PERCENT.sub(lambda found: "%%" if found[0] == "%" else found[0], value)
 
 
 def header_changes(rule: IngressService | ServiceRouteDestination | ServiceSplit) -> Document:
-    """The fields of a virtual host, a route or a weighted cluster that change headers."""
+    """Return the header-modifying fields of a virtual host, a route or a weighted cluster."""
     found: Document = {}
     for side, changes in (("request", rule.request_headers), ("response", rule.response_headers)):
         if changes is not None:
@@ -105,24 +105,24 @@ def header_changes(rule: IngressService | ServiceRouteDestination | ServiceSplit
 
 
 def client_tls(context: Document, sni: str = "") -> Document:
-    """The transport socket of a cluster, from a common TLS context."""
+    """Build a cluster's transport socket from a common TLS context."""
     message = "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext"
     return extension("tls", message, {"common_tls_context": context, **({"sni": sni} if sni else {})})
 
 
 def server_tls(context: Document, *, is_mutual: bool) -> Document:
-    """The transport socket of a filter chain, from a common TLS context."""
+    """Build a filter chain's transport socket from a common TLS context."""
     message = "envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext"
     return extension("tls", message, {"common_tls_context": context, "require_client_certificate": is_mutual})
 
 
 def extension(name: str, message: str, config: Document) -> Document:
-    """A filter or a transport socket."""
+    """Build a named extension, such as a filter or a transport socket."""
     return {"name": name, "typed_config": typed(message, config)}
 
 
 def http_proxy(stat_prefix: str, more: Document, *filters: Document) -> Document:
-    """The network filter that forwards requests of HTTP/1 and HTTP/2. `more` has at least its routes."""
+    """Build the network filter that forwards HTTP/1 and HTTP/2 requests. `more` must include its routes."""
     router = extension("envoy.filters.http.router", "envoy.extensions.filters.http.router.v3.Router", {})
     return extension(
         "envoy.filters.network.http_connection_manager",
@@ -133,5 +133,5 @@ def http_proxy(stat_prefix: str, more: Document, *filters: Document) -> Document
 
 
 def route_table(name: str, routes: list[Document]) -> Document:
-    """For any host."""
+    """Build a route table that matches any host."""
     return {"name": name, "virtual_hosts": [{"name": name, "domains": ["*"], "routes": routes}]}

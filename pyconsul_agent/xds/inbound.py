@@ -28,7 +28,10 @@ CLIENT_CERTIFICATE = {
 def filter_chain(
     snapshot: ProxySnapshot, destination: Destination, stat_prefix: str, *, cluster: str, routes: str
 ) -> Document:
-    """Mutual TLS, then intentions. For HTTP it denies every request, unless `guarded_routes` replace its rules."""
+    """Build a filter chain that enforces mutual TLS, then intentions.
+
+    For HTTP, it denies every request unless `guarded_routes` overrides its rules.
+    """
     service = snapshot.service
     if destination.protocol in HTTP:
         config = {**listeners.routes_by_ads(service, routes), **normalization(snapshot)}
@@ -64,9 +67,9 @@ def _shows_client(snapshot: ProxySnapshot, destination: Destination) -> bool:
 
 
 def guarded_routes(snapshot: ProxySnapshot, destination: Destination, name: str, action: Document) -> Document:
-    """The one route of a `filter_chain` for HTTP, with the intentions.
+    """Build the single route of an HTTP `filter_chain`, which carries the intentions.
 
-    compat: Consul has them in the listener, where a change does not reach the connections that sidecars keep open.
+    compat: Consul puts them in the listener, where a change does not reach the connections that sidecars keep open.
     """
     rules = _rules(destination, is_http=True)
     check = typed("envoy.extensions.filters.http.rbac.v3.RBACPerRoute", {"rbac": {"rules": rules}})
@@ -77,7 +80,7 @@ def guarded_routes(snapshot: ProxySnapshot, destination: Destination, name: str,
 
 
 def guards(listener: Document) -> list[Document]:
-    """The filters of a listener that apply intentions, each with the connections that its chain matches."""
+    """Return a listener's filters that enforce intentions, each with its chain's match criteria."""
     found = []
     for chain in (*listener.get("filter_chains", ()), listener.get("default_filter_chain") or {}):
         outer = chain.get("filters", ())
@@ -117,7 +120,7 @@ def _http_guard(rules: Document) -> Document:
 
 
 def local_cluster(proxy: ConnectProxyConfig) -> Document:
-    """The service itself."""
+    """Build the cluster for the local service."""
     settings = Settings(proxy.config)
     if (custom := settings.resource("envoy_local_cluster_json", CLUSTERS)) is not None:
         return custom
@@ -132,7 +135,7 @@ def local_cluster(proxy: ConnectProxyConfig) -> Document:
 
 
 def public_listener(snapshot: ProxySnapshot, destination: Destination, cluster: str) -> Document:
-    """Where other services connect."""
+    """Build the public listener, to which other services connect."""
     service, settings = snapshot.service, Settings(snapshot.service.proxy.config)
     if (custom := settings.resource("envoy_public_listener_json", LISTENERS)) is not None:
         for each in (*custom.get("filter_chains", ()), custom.get("default_filter_chain")):
@@ -170,7 +173,7 @@ def _secure(snapshot: ProxySnapshot, destination: Destination, chain: Document) 
 
 
 def public_routes(snapshot: ProxySnapshot, destination: Destination, cluster: str) -> Document:
-    """Of the public listener for HTTP."""
+    """Build the route table of an HTTP public listener."""
     settings = Settings(snapshot.service.proxy.config)
     action = {
         "cluster": cluster,
@@ -181,7 +184,7 @@ def public_routes(snapshot: ProxySnapshot, destination: Destination, cluster: st
 
 
 def exposed(snapshot: ProxySnapshot, path: ExposePath) -> tuple[Document, Document]:
-    """The cluster and the listener of one path without TLS. That of a check is open to the agent's host only."""
+    """Build the cluster and listener that expose a path without TLS. A check's path admits only the agent's host."""
     if not (path.listener_port and path.local_path_port):
         raise ValueError("listener_port and local_path_port must be set")
     service, protocol = snapshot.service, path.protocol.lower() or "http"

@@ -26,7 +26,7 @@ PASSIVE = ("interval", "max_failures", "enforcing_consecutive_5xx", "max_ejectio
 
 
 def upstream_of(entry: IngressGatewayConfigEntry, link: GatewayService) -> Upstream | None:
-    """A service of a listener as an upstream. None while the entry and the gateway's services do not agree yet."""
+    """Return a listener's service as an upstream, or None while the entry and the gateway's services disagree."""
     given = next((each for each in entry.listeners or () if each.port == link.port), None)
     if given is None or (service := _service(given, link.service.name)) is None:
         return None
@@ -46,7 +46,7 @@ def _service(given: IngressListener, name: str) -> IngressService | None:
 
 
 def dns_names(entry: IngressGatewayConfigEntry, datacenter: str, domains: Sequence[str]) -> tuple[str, ...]:
-    """The names in the gateway's leaf; none unless a listener shows it."""
+    """Return the DNS names for the gateway's leaf certificate, or none if no listener presents it."""
     given = entry.listeners or ()
     if not any(each is not None and each.enabled for each in (entry.tls, *(listener.tls for listener in given))):
         return ()
@@ -58,7 +58,7 @@ def dns_names(entry: IngressGatewayConfigEntry, datacenter: str, domains: Sequen
 def listener_and_routes(
     snapshot: ProxySnapshot, given: IngressListener, upstreams: Sequence[ResolvedUpstream]
 ) -> tuple[list[Document], list[Document]]:
-    """One listener of the entry on each address of the gateway, and its route tables."""
+    """Build one of the entry's listeners on each of the gateway's addresses, and its route tables."""
     if given.protocol in HTTP:
         name, (chains, tables) = given.protocol, _http(snapshot, given, upstreams)
     else:
@@ -73,7 +73,7 @@ def listener_and_routes(
 def _http(
     snapshot: ProxySnapshot, given: IngressListener, upstreams: Sequence[ResolvedUpstream]
 ) -> tuple[list[Document], list[Document]]:
-    """Services share one filter chain and its routes, except those with a certificate of their own."""
+    """Build the HTTP filter chains and routes. Services share them, except those with their own certificate."""
     chains, tables, shared = [], [], []
     domains = _domains(upstreams)
     server_names: set[str] = set()
@@ -112,9 +112,10 @@ def _http_chain(snapshot: ProxySnapshot, given: IngressListener, routes: str, so
 
 
 def _domains(upstreams: Sequence[ResolvedUpstream]) -> dict[str, list[str]]:
-    """By service. Envoy rejects a table that has a domain twice, so a host that was given wins over a derived one.
+    """Return the domains of each service.
 
-    Clients send the port with the host, unless it is the usual one. `*:port` would win over other wildcards.
+    Envoy rejects a table with a duplicate domain, so an explicit host takes precedence over a derived one. Clients
+    include a nondefault port in the host. `*:port` is omitted because it would override other wildcards.
     """
     seen: set[str] = set()
     every = [resolved.upstream for resolved in upstreams]
@@ -127,7 +128,7 @@ def _domains(upstreams: Sequence[ResolvedUpstream]) -> dict[str, list[str]]:
 
 
 def _unseen(hosts: Iterable[str], seen: set[str]) -> list[str]:
-    """Those hosts that are not in `seen` in any letter case; they are added to it."""
+    """Return the hosts that are not in `seen`, ignoring case, and add them to it."""
     fresh = []
     for host in hosts:
         if host.lower() not in seen:
@@ -139,7 +140,7 @@ def _unseen(hosts: Iterable[str], seen: set[str]) -> list[str]:
 def _listener_tls(
     snapshot: ProxySnapshot, given: IngressListener, own: GatewayTLSSDSConfig | None = None
 ) -> Document | None:
-    """With a certificate from a secret discovery service, else with the gateway's leaf, else none."""
+    """Return a listener's TLS socket, using an SDS certificate or else the gateway's leaf, or None without TLS."""
     assert snapshot.ingress is not None
     assert snapshot.leaf is not None
     configs = (given.tls or GatewayTLSConfig(), snapshot.ingress.tls)

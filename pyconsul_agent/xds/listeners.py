@@ -32,7 +32,7 @@ GRPC_FILTERS = (
 def listener(
     service: NodeService, name: str, at: Document, direction: str, chains: list[Document], *, balance: str = ""
 ) -> Document:
-    """The address completes the name. With chains that match a server name, it reads that from the handshake."""
+    """Build a listener, appending its address to `name`. If a chain matches server names, add the TLS inspector."""
     place = at["pipe"]["path"] if "pipe" in at else "{address}:{port_value}".format(**at["socket_address"])
     by_name = any("server_names" in each.get("filter_chain_match", ()) for each in chains)
     return {
@@ -47,7 +47,7 @@ def listener(
 
 
 def tcp_filter(service: NodeService, stat_prefix: str, cluster: str) -> Document:
-    """The network filter that forwards connections."""
+    """Build the network filter that forwards TCP connections."""
     logs = access_logs.of_traffic(service.proxy.access_logs)
     return elements.extension(
         "envoy.filters.network.tcp_proxy",
@@ -59,7 +59,7 @@ def tcp_filter(service: NodeService, stat_prefix: str, cluster: str) -> Document
 def http_filter(
     service: NodeService, stat_prefix: str, protocol: str, more: Document, filters: Sequence[Document] = ()
 ) -> Document:
-    """The network filter that forwards requests. `more` has at least its routes."""
+    """Build the network filter that forwards HTTP requests. `more` must include its routes."""
     config = {
         "upgrade_configs": [{"upgrade_type": "websocket"}],
         "http2_protocol_options": {} if protocol in HTTP2 else None,
@@ -72,12 +72,12 @@ def http_filter(
 
 
 def routes_by_ads(service: NodeService, name: str) -> Document:
-    """The field of an HTTP filter that asks for a route table."""
+    """Return the HTTP filter field that requests a route table over ADS."""
     return {"rds": {"route_config_name": name, "config_source": elements.by_ads(Settings(service.proxy.config))}}
 
 
 def gateway_addresses(service: NodeService) -> list[tuple[str, str, int]]:
-    """Name, host and port of each place where a gateway listens. Its keys may have their earlier names."""
+    """Return the name, host and port of each address that a gateway listens on. Older key names are also accepted."""
     config = service.proxy.config or {}
     earlier = {key.replace("envoy_mesh_gateway_", "envoy_gateway_"): item for key, item in config.items()}
     settings, named = Settings({**earlier, **config}), []

@@ -48,7 +48,7 @@ def exported_chain(chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
 
 
 class MeshGateway:
-    """Call `parts` and `export` before `listener`. `report` is told what is left out."""
+    """Builds a mesh gateway's resources. Call `parts` and `export` before `listener`. `report` receives omissions."""
 
     def __init__(self, snapshot: ProxySnapshot, report: Callable[[str], None]) -> None:
         assert snapshot.mesh_routes is not None
@@ -57,7 +57,10 @@ class MeshGateway:
         self._settings = Settings(snapshot.service.proxy.config)
         self._report = report
         self._chains: dict[str, Document] = {}
-        """By server name. Each name has a chain of its own, because Envoy drains the connections of a changed one."""
+        """The filter chains by server name.
+
+        Each name has its own, because Envoy drains a changed chain's connections.
+        """
 
     def parts(self) -> Iterator[Part]:
         """Yield the clusters and endpoints to which connections are passed through."""
@@ -128,7 +131,7 @@ class MeshGateway:
             parts.append((ROUTES, outbound.routes(Upstream(destination_name=chain.service_name), chain)))
             config = {**listeners.routes_by_ads(snapshot.service, parts[-1][1]["name"]), **CALLER_ONLY}
             forward = listeners.http_filter(snapshot.service, stat_prefix, chain.protocol, config)
-            # These clusters show the gateway's certificate. Nobody may reach one by asking for its name.
+            # These clusters present the gateway's certificate, so no client may reach one by requesting its name.
             self._chains |= {each["name"].lower(): {} for kind, each in parts if kind == CLUSTERS}
         else:
             cluster = clusters.cluster_name(chain, (chain.nodes or {})[chain.start_node])

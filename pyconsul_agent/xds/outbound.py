@@ -31,7 +31,7 @@ from pyconsul_agent.xds.settings import HTTP, Settings
 
 
 def upstream_id(upstream: Upstream) -> str:
-    """The name of its routes, and the beginning of that of its listener."""
+    """Return an upstream's ID, which names its routes and prefixes its listener's name."""
     if upstream.destination_peer:
         return f"{upstream.destination_name}?peer={upstream.destination_peer}"
     kind = f"{PREPARED_QUERY}:" if upstream.destination_type == PREPARED_QUERY else ""
@@ -41,7 +41,7 @@ def upstream_id(upstream: Upstream) -> str:
 def query_chain(
     upstream: Upstream, datacenter: str, trust_domain: str, found: DiscoveryTarget
 ) -> CompiledDiscoveryChain:
-    """A prepared query as a chain whose only target is the service that it `found`. Raises ValueError."""
+    """Return a prepared query as a chain whose only target is the service that it `found`. Raises ValueError."""
     settings = Settings(upstream.config)
     name = f"{upstream.destination_name}.default.{datacenter}.query.{trust_domain}"
     timeout = Duration(settings.ms_as_ns("connect_timeout_ms") or 0)
@@ -58,7 +58,7 @@ def query_chain(
 
 
 def listener(service: NodeService, upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
-    """Where the application connects. Raises ValueError."""
+    """Build the listener through which the application reaches an upstream. Raises ValueError."""
     name = upstream_id(upstream)
     forward = network_filter(service, upstream, chain)
     if upstream.local_bind_port:
@@ -81,7 +81,7 @@ def network_filter(service: NodeService, upstream: Upstream, chain: CompiledDisc
 
 
 def tcp_filter(service: NodeService, chain: CompiledDiscoveryChain) -> Document:
-    """Forwards connections to the only cluster of a chain. Raises ValueError."""
+    """Build the filter that forwards connections to a chain's only cluster. Raises ValueError."""
     start = (chain.nodes or {})[chain.start_node]
     if start.resolver is None:
         raise ValueError(f"service {chain.service_name} has a router or splitter, which need HTTP")
@@ -93,12 +93,12 @@ def _stat_prefix(chain: CompiledDiscoveryChain) -> str:
 
 
 def routes(upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
-    """For an upstream that speaks HTTP."""
+    """Build the route table of an HTTP upstream."""
     return elements.route_table(upstream_id(upstream), route_rows(chain))
 
 
 def route_rows(chain: CompiledDiscoveryChain) -> list[Document]:
-    """The routes of a virtual host."""
+    """Return a chain's routes, for use in a virtual host."""
     nodes, rows = chain.nodes or {}, []
     for route in nodes[chain.start_node].routes or (DiscoveryRoute(next_node=chain.start_node),):
         rule, node = route.definition or ServiceRoute(), nodes[route.next_node]
@@ -127,7 +127,7 @@ def _match(match: ServiceRouteHTTPMatch) -> Document:
 
 
 def hash_policies(balancer: LoadBalancer | None) -> list[Document]:
-    """Of a route."""
+    """Return a route's hash policies."""
     policies = balancer.hash_policies if balancer else None
     return [{**source, "terminal": each.terminal} for each in policies or () if (source := _hash_source(each))]
 

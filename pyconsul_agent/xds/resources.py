@@ -141,7 +141,7 @@ class ProxyResources:
         return None
 
     def _add_clusters(self, resolved: ResolvedUpstream, custom: Document | None = None) -> None:
-        """A custom cluster keeps the mesh's TLS."""
+        """Add an upstream's clusters. A custom cluster still uses the mesh's TLS settings."""
         for node in (resolved.chain.nodes or {}).values():
             if node.resolver is not None:
                 for kind, document in clusters.of_resolver(self._snapshot, resolved, node, self.problems.append):
@@ -228,7 +228,10 @@ class ProxyResources:
             self._guard(ROUTES, partial(terminating.routes, self._snapshot, way=way), destination)
 
     def _guard(self, kind: str, build: Callable[[Destination], Document], destination: Destination) -> None:
-        """Envoy keeps an old resource when it rejects the new one, and so the old intentions: then nobody may pass."""
+        """Add a resource with a deny-all fallback.
+
+        If Envoy rejects an update, it would otherwise keep the old intentions.
+        """
         self._add(kind, build(destination), _resource(kind, build(_closed(destination))))
 
     def _add(self, kind: str, document: Document, fallback: Resource | None = None) -> None:

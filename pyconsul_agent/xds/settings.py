@@ -16,26 +16,26 @@ NUMBER_MAX = 2**32 - 1
 
 
 class Settings:
-    """Keys count in any letter case, with or without underscores. Every reader raises ValueError naming its key."""
+    """A reader for a `config` map. Keys ignore case and underscores. Each method raises ValueError naming its key."""
 
     def __init__(self, config: Mapping[str, Any] | None) -> None:
         # Sorted, so that a registration's `max_connections` wins over the central `MaxConnections`.
         self._values = {_folded(key): item for key, item in sorted((config or {}).items())}
 
     def text(self, key: str) -> str:
-        """Empty if it is not set."""
+        """Return a string, or "" if it is not set."""
         found = self._values.get(_folded(key)) or ""
         if not isinstance(found, str):
             raise ValueError(f"{key} must be a string")
         return found
 
     def texts(self, key: str) -> list[str]:
-        """A list, or one text."""
+        """Return a list of strings. A single string counts as a list of one."""
         found = self._values.get(_folded(key))
         return [str(each) for each in found] if isinstance(found, list | tuple) else [self.text(key)] if found else []
 
     def number(self, key: str, most: int = NUMBER_MAX) -> int | None:
-        """A whole number, also from a text."""
+        """Return an integer, which may be given as a string, or None if it is not set."""
         found = self._values.get(_folded(key))
         if isinstance(found, str) and found.isdecimal():
             found = int(found)
@@ -44,12 +44,12 @@ class Settings:
         return None if found is None else int(found)
 
     def ms_as_ns(self, key: str) -> int | None:
-        """A number of milliseconds."""
+        """Read a number of milliseconds, and return it in nanoseconds."""
         found = self.number(key)
         return None if found is None else found * 1_000_000
 
     def duration_ns(self, key: str) -> int | None:
-        """Nanoseconds, or a text such as `10s`."""
+        """Return a duration in nanoseconds, given as a number of nanoseconds or a string such as `10s`."""
         found = self._values.get(_folded(key))
         if not isinstance(found, str):
             return self.number(key, 2**63 - 1)
@@ -59,48 +59,48 @@ class Settings:
             raise ValueError(f"{key}: {error}") from None
 
     def flag(self, key: str) -> bool:
-        """True or false, also from a number or a text."""
+        """Return a boolean, which may be given as a number or a string."""
         found = str(self._values.get(_folded(key)) or False).lower()
         if found not in ("true", "t", "1", "1.0", "false", "f", "0"):
             raise ValueError(f"{key} must be true or false")
         return found[0] in "t1"
 
     def block(self, key: str) -> Settings:
-        """A nested map."""
+        """Return a nested map."""
         return Settings(_mapping(key, self._values.get(_folded(key))))
 
     def blocks(self, key: str) -> dict[str, Settings]:
-        """Nested maps by name."""
+        """Return nested maps by name."""
         named = _mapping(key, self._values.get(_folded(key)))
         return {name: Settings(_mapping(key, each)) for name, each in named.items()}
 
     def message(self, key: str, message: str) -> Document | None:
-        """One of Envoy's messages, from its JSON."""
+        """Parse a setting's JSON as an Envoy message."""
         try:
             return parse(message, text) if (text := self.text(key)) else None
         except ValueError as error:
             raise ValueError(f"{key}: {error}") from None
 
     def resource(self, key: str, type_url: str) -> Document | None:
-        """A listener or a cluster, from its JSON."""
+        """Parse a setting's JSON as a named listener or cluster."""
         found = self.message(key, type_url)
         if found is not None and not found.get("name"):
             raise ValueError(f"{key}: name must be set")
         return found
 
     def protocol(self) -> str:
-        """Empty if it is not set."""
+        """Return the protocol in lowercase, or "" if it is not set."""
         return self.text("protocol").lower()
 
     def refuse(self, *keys: str) -> None:
-        """For keys that cannot be honored."""
+        """Raise ValueError if any of these unsupported keys is set."""
         for key in keys:
             if self._values.get(_folded(key)):
                 raise ValueError(Unsupported.PROXY_KEY.refusal(key))
 
 
 def _mapping(key: str, found: Any) -> Mapping[str, Any]:
-    """HCL writes blocks as a list of maps."""
+    """Return a setting as one map. HCL represents blocks as a list of maps, which are merged."""
     parts = found if isinstance(found, list | tuple) else [found or {}]
     if not all(isinstance(each, Mapping) for each in parts):
         raise ValueError(f"{key} must be an object")

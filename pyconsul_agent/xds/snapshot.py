@@ -63,9 +63,9 @@ class ResolvedUpstream(Record):
     chain: CompiledDiscoveryChain
     instances: Instances
     gateways: Instances = field(default_factory=dict)
-    """The mesh gateways of the targets that are reached through some."""
+    """The mesh gateways of each target that is reached through gateways."""
     trusts: Mapping[str, PeerTrust] = field(default_factory=dict)
-    """By the name of the peer in lower case."""
+    """The trust for each peer, by lowercase name."""
 
 
 class ExternalService(Record):
@@ -105,7 +105,7 @@ class Transparent(Record):
 
 
 class Destination(Record):
-    """A service for which the proxy takes connections from the mesh. `default_allow` holds where no intention does."""
+    """A service for which the proxy accepts mesh connections. `default_allow` applies if no intention matches."""
 
     name: str
     protocol: str
@@ -114,9 +114,9 @@ class Destination(Record):
     default_allow: bool
     external: ExternalService | None = None
     jwt_providers: Mapping[str, JWTProviderConfigEntry] = field(default_factory=dict, repr=False)
-    """Those that the intentions name, as far as they exist."""
+    """The existing JWT providers that the intentions name."""
     peers: PeerCallers | None = None
-    """None unless the service is exported. `intentions` has only those of local callers."""
+    """The peers that may call the service, or None if it is not exported. `intentions` covers only local callers."""
 
 
 class RoutedService(Record):

@@ -36,13 +36,13 @@ def exits(snapshot: ProxySnapshot, destination: Destination, report: Callable[[s
 
 
 def server_name(snapshot: ProxySnapshot, destination: Destination, subset: str) -> str:
-    """What a sidecar asks for by SNI. It also names the cluster and the routes."""
+    """Return the SNI that a sidecar requests. It also names the cluster and the routes."""
     name = f"{destination.name}.default.{snapshot.datacenter}.internal.{snapshot.roots.trust_domain}"
     return f"{subset}.{name}" if subset else name
 
 
 def filter_chain(snapshot: ProxySnapshot, destination: Destination, way: Exit) -> Document:
-    """Shows the service's own leaf, and applies its intentions."""
+    """Build the filter chain that presents the service's own leaf certificate and enforces its intentions."""
     name = way.name
     stat_prefix = f"upstream.{destination.name}.default.{snapshot.datacenter}"
     chain = inbound.filter_chain(snapshot, destination, stat_prefix, cluster=name, routes=name)
@@ -50,7 +50,7 @@ def filter_chain(snapshot: ProxySnapshot, destination: Destination, way: Exit) -
 
 
 def listener(snapshot: ProxySnapshot, place: tuple[str, str, int], chains: list[Document]) -> Document:
-    """A connection for no linked service is closed; the gateway's TCP check passes even without any."""
+    """Build the listener. It closes connections for unlinked services; its TCP check passes even with no services."""
     name, host, port = place
     if not port:
         raise ValueError("the gateway has no port")
@@ -58,7 +58,7 @@ def listener(snapshot: ProxySnapshot, place: tuple[str, str, int], chains: list[
 
 
 def routes(snapshot: ProxySnapshot, destination: Destination, way: Exit) -> Document:
-    """For a service that speaks HTTP. An instance with a host name gets that as `Host`."""
+    """Build the routes of an HTTP service. For an instance with a host name, `Host` is rewritten to that name."""
     assert destination.external is not None
     name, resolver = way.name, destination.external.resolver
     action = {
@@ -73,7 +73,7 @@ def routes(snapshot: ProxySnapshot, destination: Destination, way: Exit) -> Docu
 def cluster_and_endpoints(
     snapshot: ProxySnapshot, destination: Destination, way: Exit, report: Callable[[str], None]
 ) -> tuple[Document, Document | None]:
-    """Envoy resolves host names only in a cluster that holds its endpoints itself."""
+    """Build a cluster and its endpoints. Host names go inline, since Envoy resolves them only there."""
     external, settings = destination.external, Settings(snapshot.service.proxy.config)
     assert external is not None
     name, resolver = way.name, external.resolver
@@ -117,7 +117,7 @@ def _host(row: Document) -> str:
 
 
 def _by_dns(name: str, rows: Sequence[Document], settings: Settings, report: Callable[[str], None]) -> Document:
-    """A logical DNS cluster has one host: as in Consul the first healthy one with a name."""
+    """Return the fields of a DNS cluster. Logical DNS allows one host: as in Consul, the first healthy named one."""
     is_strict = settings.text("envoy_dns_discovery_type").lower() == "strict_dns"
     if not is_strict:
         if len(rows) > 1:
@@ -131,7 +131,7 @@ def _by_dns(name: str, rows: Sequence[Document], settings: Settings, report: Cal
 
 
 def _tls(link: GatewayService) -> Document | None:
-    """The files are on the gateway's host. With `SNI`, the service's certificate must have that name."""
+    """Return a linked service's TLS socket, using files on the gateway's host. `SNI` must match its certificate."""
     if not link.ca_file:
         return None
     kinds = ("IP_ADDRESS",) if elements.is_ip(link.sni) else ("DNS", "URI") if link.sni else ()

@@ -19,7 +19,7 @@ VERSIONS = ("TLS_AUTO", "TLSv1_0", "TLSv1_1", "TLSv1_2", "TLSv1_3")
 
 
 def parameters(*configs: MeshDirectionalTLSConfig | GatewayTLSConfig | None) -> Document:
-    """Each setting from the first config that has it. The lowest version is 1.2 unless one says otherwise."""
+    """Return the TLS parameters, each from the first config that sets it. The minimum version defaults to 1.2."""
     given = [each for each in configs if each is not None]
     lowest = next((each.tls_min_version for each in given if each.tls_min_version), "")
     highest = next((each.tls_max_version for each in given if each.tls_max_version), "")
@@ -28,19 +28,19 @@ def parameters(*configs: MeshDirectionalTLSConfig | GatewayTLSConfig | None) -> 
         raise ValueError(f"unknown TLS version or cipher suite {min(unknown)}")
     return {
         "tls_minimum_protocol_version": lowest or "TLSv1_2",
-        # As a client Envoy ends at 1.2 by default, which a higher minimum would put out of reach.
+        # As a client, Envoy's maximum defaults to 1.2, which would conflict with a higher minimum.
         "tls_maximum_protocol_version": highest or (lowest if lowest == "TLSv1_3" else None),
         "cipher_suites": [CIPHER_SUITES[each] for each in ciphers],
     }
 
 
 def application_protocols(protocol: str) -> list[str]:
-    """What a listener offers by ALPN."""
+    """Return the ALPN protocols that a listener offers."""
     return ["h2", "http/1.1"] if protocol in HTTP2 else ["http/1.1"] if protocol in HTTP else []
 
 
 def certificate(leaf: IssuedCert) -> Document:
-    """A leaf with its key."""
+    """Return a leaf certificate and its key in Envoy's format."""
     return {"certificate_chain": _pem(leaf.cert_pem), "private_key": _pem(leaf.private_key_pem)}
 
 

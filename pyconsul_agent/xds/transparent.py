@@ -47,7 +47,7 @@ class OutboundListener:
         self._add = add
         self._report = report
         self._owners: dict[tuple[str, int], str] = {}
-        """Who has claimed each address and port. The port 0 stands for all."""
+        """The upstream that has claimed each address and port. Port 0 means all ports."""
         self._by_address: list[Document] = []
         self._by_port: list[Document] = []
         self._http_hosts: dict[int, list[tuple[str, str]]] = {}
