@@ -1,10 +1,10 @@
-"""A token bucket: so many calls per second, and a burst at once. Pure; knows neither clock nor calls."""
+"""A token bucket that limits calls to a rate per second, with a burst. Pure: the caller supplies the time."""
 
 from __future__ import annotations
 
 
 class TokenBucket:
-    """Full at `now`. A negative rate is no limit; rate 0 gives the burst once and nothing after it."""
+    """A bucket that is full at `now`. A negative rate means no limit; a rate of 0 allows only the initial burst."""
 
     def __init__(self, rate: float, burst: int, now: float) -> None:
         self._rate = rate
@@ -28,7 +28,7 @@ class TokenBucket:
         return True
 
     def limit(self, rate: float, burst: int, now: float) -> None:
-        """Other limits from `now` on; what is in the bucket stays, as far as it fits."""
+        """Apply new limits from `now` on. Existing tokens are kept, up to the new burst size."""
         if self._rate >= 0:
             self._fill(now)
             self._tokens = min(self._tokens, float(max(burst, 0)))

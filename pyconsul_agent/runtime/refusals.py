@@ -1,4 +1,4 @@
-"""Counts ACL refusals and logs them: by method and accessor, never by secret, and not a line for each."""
+"""Counts ACL denials, and logs them at a limited rate by method and accessor, never by secret."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.telemetry.registry import Series
 
 TOLD_AGAIN_S = 60.0
-"""The same caller and method are told once in this time."""
+"""The minimum interval between log lines for the same caller and method."""
 TOLD_MAX = 1024
 
 
@@ -27,6 +27,6 @@ class Refusals:
         if now < self._told.get((method, accessor_id), 0.0):
             return
         self._told.put((method, accessor_id), now + TOLD_AGAIN_S)
-        # A token that is unknown has usually just been logged out, with calls still under way.
+        # An unknown token has usually just been logged out while calls were still in flight.
         write = self._log.warn if accessor_id else self._log.info
         write("request denied by ACLs", method=method, accessor_id=accessor_id or "none")

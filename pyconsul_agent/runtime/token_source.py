@@ -47,7 +47,7 @@ class ReplicatedACLs(Protocol):
 
 
 class TokenSource:
-    """Policies and roles are cached apart from tokens: many share them."""
+    """Fetches tokens. Policies and roles are cached separately, because many tokens share them."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class TokenSource:
         asks: str,
         copies: ReplicatedACLs | None = None,
     ) -> None:
-        """Rights are those in `datacenter`; `asks` is the datacenter whose servers are asked for all but `copies`."""
+        """Resolve rights for `datacenter`. Anything that is not in `copies` is fetched from the datacenter `asks`."""
         self._call = call
         self._authorizers = authorizers
         self._clock = clock
@@ -71,7 +71,10 @@ class TokenSource:
         self._roles: RowCache[ACLRole] = RowCache(settings.role_ttl_s)
 
     async def look_up(self, secret: str) -> ResolvedToken | None:
-        """None if there is no such token. Raises ConsulError when that cannot be known."""
+        """Resolve a secret, or return None if there is no such token.
+
+        Raises ConsulError if that cannot be determined.
+        """
         asked = ACLTokenGetRequest(
             datacenter=self._asks, token_id=secret, token_id_type=BY_SECRET, token=secret, allow_stale=True
         )
@@ -89,7 +92,7 @@ class TokenSource:
         return ResolvedToken(await paced(self._authorizers.in_steps(self._texts(token, links))), token, links)
 
     def with_rights(self, token: ACLToken, links: Links) -> ResolvedToken:
-        """A token with what it allows by now. A copy counts before what was fetched."""
+        """Return a token with its current rights. Replicated roles and policies take precedence over fetched ones."""
         return ResolvedToken(self._authorizers.of(self._texts(token, links)), token, links)
 
     def _texts(self, token: ACLToken, links: Links) -> list[PolicyText]:
@@ -111,8 +114,8 @@ class TokenSource:
             return (await self._call(methods.POLICY_RESOLVE, asked)).policies or ()
 
         copies = self._copies
-        # A copied role may still link to deleted policies, which the primary refuses to be asked for: so it counts
-        # only beside copies of policies, and those are all that it has.
+        # A replicated role may still link to deleted policies, for which the primary refuses requests. So use it only
+        # if policies are replicated too, and resolve its links from those alone.
         copied_role = copies.role if copies and copies.has_policies() else lambda each: None
         wanted = [link.id for link in token.roles or () if not copied_role(link.id)]
         roles = await self._rows(self._roles, wanted, ask_roles)
@@ -124,7 +127,10 @@ class TokenSource:
     async def _rows(
         self, known: RowCache[RowT], ids: Iterable[str], ask: Callable[[tuple[str, ...]], Awaitable[Sequence[RowT]]]
     ) -> dict[str, RowT]:
-        """From the cache, else asked for. One that is not in the answer is deleted, or has not reached that server."""
+        """Return rows from the cache, fetching the rest.
+
+        A row missing from the reply is deleted or not yet on that server.
+        """
         now, wanted = self._clock.monotonic(), dict.fromkeys(ids)
         rows = {each: row for each in wanted if (row := known.fresh(each, now)) is not None}
         if missing := tuple(each for each in wanted if each not in rows):

@@ -1,6 +1,6 @@
 """Ends waits and streams whose token has been deleted, has expired or has lost the right that they need.
 
-One timer serves all of them, and looks each secret up once however many wait with it.
+One timer serves all of them, and resolves each secret once regardless of how many waits use it.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ class TokenWatch:
     def __init__(self, tokens: TokenResolver, log: Log) -> None:
         self._tokens = tokens
         self._waiting: dict[str, dict[Callable[[], None], Holds]] = {}
-        """By secret: how each wait is ended, and what it needs."""
+        """The waits by secret: the function that ends each one, and the condition that it requires."""
         self._asking: set[str] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = TaskOwner(log)
 
     async def close(self) -> None:
-        """Stop reviewing."""
+        """Stop rechecking tokens."""
         if self._timer is not None:
             self._timer.cancel()
         await self._tasks.close()

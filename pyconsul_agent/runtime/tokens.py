@@ -30,15 +30,15 @@ from pyconsul_agent.errors import ACLsDisabled, ConsulError, Forbidden, Permissi
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
 ACLS_OFF_S = 120.0
-"""So long nothing is asked after a server has said that its ACLs are off."""
+"""How long lookups are skipped after a server has reported that its ACLs are disabled."""
 
 ATTEMPTS_MAX = 3
-"""How often a token is read whose links change while it is resolved."""
+"""The maximum number of attempts to read a token whose links change while it is being resolved."""
 ASYNC = "async-cache"
 KEEPING = frozenset({"extend-cache", ASYNC})
 
 PROMPT_S = 0.25
-"""How long cached answers and streams wait for a token to be looked up again."""
+"""How long cached responses and streams wait for a token to be looked up again."""
 
 LookUp = Callable[[str], Awaitable[ResolvedToken | None]]
 """`token_source.TokenSource.look_up`."""
@@ -47,7 +47,7 @@ Outcome = ResolvedToken | type[TokenNotFound] | type[PermissionDenied]
 
 
 class RemoteTokens:
-    """The cache and the down policy behind a `TokenResolver` that has to ask."""
+    """The cache and the down policy for a `TokenResolver` that queries remote servers."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class RemoteTokens:
         *,
         opens_with_servers: bool,
     ) -> None:
-        """`opens_with_servers`: ACLs count as off for a while when the asked ones say that theirs are."""
+        """Set up the cache. With `opens_with_servers`, ACLs are treated as disabled for a while if the servers' are."""
         self._look_up = look_up
         self._down_policy = policy = settings.down_policy
         rights = authorizers.of([]) if policy in KEEPING else authorizer([], default_allow=policy == "allow")
@@ -68,16 +68,16 @@ class RemoteTokens:
         self._log = log
         self._throttled = ThrottledLog(clock.monotonic)
         self._opens_with_servers = opens_with_servers
-        # A token is kept with its policies and roles, so no longer than any of the three may be.
+        # A token is cached together with its policies and roles, so it gets the shortest of the three TTLs.
         self._linked_ttl_s = min(settings.token_ttl_s, settings.policy_ttl_s, settings.role_ttl_s)
         self._known: RowCache[ResolvedToken] = RowCache(settings.token_ttl_s)
         self._asking: dict[str, tuple[asyncio.Future[Outcome], float]] = {}
-        """With the time at which the question was sent."""
+        """The pending lookups by secret, each with the time at which it started."""
         self._tasks = TaskOwner(log)
         self._off_until = 0.0
 
     async def close(self) -> None:
-        """Stop asking."""
+        """Cancel all pending lookups."""
         await self._tasks.close()
 
     def at_once(self, secret: str) -> ResolvedToken | None:
@@ -117,7 +117,7 @@ class RemoteTokens:
         return outcome
 
     def _begin(self, secret: str) -> tuple[asyncio.Future[Outcome], float]:
-        """Who ask for the same secret at the same time wait for one answer."""
+        """Start a lookup, or return the pending one, so that concurrent callers with the same secret share it."""
         if secret not in self._asking:
             answer: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
             self._asking[secret] = answer, self._clock.monotonic()
@@ -143,7 +143,10 @@ class RemoteTokens:
         self._known.put(secret, resolved, self._clock.monotonic(), self._linked_ttl_s if has_links else None)
 
     async def _ask(self, secret: str) -> Outcome:
-        """A refusal is an answer, not an outage: the token has gone or changed between two questions."""
+        """Look up a secret.
+
+        A denial is a result, not an outage: the token was deleted or changed between two requests.
+        """
         for _ in range(ATTEMPTS_MAX):
             try:
                 return await self._look_up(secret) or TokenNotFound

@@ -1,6 +1,6 @@
-"""Admission to a gossip pool: by the configured networks, the protocol versions, and the agent's rules.
+"""Admission to a gossip pool, based on the configured networks, the protocol versions and the agent's rules.
 
-Swim asks before it takes a node or a whole list of nodes for members.
+Swim consults it before accepting a node or a whole list of nodes as members.
 """
 
 from __future__ import annotations
@@ -17,27 +17,30 @@ from pyconsul_agent.wire.serf import META_BYTES_MAX
 GONE = {NodeState.DEAD: MemberStatus.FAILED, NodeState.LEFT: MemberStatus.LEFT}
 
 Veto = Callable[[Sequence[Member]], str | None]
-"""Why these members may not be in the pool; None if they may. Must be pure."""
+"""A pure function that returns why these members may not be in the pool, or None if they may."""
 
 
 class Admission:
     """The rules of one pool."""
 
     def __init__(self, networks: Sequence[str] | None, veto: Veto | None) -> None:
-        """`networks`: CIDRs that members may be in; None: any address. Raises ValueError when one is none."""
+        """Set the rules.
+
+        `networks` lists the allowed CIDRs, or is None for any. Raises ValueError for an invalid one.
+        """
         self._veto = veto
         self._networks = (
             None if networks is None else [ipaddress.ip_network(network, strict=False) for network in networks]
         )
 
     def alive_veto(self, node: Node) -> str | None:
-        """Why this one node may not be known here."""
+        """Return why this node must be rejected, or None to accept it."""
         if len(node.versions) < VERSIONS_LENGTH:
             return "Vsn is not present"
         return self.merge_veto([node])
 
     def merge_veto(self, nodes: Sequence[Node]) -> str | None:
-        """Why a whole remote list is refused."""
+        """Return why a whole remote member list must be rejected, or None to accept it."""
         members = []
         for node in nodes:
             if len(node.meta or b"") > META_BYTES_MAX:
@@ -46,7 +49,7 @@ class Admission:
         return None if self._veto is None else self._veto(members)
 
     def address_allowed(self, address: str) -> bool:
-        """Whether the configuration lets members have this address."""
+        """Return whether the configuration allows members at this address."""
         if self._networks is None:
             return True
         ip = ipaddress.ip_address(address)
@@ -54,6 +57,6 @@ class Admission:
 
 
 def same_identity(old_meta: bytes | None, new_meta: bytes | None) -> bool:
-    """Whether both carry the same node id."""
+    """Return whether both metas carry the same, non-empty node ID."""
     old = tags_of(old_meta or b"").get("id", "")
     return bool(old) and old == tags_of(new_meta or b"").get("id", "")

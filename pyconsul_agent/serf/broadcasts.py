@@ -27,7 +27,7 @@ class Broadcasts:
         return sum(len(queue) for queue in self._queues)
 
     def get(self, overhead: int, limit: int, members: int) -> list[bytes]:
-        """Messages to piggyback: each costs `overhead` and its length, in all at most `limit`."""
+        """Return messages to piggyback. Each costs `overhead` plus its length, up to a total of `limit`."""
         taken: list[bytes] = []
         for queue in self._queues:
             if not len(queue):
@@ -40,26 +40,26 @@ class Broadcasts:
     # --- waiting --------------------------------------------------------------------------------------------------
 
     def new_ticket(self) -> int:
-        """A number that no announcement had."""
+        """Return a new, unique ticket number."""
         self._ticket_count += 1
         return self._ticket_count
 
     def announce(self, message: bytes, ticket: int, now: float) -> None:
-        """Queue an intent of ours; `IntentSent` with the ticket follows."""
+        """Queue one of this node's intents. An `IntentSent` with the ticket follows."""
         self._tickets[ticket] = now + self._config.broadcast_timeout_s
         self.intents.queue(message, ticket=ticket)
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a ticket is out."""
+        """Whether any sender is waiting on a ticket."""
         return bool(self._tickets)
 
     def next_deadline(self) -> float | None:
-        """When waiting for the first ticket ends."""
+        """Return when the first ticket times out."""
         return min(self._tickets.values()) if self._tickets else None
 
     def sent(self) -> list[IntentSent]:
-        """Whose message is out of its queue since the last call."""
+        """Return an `IntentSent` for each awaited message that has left its queue since the last call."""
         return [
             IntentSent(ticket, timed_out=False)
             for queue in (self.intents, self.events, self.queries)
@@ -68,14 +68,14 @@ class Broadcasts:
         ]
 
     def expired(self, now: float) -> list[IntentSent]:
-        """Whose time is over."""
+        """Return an `IntentSent` for each ticket that has timed out."""
         late = [ticket for ticket, deadline in self._tickets.items() if deadline <= now]
         for ticket in late:
             del self._tickets[ticket]
         return [IntentSent(ticket, timed_out=True) for ticket in late]
 
     def give_up(self) -> list[IntentSent]:
-        """There is nobody to hear it: nobody waits any longer."""
+        """Complete all tickets, because no member is left to receive the messages."""
         tickets = list(self._tickets)
         self._tickets.clear()
         return [IntentSent(ticket, timed_out=False) for ticket in tickets]
@@ -83,7 +83,7 @@ class Broadcasts:
     # --- bounds ---------------------------------------------------------------------------------------------------
 
     def check_depth(self, members: int) -> list[LogLine]:
-        """Prune what grew beyond what the pool's size allows; what there is to say of it."""
+        """Prune queues that are too long for the pool's size, and return the warnings to log."""
         config, lines = self._config, []
         retain = max(config.queue_depth_min, 2 * members)
         for name, queue in (("Intent", self.intents), ("Event", self.events), ("Query", self.queries)):
@@ -96,6 +96,6 @@ class Broadcasts:
         return lines
 
     def forget(self) -> None:
-        """Nothing need be told to anybody."""
+        """Discard all queued broadcasts."""
         for queue in self._queues:
             queue.prune(0)

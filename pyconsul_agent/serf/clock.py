@@ -6,16 +6,16 @@ from pyconsul_agent.wire.serf import UINT64_MAX
 
 
 class LamportClock:
-    """Counts events of one kind. Starts at 1; stays within 64 bits, as it travels."""
+    """A logical clock for one kind of event. It starts at 1 and is capped at 64 bits, its size on the wire."""
 
     def __init__(self) -> None:
         self.time = 1
 
     def increment(self) -> None:
-        """Something was stamped with the current time."""
+        """Advance the clock after stamping a message with the current time."""
         self.time = min(self.time + 1, UINT64_MAX)
 
     def witness(self, seen: int) -> None:
-        """A peer has stamped something with `seen`."""
+        """Advance the clock past `seen`, a time received from a peer."""
         if seen >= self.time:
             self.time = min(seen + 1, UINT64_MAX)

@@ -1,8 +1,8 @@
 """Coalesces bursts of events, so that the layer above sees only their outcome (docs/internals/gossip.md 10).
 
-Off in Consul, on in serf's own agent. Events wait until nothing new came for the quiescent period, at most the
-coalescing period. Of member events the last one per member is told, and not the same twice; of user events that allow
-it the newest per name. Pure: `now` comes in, events come out.
+Coalescing is off in Consul and on in serf's own agent. Events are held until none has arrived for the quiescent period,
+but no longer than the coalescing period. Only the last event per member is delivered, and never the same one twice. For
+user events that allow coalescing, the newest per name is delivered. Pure: the caller supplies `now`.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, UserEven
 
 EffectT = TypeVar("EffectT")
 NAMES_MAX = 8192
-"""User event names that wait at one time; what comes beyond it is told at once."""
+"""The maximum number of user event names held at once. Events with further names are delivered immediately."""
 
 
 class _Window(MutableRecord):
-    """When what waits is to be told."""
+    """The timing of one batch of held events."""
 
     period_s: float
     quiescent_s: float
@@ -31,7 +31,7 @@ class _Window(MutableRecord):
         return self.period_s > 0.0
 
     def touched(self, now: float) -> None:
-        """Something came."""
+        """Extend the window for a new event, opening it if necessary."""
         if self.ends_at is None:
             self.ends_at = now + self.period_s
         self.quiet_at = now + self.quiescent_s
@@ -40,7 +40,7 @@ class _Window(MutableRecord):
         return None if self.ends_at is None else min(self.ends_at, self.quiet_at)
 
     def take(self, now: float) -> bool:
-        """Whether it is over now; it then begins anew with the next event."""
+        """Return whether the window has ended, and if so close it until the next event."""
         due = self.due()
         if due is None or now < due:
             return False
@@ -49,7 +49,7 @@ class _Window(MutableRecord):
 
 
 class Coalescer(MutableRecord):
-    """Both kinds of events. A period of 0 lets them pass."""
+    """Coalesces member events and user events. A period of 0 lets them pass through."""
 
     period_s: float = 0.0
     quiescent_s: float = 0.0
@@ -66,7 +66,7 @@ class Coalescer(MutableRecord):
         self._user_window = _Window(self.user_period_s, self.user_quiescent_s)
 
     def member(self, event: MemberEvent, now: float) -> list[MemberEvent]:
-        """What to tell at once of a member event."""
+        """Accept a member event, and return the events to deliver immediately."""
         if not self._member_window.is_on:
             return [event]
         self._members[event.member.name] = event
@@ -74,7 +74,7 @@ class Coalescer(MutableRecord):
         return []
 
     def user(self, event: UserEvent, now: float) -> list[UserEvent]:
-        """What to tell at once of a user event."""
+        """Accept a user event, and return the events to deliver immediately."""
         waiting = self._user.get(event.name)
         if not (self._user_window.is_on and event.coalesce) or (waiting is None and len(self._user) >= NAMES_MAX):
             return [event]
@@ -91,7 +91,7 @@ class Coalescer(MutableRecord):
         return self._member_window.is_on or self._user_window.is_on
 
     def apply(self, effects: Sequence[EffectT], now: float) -> list[EffectT | MemberEvent | UserEvent]:
-        """These effects without the events that wait now, and the events that are due."""
+        """Return the effects without the events that are now held, plus the held events that are due."""
         told: list[EffectT | MemberEvent | UserEvent] = []
         for effect in effects:
             if isinstance(effect, MemberEvent):
@@ -103,14 +103,14 @@ class Coalescer(MutableRecord):
         return told + self.flush(now)
 
     def next_deadline(self) -> float | None:
-        """When `flush` has something to tell."""
+        """Return when `flush` next has events to deliver."""
         first, second = self._member_window.due(), self._user_window.due()
         if first is None or second is None:
             return first if second is None else second
         return min(first, second)
 
     def flush(self, now: float) -> list[MemberEvent | UserEvent]:
-        """What is to be told now: member events by kind, then user events."""
+        """Return the events that are due: member events sorted by kind, then user events."""
         told: list[MemberEvent | UserEvent] = []
         if self._member_window.take(now):
             for event in sorted(self._members.values(), key=lambda event: event.kind.value):

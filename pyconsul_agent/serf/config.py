@@ -5,17 +5,17 @@ from __future__ import annotations
 from pyconsul_agent.structs.base import GoStruct
 
 USER_EVENT_BYTES_SANE = 9 * 1024
-"""No configuration allows longer user events."""
+"""The hard limit on the size of a user event, regardless of the configuration."""
 QUERY_BYTES_MAX = 1024
 QUERY_RESPONSE_BYTES_MAX = 1024
 EVENT_SLOTS = 512
-"""User events and queries are told apart for this many Lamport times back."""
+"""How many Lamport times back duplicate user events and queries are detected."""
 EVENTS_PER_SLOT_MAX = 512
-"""Different events (or queries) remembered for one Lamport time; further ones are dropped. Ours."""
+"""The maximum number of distinct events (or queries) per Lamport time. Further ones are dropped. Not in serf."""
 INTENTS_MAX = 4096
-"""Names of which an intent may be known before the member. Ours."""
+"""The maximum number of intents buffered for members that are not known yet. Not in serf."""
 PENDING_QUERIES_MAX = 64
-"""Own queries and conflict inquiries that may wait for answers. Ours."""
+"""The maximum number of this node's pending queries, including conflict queries. Not in serf."""
 
 
 class SerfConfig(GoStruct):
@@ -32,7 +32,7 @@ class SerfConfig(GoStruct):
     reconnect_interval_s: float = 30.0
     reconnect_soon_interval_s: float = 2.0
     reconnect_soon_s: float = 600.0
-    """Members that failed not longer ago are tried this much oftener: after a cut all are to agree soon."""
+    """How long after its failure a member is retried at the shorter interval, so that a partition heals quickly."""
     reconnect_timeout_s: float = 72 * 3600.0
     tombstone_timeout_s: float = 24 * 3600.0
     recent_intent_s: float = 300.0
@@ -46,10 +46,13 @@ class SerfConfig(GoStruct):
     quiescent_period_s: float = 0.0
     user_coalesce_period_s: float = 0.0
     user_quiescent_period_s: float = 0.0
-    """Gathering of member events and of user events; 0, as in Consul: each is told at once."""
+    """The coalescing periods for member and user events. With 0, as in Consul, each is delivered immediately."""
     resolve_name_conflicts: bool = False
-    """Ask the pool who owns our name when another claims it, and give up if most say the other. Off in Consul."""
+    """Whether to ask the pool who owns a contested name, and to quit without a majority. Off in Consul."""
     answers_key_queries: bool = True
-    """Off with enrollment: the list of keys would tell a new one to whoever holds the old."""
+    """Whether to serve key queries.
+
+    Off with enrollment, as listing keys would reveal a new key to holders of the old.
+    """
     allowed_networks: tuple[str, ...] | None = None
     """CIDRs that members may be in; None: any address."""

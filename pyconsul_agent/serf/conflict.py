@@ -14,7 +14,7 @@ from pyconsul_agent.wire.serf import decode_conflict
 
 
 class NameVote(MutableRecord):
-    """The answers to one `_serf_conflict` query of ours, asked for our own name."""
+    """The responses to a `_serf_conflict` query about this node's own name."""
 
     id: int
     endpoint: Address
@@ -22,7 +22,7 @@ class NameVote(MutableRecord):
     agreed: int = 0
 
     def count(self, payload: bytes) -> None:
-        """One node's answer: whom it holds for the owner. What cannot be read does not vote."""
+        """Count one node's vote for the name's owner. An unreadable response is not counted."""
         try:
             member = decode_conflict(payload)
             here = member is not None and (address_text(member.address or b""), member.port) == self.endpoint
@@ -33,7 +33,7 @@ class NameVote(MutableRecord):
 
     @property
     def is_lost(self) -> bool:
-        """Whether fewer than a majority of the answers are for us."""
+        """Whether this node lacks a majority of the responses."""
         return self.agreed < self.answers // 2 + 1
 
 
@@ -43,19 +43,20 @@ class NameConflicts:
     def __init__(
         self, name: str, ask_owner: Callable[[Node, float], int] | None, emit: Callable[[SerfEffect], None]
     ) -> None:
-        """`ask_owner` sends the `_serf_conflict` query about a node and gives its number; None: nobody is asked.
+        """Set up conflict handling.
 
-        It raises ValueError when the query cannot be sent.
+        `ask_owner` sends a `_serf_conflict` query and returns its ID, or raises ValueError. If it is None, no vote is
+        held.
         """
         self.taken_by: Address | None = None
-        """Where another node is that goes by our name, as the last join heard; None if it heard of none."""
+        """The address of another node with this node's name, or None if the last join found none."""
         self._name = name
         self._ask_owner = ask_owner
         self._emit = emit
         self._vote: NameVote | None = None
 
     def seen(self, existing: Node, other: Node, now: float) -> None:
-        """`other` claims the name of `existing`."""
+        """Handle `other` claiming the name of `existing`."""
         if existing.name == self._name:
             text = "Node name conflicts with another node. Names must be unique!"
             address = f"{other.address}:{other.port}"
@@ -68,7 +69,7 @@ class NameConflicts:
             self._emit(log_line(LogLevel.WARN, "Name conflict, both claim it", node=other.name, **pairs))
 
     def told(self, effect: SerfEffect) -> None:
-        """What the query desk says: passed on, but for the answers that only we want."""
+        """Pass on an effect from the query handler, unless it belongs to this node's name vote."""
         vote = self._vote
         if vote is None or not isinstance(effect, QueryAnswered | QueryFinished) or effect.id != vote.id:
             self._emit(effect)

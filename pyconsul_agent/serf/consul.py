@@ -16,9 +16,9 @@ ACLS_OFF, ACLS_ON, ACLS_LEGACY = "0", "1", "2"
 OUR_DEFAULT_BUILD = "1.10.11:"
 GRPC_PORT_TAGS = ("grpc_port", "grpc_tls_port")
 UNIQUE_ID_BUILD = (0, 8, 5)
-"""From this build on two members of one joining list may not share an id."""
+"""The first build in which two members of a joining list may not share an ID."""
 WAN_PORT = 8302
-"""The default. At another port a member of the WAN pool looks like a server of that name without a WAN pool."""
+"""The default WAN port. On another port, a WAN member is indistinguishable from a server without a WAN pool."""
 
 _BUILD = patterns.pattern(r"[0-9]{1,9}\.[0-9]{1,9}\.[0-9]{1,9}")
 _NUMBER = patterns.pattern(r"[+-]?[0-9]{1,18}")
@@ -26,7 +26,7 @@ _FEATURE_PREFIX, _SEGMENT_PREFIX = "ft_", "sl_"
 
 
 class AgentTags(Record, kw_only=True):
-    """What both kinds of agent say of themselves. `build` is "<version>:<revision>", the colon is always there."""
+    """The tags common to servers and clients. `build` is "<version>:<revision>", always with the colon."""
 
     datacenter: str
     node_id: str
@@ -40,7 +40,7 @@ class AgentTags(Record, kw_only=True):
 
 
 class ServerTags(AgentTags, kw_only=True):
-    """What a server says besides. `wan_join_port` 0: no WAN pool."""
+    """The additional tags of a server. A `wan_join_port` of 0 means that it has no WAN pool."""
 
     port: int
     raft_protocol: int = 3
@@ -54,7 +54,7 @@ class ServerTags(AgentTags, kw_only=True):
 
 
 def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
-    """Tags of a server in its LAN pool, or in the WAN pool."""
+    """Return a server's tags for its LAN pool, or for the WAN pool."""
     tags = _agent_tags(options, ROLE_SERVER)
     tags |= {
         "raft_vsn": str(options.raft_protocol),
@@ -81,7 +81,7 @@ def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
 
 
 def client_tags(options: AgentTags, *, reconnect_timeout: str = "") -> dict[str, str]:
-    """Tags of a client. `reconnect_timeout` is Go's text ("30m") or empty."""
+    """Return a client's tags. `reconnect_timeout` is a Go duration ("30m") or empty."""
     tags = _agent_tags(options, ROLE_CLIENT) | ({"acls": options.acls} if options.acls else {})
     if reconnect_timeout:
         tags["rc_tm"] = reconnect_timeout
@@ -119,7 +119,7 @@ class ServerInfo(Record, kw_only=True):
     expect: int = 0
     build: tuple[int, int, int] = (0, 0, 0)
     is_ours: bool = False
-    """Whether it runs this agent: it says so, or has our default `build` tag, which lacks a revision."""
+    """Whether it runs pyconsul: it has our tag, or our default `build` tag, which lacks a revision."""
     protocol: int = 0
     raft_version: int = 0
     acls: str = ""
@@ -128,16 +128,16 @@ class ServerInfo(Record, kw_only=True):
     status: MemberStatus = MemberStatus.NONE
     features: dict[str, int] = field(default_factory=dict)
     abilities: tuple[str, ...] = ()
-    """What it can do that Consul and pyconsul 0.3.0 cannot."""
+    """The capabilities that it has beyond those of Consul and pyconsul 0.3.0."""
 
     @property
     def short_name(self) -> str:
-        """The node name, also of a member of the WAN pool."""
+        """The node name, without the datacenter suffix that it has in the WAN pool."""
         return short_name(self.name, self.datacenter)
 
 
 def parse_server(member: Member) -> ServerInfo | None:
-    """`member` as a server; None when it is none, or says something that a server cannot say."""
+    """Parse a member as a server. Return None if it is not a server or its tags are invalid."""
     tags = member.tags
     build = parse_build(tags.get("build", ""))
     port, protocol = _number(tags.get("port")), _number(tags.get("vsn"))
@@ -182,12 +182,12 @@ def parse_server(member: Member) -> ServerInfo | None:
 
 
 def grpc_ports(member: Member) -> dict[str, str]:
-    """The gRPC ports that a server of a later version announces, by tag."""
+    """Return the gRPC ports that a server of a later version announces, by tag."""
     return {name: str(port) for name in GRPC_PORT_TAGS if (port := _number(member.tags.get(name)) or 0) > 0}
 
 
 def client_datacenter(member: Member) -> str | None:
-    """The datacenter of a client agent; None when `member` is none."""
+    """Return a client agent's datacenter, or None if `member` is not a client."""
     return member.tags.get("dc", "") if member.tags.get("role") == ROLE_CLIENT else None
 
 
@@ -212,7 +212,7 @@ def _number(text: str | None) -> int | None:
 
 
 def wan_name(node: str, datacenter: str) -> str:
-    """A server's name in the WAN pool; one that has the suffix already keeps it."""
+    """Return a server's name in the WAN pool, adding the datacenter suffix unless it is already there."""
     suffix = "." + datacenter
     return node if node.endswith(suffix) else node + suffix
 
@@ -226,7 +226,7 @@ def short_name(name: str, datacenter: str) -> str:
 
 
 class LanRules(Record):
-    """Who may be in the LAN pool of agent `name`. Call it with the list of members that want to merge."""
+    """The admission rules for the LAN pool of agent `name`. Call it with the members that are about to be merged."""
 
     name: str
     node_id: str
@@ -234,7 +234,7 @@ class LanRules(Record):
     segment: str = ""
 
     def __call__(self, members: Sequence[Member]) -> str | None:
-        """The reason to refuse the whole list, or None."""
+        """Return the reason to refuse the whole list, or None."""
         seen: dict[str, str] = {}
         for member in members:
             node_id = member.tags.get("id", "")
@@ -279,7 +279,7 @@ class LanRules(Record):
 
 
 def wan_rules(members: Sequence[Member]) -> str | None:
-    """The reason why these may not be in the WAN pool: all must be servers."""
+    """Return why these members may not join the WAN pool, which admits only servers, or None."""
     for member in members:
         if parse_server(member) is None:
             return f"Member '{member.name}' is not a server"

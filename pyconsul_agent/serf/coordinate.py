@@ -24,30 +24,33 @@ LATENCY_FILTER_SIZE = 3
 GRAVITY_RHO = 150.0
 RTT_MAX_S = 10.0
 DISTANCE_NS_MAX = (1 << 63) - 1
-"""A peer may claim to be so far away that squares overflow."""
+"""The cap on distances, since a peer may claim to be so far away that squaring overflows."""
 ZERO = 1.0e-6
-"""Below this a distance, round-trip time or error counts as nothing to divide by."""
+"""The threshold below which a distance, round-trip time or error is too small to divide by."""
 
 NODES_MAX = 1 << 16
-"""Nodes whose samples and coordinates are kept; a bound against name churn, far above any real pool."""
+"""The maximum number of nodes with stored samples. It guards against name churn, far above any real pool's size."""
 
 
 class CoordinateError(ValueError):
-    """A measurement that is not used; the text says why."""
+    """A measurement was rejected. The message gives the reason."""
 
 
 def new_coordinate() -> VivaldiCoordinate:
-    """Where everybody starts: the origin, knowing nothing."""
+    """Return the initial coordinate: the origin, with maximum error."""
     return VivaldiCoordinate(vec=(0.0,) * DIMENSIONS, error=ERROR_MAX, adjustment=0.0, height=HEIGHT_MIN)
 
 
 def distance_s(a: VivaldiCoordinate, b: VivaldiCoordinate) -> float:
-    """Estimated round-trip time in seconds, cut to whole nanoseconds. Raises CoordinateError on unlike dimensions."""
+    """Estimate the round-trip time in seconds, truncated to nanoseconds.
+
+    Raises CoordinateError if dimensions differ.
+    """
     return distance_ns(a, b) / 1e9
 
 
 def distance_ns(a: VivaldiCoordinate, b: VivaldiCoordinate) -> int:
-    """As `distance_s`, in nanoseconds."""
+    """Like `distance_s`, but in nanoseconds."""
     if len(a.vec or ()) != len(b.vec or ()):
         raise CoordinateError("dimensions aren't compatible")
     raw = _raw_distance(a, b)
@@ -57,7 +60,7 @@ def distance_ns(a: VivaldiCoordinate, b: VivaldiCoordinate) -> int:
 
 
 def is_valid(coordinate: VivaldiCoordinate) -> bool:
-    """Whether every number in it is finite."""
+    """Return whether every component of the coordinate is finite."""
     numbers = (*(coordinate.vec or ()), coordinate.error, coordinate.adjustment, coordinate.height)
     return all(math.isfinite(number) for number in numbers)
 
@@ -78,7 +81,7 @@ def _magnitude(vec: Sequence[float]) -> float:
 
 
 class CoordinateClient:
-    """The local node's coordinate, its filters and what it last heard of others."""
+    """The local node's coordinate, its filters, and the last known coordinates of other nodes."""
 
     def __init__(self, rng: random.Random, start: VivaldiCoordinate | None = None) -> None:
         self._rng = rng
@@ -92,11 +95,11 @@ class CoordinateClient:
 
     @property
     def coordinate(self) -> VivaldiCoordinate:
-        """Where this node believes to be."""
+        """This node's current coordinate."""
         return self._me
 
     def cached(self, node: str) -> VivaldiCoordinate | None:
-        """What `node` said last of itself."""
+        """Return the coordinate that `node` last reported."""
         numbers = self._cache.get(node)
         if numbers is None:
             return None
@@ -126,7 +129,7 @@ class CoordinateClient:
         return self._me
 
     def forget(self, node: str) -> None:
-        """`node` is gone from the pool."""
+        """Discard the samples and coordinate of a node that is gone from the pool."""
         self._latencies.pop(node, None)
         self._cache.pop(node, None)
 
@@ -170,7 +173,7 @@ class CoordinateClient:
         return vec, height
 
     def _direction(self, a: Sequence[float], b: Sequence[float]) -> tuple[list[float], float]:
-        """Unit vector from `b` to `a`, and their distance; a random direction and 0 when they are at one place."""
+        """Return the unit vector from `b` to `a` and their distance, or a random direction and 0 if they coincide."""
         difference = _difference(a, b)
         magnitude = _magnitude(difference)
         if magnitude > ZERO:

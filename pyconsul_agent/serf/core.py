@@ -1,7 +1,7 @@
 """The serf state machine: intents, events and queries on top of SWIM's knowledge of who is alive.
 
-Sits between `swim.Swim` and the driver: answers Swim's questions (it is its Delegate) and takes its notifications
-(`handle`). Everything it wants done comes out of `take()`. Calls nobody, knows no socket, clock, file or key.
+It sits between `swim.Swim` and the driver, acting as Swim's Delegate and receiving its notifications (`handle`). All
+its output is returned as effects by `take()`. It calls no other component, and has no sockets, clock, files or keys.
 Protocol: docs/internals/gossip.md, sections 9 to 13.
 """
 
@@ -64,9 +64,9 @@ from pyconsul_agent.wire.serf import (
 from pyconsul_agent.wire.serf_snapshot import SnapshotState
 
 LEAVERS_INTERVAL_S = 30.0
-"""How often a leave is repeated of a member that does not go. Longer than any leave takes."""
+"""The interval for repeating the leave intent of a member that is still present. Longer than any leave takes."""
 MESSAGE_BYTES_MAX = 16 * 1024
-"""Of one serf message; what is queued for broadcast is bounded by it. No peer sends more than 9 KiB."""
+"""The maximum size of a serf message, which also bounds queued broadcasts. No peer sends more than 9 KiB."""
 
 
 class Serf:
@@ -83,7 +83,10 @@ class Serf:
         snapshot: SnapshotState | None = None,
         snapshot_bytes: int = 0,
     ) -> None:
-        """`snapshot` is what the file said at start (empty for a new one); None: no file is kept."""
+        """Create a node.
+
+        `snapshot` is the file's state at startup (empty for a new file), or None if no file is kept.
+        """
         self.config = config
         self.name = name
         self._tags: dict[str, str] = {}
@@ -108,7 +111,7 @@ class Serf:
             config.user_quiescent_period_s,
         )
         self.twin: tuple[str, Address] | None = None
-        """Name and address of another member with our ID, as the last join heard; None if it heard of none."""
+        """The name and address of another member with this node's ID, or None if the last join found none."""
         self._now = 0.0
         self._joins_ignoring_old = 0
         self._recorder: SnapshotRecorder | None = None
@@ -127,7 +130,7 @@ class Serf:
     # --- driving ------------------------------------------------------------------------------------------------
 
     def start(self, now: float) -> None:
-        """Begin to count time. The local member appears with Swim's first notification."""
+        """Start the periodic tasks. The local member appears with Swim's first notification."""
         self._started_at = now
         config = self.config
         intervals_s = {
@@ -142,7 +145,7 @@ class Serf:
         self._rounds.start(intervals_s, now)
 
     def take(self) -> list[SerfEffect]:
-        """Effects since the last call, in order."""
+        """Return the effects since the last call, in order."""
         self._collect()
         if self._coalescer.is_on:
             self._effects[:] = self._coalescer.apply(self._effects, self._now)
@@ -153,7 +156,7 @@ class Serf:
         return effects
 
     def next_deadline(self) -> float | None:
-        """When `tick` wants to be called; None before `start`."""
+        """Return when `tick` must next be called, or None before `start`."""
         due = self._rounds.next_due
         waiting = self._coalescer.next_deadline() if self._coalescer.is_on else None
         if waiting is not None:
@@ -191,7 +194,7 @@ class Serf:
             self.flush_snapshot()
 
     def handle(self, effect: Effect, now: float) -> None:
-        """Take one notification of Swim; other effects are the driver's and pass unnoticed."""
+        """Handle one notification from Swim. Other effects are meant for the driver and are ignored."""
         self._now = now
         match effect:
             case NotifyJoin(node):
@@ -232,7 +235,7 @@ class Serf:
     # --- messages -----------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes, now: float) -> None:
-        """One serf message, type byte first, from anybody."""
+        """Handle one serf message from any sender, starting with its type byte."""
         if len(data) > MESSAGE_BYTES_MAX:
             self._log(LogLevel.WARN, "serf message is too long", bytes=len(data))
             return
@@ -277,7 +280,10 @@ class Serf:
     # --- queries ------------------------------------------------------------------------------------------------
 
     def respond(self, ltime: int, id: int, payload: bytes, now: float) -> bool:
-        """Answer a query that was received; False when it is over or answered. Raises ValueError: payload too long."""
+        """Respond to a query.
+
+        Return False if it has expired or has a response. Raises ValueError if the payload is too long.
+        """
         return self._queries.respond(ltime, id, payload, now)
 
     def ask(
@@ -291,11 +297,10 @@ class Serf:
         relay_factor: int = 0,
         filters: Sequence[Filter] = (),
     ) -> int:
-        """Ask all members that pass every filter, this one too.
+        """Query all members that pass every filter, including this one, and return the query's ID.
 
-        `QueryAnswered` with the id returned follow until `QueryFinished`.
-
-        Raises ValueError when the query is too long or too many are running.
+        `QueryAnswered` effects with that ID follow until `QueryFinished`. Raises ValueError if the query is too long or
+        too many are running.
         """
         asker = self._table.records[self.name].member
         query, data = self._queries.ask(
@@ -306,50 +311,50 @@ class Serf:
         return query.id
 
     def _ask_owner(self, me: Node, now: float) -> int:
-        """Ask all who owns our name."""
+        """Ask all members which node owns this node's name."""
         timeout_s = self.query_timeout_s(len(self._table.records))
         return self.ask(CONFLICT_QUERY, me.name.encode("utf-8", TEXT_ERRORS), now, timeout_s=timeout_s)
 
     def end_query(self, id: int) -> None:
-        """Everybody answered; the rest of the time is not needed."""
+        """End a query early, because all members have responded."""
         self._queries.forget(id)
 
     def set_keyring(self, keyring: Keyring | None) -> None:
-        """The ring that key queries work on."""
+        """Set the keyring that key queries operate on."""
         self._queries.keyring = keyring
 
     # --- what this node says ------------------------------------------------------------------------------------
 
     def begin_join(self) -> None:
-        """A join of ours starts: until `finish_join`, user events older than the other side's clock are history."""
+        """Start a join. Until `finish_join`, user events older than the peer's clock are ignored."""
         self._joins_ignoring_old += 1
         self.name_is_free()
         self.twin = None
 
     def name_is_free(self) -> None:
-        """Nobody else answers to our name."""
+        """Record that no other node is using this node's name."""
         self._names.taken_by = None
 
     def finish_join(self, count: int, now: float) -> None:
-        """The join ended with `count` contacts."""
+        """Finish a join that reached `count` members."""
         self._joins_ignoring_old -= 1
         if count:
             self._intents.announce_join(now)
 
     def begin_leave(self, now: float) -> int:
-        """Announce the leave; `IntentSent` with the ticket returned follows. Then let Swim leave."""
+        """Announce the leave, and return a ticket for `IntentSent`. After that effect, the caller makes Swim leave."""
         self._intents.state = SerfState.LEAVING
         if self._recorder is not None:
             self._recorder.leave()
         return self._intents.announce_leave(self.name, now, prune=False)
 
     def finish_leave(self) -> None:
-        """Swim has left too."""
+        """Complete the leave, after Swim has left."""
         self._intents.state = SerfState.LEFT
         self.flush_snapshot()
 
     def force_leave(self, name: str, now: float, *, prune: bool = False) -> int:
-        """Take a failed member for left (`prune`: erase it); returns the ticket of the announcement."""
+        """Mark a failed member as left, or with `prune` erase it. Return the announcement's ticket."""
         return self._intents.announce_leave(name, now, prune=prune)
 
     def user_event(self, name: str, payload: bytes, *, coalesce: bool = False) -> None:
@@ -360,19 +365,19 @@ class Serf:
         self._broadcasts.events.queue(data)
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
-        """New tags; the driver then lets Swim announce them. Raises ValueError when they do not fit."""
+        """Replace the tags, which the driver then has Swim announce. Raises ValueError if they are too long."""
         meta = encode_tags(tags)
         if len(meta) > META_BYTES_MAX:
             raise ValueError(f"Encoded length of tags exceeds limit of {META_BYTES_MAX} bytes")
         self._tags, self._meta = dict(tags), meta
 
     def forget_broadcasts(self) -> None:
-        """Nothing need be told to anybody; for simulations that begin in the middle of a pool's life."""
+        """Discard all pending broadcasts, for simulations that start with an established pool."""
         self._broadcasts.forget()
         self._collect()
 
     def flush_snapshot(self) -> None:
-        """Hand out what the snapshot file lacks."""
+        """Emit the pending changes to the snapshot file."""
         if self._recorder is None:
             return
         self._collect()
@@ -393,20 +398,20 @@ class Serf:
     # --- Swim's questions (its Delegate) --------------------------------------------------------------------------
 
     def node_meta(self, limit: int) -> bytes:
-        """Our tags."""
+        """Return this node's encoded tags."""
         assert len(self._meta) <= limit
         return self._meta
 
     def may_have_broadcasts(self) -> bool:
-        """Whether anything is queued."""
+        """Return whether any broadcast is queued."""
         return len(self._broadcasts) > 0
 
     def get_broadcasts(self, overhead: int, limit: int) -> Sequence[bytes]:
-        """Messages to piggyback: intents before queries before user events."""
+        """Return messages to piggyback: intents first, then queries, then user events."""
         return self._broadcasts.get(overhead, limit, len(self._table.records))
 
     def local_state(self, join: bool) -> bytes:
-        """Our part of a push/pull."""
+        """Return serf's part of a push/pull."""
         state = PushPullState(
             ltime=self._table.clock.time,
             status_ltimes={name: record.status_ltime for name, record in self._table.records.items()},
@@ -418,50 +423,50 @@ class Serf:
         return encode(state)
 
     def ack_payload(self) -> bytes:
-        """Our coordinate."""
+        """Return this node's encoded coordinate."""
         return encode_coordinate(self._coordinates.coordinate)
 
     def alive_veto(self, node: Node) -> str | None:
-        """Why this one node may not be known here."""
+        """Return why this node must be rejected, or None to accept it."""
         return self._admission.alive_veto(node)
 
     def merge_veto(self, nodes: Sequence[Node]) -> str | None:
-        """Why a whole remote list is refused."""
+        """Return why a whole remote member list must be rejected, or None to accept it."""
         for node in nodes:
             if node.name != self.name and not node.is_gone and same_identity(self._meta, node.meta):
                 self.twin = (node.name, node.endpoint)
         return self._admission.merge_veto(nodes)
 
     def address_allowed(self, address: str) -> bool:
-        """Whether the configuration lets members have this address."""
+        """Return whether the configuration allows members at this address."""
         return self._admission.address_allowed(address)
 
     def same_identity(self, old_meta: bytes | None, new_meta: bytes | None) -> bool:
-        """Whether both carry the same node id."""
+        """Return whether both metas carry the same, non-empty node ID."""
         return same_identity(old_meta, new_meta)
 
     # --- views --------------------------------------------------------------------------------------------------
 
     @property
     def state(self) -> SerfState:
-        """Where this node is in its life."""
+        """This node's lifecycle state."""
         return self._intents.state
 
     @property
     def name_taken_by(self) -> Address | None:
-        """Where another node is that goes by our name, as the last join heard; None if it heard of none."""
+        """The address of another node with this node's name, or None if the last join found none."""
         return self._names.taken_by
 
     def members(self) -> list[Member]:
-        """All members known, failed and left ones too, by name."""
+        """Return all known members sorted by name, including failed and left ones."""
         return [record.member for _, record in sorted(self._table.records.items())]
 
     def buffered_intents(self) -> int:
-        """Intents of names that are no members yet."""
+        """Return the number of intents buffered for members that are not known yet."""
         return len(self._table.intents)
 
     def known_addresses(self) -> set[Address]:
-        """Where members are that have not left, or were when they were last seen."""
+        """Return the last known addresses of the members that have not left."""
         there = {
             (record.member.address, record.member.port)
             for record in self._table.records.values()
@@ -484,15 +489,15 @@ class Serf:
         return self._coordinates.coordinate
 
     def cached_coordinate(self, name: str) -> VivaldiCoordinate | None:
-        """What a member (or we) said last of its position."""
+        """Return the last coordinate that a member reported, or this node's own."""
         return self._coordinates.coordinate if name == self.name else self._coordinates.cached(name)
 
     def query_timeout_s(self, alive: int) -> float:
-        """Default time-out of a query in a pool with `alive` living nodes."""
+        """Return the default query timeout for a pool with `alive` live nodes."""
         return self.config.gossip_interval_s * retransmit_limit(self.config.query_timeout_mult, alive)
 
     def stats(self) -> dict[str, int]:
-        """The numbers that `consul info` shows of a pool; health and encryption are added by the driver."""
+        """Return the pool's statistics for `consul info`. The driver adds health and encryption."""
         return {
             "coordinate_resets": self._coordinates.resets,
             "event_queue": len(self._broadcasts.events),

@@ -24,7 +24,7 @@ class Reconnect(Record):
 
 
 class AppendSnapshot(Record):
-    """Append text to the snapshot file; `sync` when it must be on the disk before anything else."""
+    """Append text to the snapshot file. `sync` means that it must reach the disk before anything else."""
 
     text: str
     sync: bool = False
@@ -37,7 +37,7 @@ class ReplaceSnapshot(Record):
 
 
 class IntentSent(Record):
-    """The broadcast with this ticket has had all its transmissions, or its time was over."""
+    """The broadcast with this ticket has been fully transmitted, or has timed out."""
 
     ticket: int
     timed_out: bool
@@ -54,7 +54,7 @@ class QueryReceived(Record):
 
 
 class QueryAnswered(Record):
-    """A node answered a query of ours (`payload`), or only says that it got it (None)."""
+    """A node has responded to our query with `payload`, or has only acknowledged it (None)."""
 
     id: int
     node: str
@@ -62,20 +62,20 @@ class QueryAnswered(Record):
 
 
 class QueryFinished(Record):
-    """The time for answers to our query is over."""
+    """Our query has reached its deadline."""
 
     id: int
 
 
 class NameLost(Record):
-    """Most who answered hold another node for the owner of our name (`agreed` of `answers` are for us): stop."""
+    """This node lost the vote on its name (`agreed` of `answers` were in favor), and must stop."""
 
     answers: int
     agreed: int
 
 
 class KeyringChanged(Record):
-    """Encrypt with this ring from now on, and keep its file."""
+    """Use this keyring from now on, and save it to its file."""
 
     keyring: Keyring
 

@@ -18,7 +18,7 @@ from pyconsul_agent.wire.serf import EventBody, EventSlot, UserEventMessage, enc
 
 
 class UserEventTooLong(ValueError):
-    """An event that may not be sent; the text is the original's."""
+    """A user event is too long to send. The message is serf's own."""
 
 
 class _Slot(MutableRecord):
@@ -27,21 +27,21 @@ class _Slot(MutableRecord):
 
 
 class UserEvents:
-    """What was seen, and the clock that stamps our own."""
+    """The recently seen user events, and the clock that stamps this node's own."""
 
     def __init__(self, emit: Callable[[SerfEffect], None]) -> None:
         self._emit = emit
         self.clock = LamportClock()
         self.min_time = 0
-        """Events before this Lamport time are history: neither delivered nor spread."""
+        """The Lamport time before which events are neither delivered nor rebroadcast."""
         self._ring: dict[int, _Slot] = {}
 
     def is_too_old(self, ltime: int) -> bool:
-        """Whether `ltime` has fallen out of the window."""
+        """Return whether `ltime` has fallen out of the window."""
         return self.clock.time > EVENT_SLOTS and ltime < self.clock.time - EVENT_SLOTS
 
     def hear(self, message: UserEventMessage) -> bool:
-        """An event from anybody, ourselves included: a new one is delivered. True if it is to be spread."""
+        """Deliver an event from any node, including this one, if it is new. Return True if it must be rebroadcast."""
         if self.is_too_old(message.ltime):
             text = "received old event from the past"
             self._emit(log_line(LogLevel.WARN, text, event=message.name, ltime=message.ltime))
@@ -51,7 +51,7 @@ class UserEvents:
         return True
 
     def merge(self, slots: Iterable[EventSlot | None]) -> None:
-        """What another one has seen, from a push/pull: nothing of it is spread."""
+        """Deliver the new events from a peer's push/pull, without rebroadcasting them."""
         for slot in slots:
             if slot is None:
                 continue
@@ -59,7 +59,7 @@ class UserEvents:
                 self.hear(UserEventMessage(ltime=slot.ltime, name=body.name, payload=body.payload))
 
     def stamp(self, name: str, payload: bytes, *, coalesce: bool, bytes_max: int) -> tuple[UserEventMessage, bytes]:
-        """A new event of our own and its encoding; the clock moves on. Raises UserEventTooLong."""
+        """Create and encode a new event, and advance the clock. Raises UserEventTooLong."""
         size = len(name.encode("utf-8", "surrogateescape")) + len(payload)
         if size > bytes_max:
             raise UserEventTooLong(f"user event exceeds configured limit of {bytes_max} bytes before encoding")
@@ -77,7 +77,7 @@ class UserEvents:
         return message, data
 
     def slots(self) -> tuple[EventSlot | None, ...]:
-        """The ring as it travels in a push/pull, gaps included."""
+        """Return the ring in its push/pull form, including gaps."""
         return tuple(self._slot(self._ring.get(index)) for index in range(EVENT_SLOTS))
 
     def _is_new(self, message: UserEventMessage) -> bool:

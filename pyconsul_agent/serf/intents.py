@@ -1,6 +1,6 @@
-"""The join and leave intents that this node sends, accepts, passes on and refutes.
+"""The join and leave intents that this node sends, accepts, rebroadcasts and refutes.
 
-The rules of what an intent does to the member list are the table's; here is what is said because of them
+The member table decides how an intent changes the member list. This module decides which messages are sent as a result
 (docs/internals/gossip.md 10).
 """
 
@@ -17,7 +17,7 @@ from pyconsul_agent.wire.serf import JoinIntent, LeaveIntent, encode
 
 
 class SerfState(enum.Enum):
-    """Where this node is in its life."""
+    """The lifecycle state of this node."""
 
     ALIVE = "alive"
     LEAVING = "leaving"
@@ -25,7 +25,7 @@ class SerfState(enum.Enum):
 
 
 class IntentHandler:
-    """Intents of one node, its own and those of others."""
+    """Handles this node's own intents and those that it receives."""
 
     def __init__(
         self, name: str, table: MemberTable, broadcasts: Broadcasts, emit: Callable[[SerfEffect], None]
@@ -39,12 +39,12 @@ class IntentHandler:
     # --- what others say ------------------------------------------------------------------------------------------
 
     def receive_join(self, message: JoinIntent, data: bytes, now: float) -> None:
-        """A node says that it is here; `data` is that message as it came, to be passed on."""
+        """Handle a join intent. `data` is the raw message, for rebroadcasting."""
         if self._table.join_intent(message, now):
             self._broadcasts.intents.queue(data)
 
     def receive_leave(self, message: LeaveIntent, data: bytes, now: float) -> None:
-        """A node says that it leaves, or somebody says so of a failed one."""
+        """Handle a leave intent, sent by the leaving node itself or on behalf of a failed one."""
         outcome = self._leave_intent(message, now)
         if outcome is LeaveOutcome.REBROADCAST:
             self._broadcasts.intents.queue(data)
@@ -52,7 +52,7 @@ class IntentHandler:
             self._deny_leave(now)
 
     def merge(self, status_ltimes: Mapping[str, int], left_members: Iterable[str], now: float) -> None:
-        """What another one believes of all members, from a push/pull: nothing of it is passed on."""
+        """Merge a peer's member statuses from a push/pull, without rebroadcasting them."""
         left = dict.fromkeys(left_members)
         for name in left:
             message = LeaveIntent(ltime=status_ltimes.get(name, 0) + 1, node=name)
@@ -69,20 +69,23 @@ class IntentHandler:
         return self._table.leave_intent(message, now, local_is_staying=self.state is SerfState.ALIVE)
 
     def _deny_leave(self, now: float) -> None:
-        """Somebody believes that this node has left. Push/pulls pass that on with a time one higher: top that too."""
+        """Refute a claim that this node has left.
+
+        Push/pulls spread that claim with a time one higher, so exceed that too.
+        """
         self._table.clock.increment()
         self.announce_join(now)
 
     # --- what this node says --------------------------------------------------------------------------------------
 
     def announce_join(self, now: float) -> None:
-        """Tell all that this node is here."""
+        """Broadcast a join intent for this node."""
         message = JoinIntent(ltime=self._table.clock.time, node=self._name)
         self._table.join_intent(message, now)
         self._broadcasts.intents.queue(encode(message))
 
     def announce_leave(self, name: str, now: float, *, prune: bool) -> int:
-        """Tell all that a member leaves, this one too; `IntentSent` with the ticket returned follows."""
+        """Broadcast a leave intent for a member, which may be this node. Return a ticket for `IntentSent`."""
         message = LeaveIntent(ltime=self._table.clock.time, node=name, prune=prune)
         self._table.clock.increment()
         self._leave_intent(message, now)
@@ -94,11 +97,12 @@ class IntentHandler:
         return ticket
 
     def ask_leavers(self) -> None:
-        """Repeat the leave of members that were said to leave and are still here.
+        """Repeat the leave intents of members that are marked as leaving but are still present.
 
-        Who never heard of it ignores it, but the member itself denies it; or else one that missed that denial would
-        take it for leaving for ever, since in push/pulls a leaving member looks like one that stays. It goes to the
-        member itself: as nobody passes on what is no news to it, gossip alone may miss that one time and again.
+        Other nodes ignore the repeat, but the member itself refutes it. Without this, a node that missed the refutation
+        would consider the member leaving forever, since push/pulls do not distinguish leaving members from staying
+        ones. The intent is also sent directly to the member: nodes do not rebroadcast what they already know, so gossip
+        alone could miss it repeatedly.
         """
         for message in self._table.leave_intents():
             data = encode(message)
@@ -107,11 +111,11 @@ class IntentHandler:
             self._emit(SendUser((member.address, member.port), data))
 
     def drop_unsendable(self) -> None:
-        """What is still to be sent has nobody to go to: two that leave at once need not wait out their time."""
+        """Stop waiting for broadcasts if no recipient is left, so that two nodes leaving at once need not time out."""
         if self._broadcasts.is_awaited and not self._is_anybody(MemberStatus.ALIVE, MemberStatus.LEAVING):
             for effect in self._broadcasts.give_up():
                 self._emit(effect)
 
     def _is_anybody(self, *statuses: MemberStatus) -> bool:
-        """Whether another member has one of these."""
+        """Return whether any other member has one of these statuses."""
         return any(record.status in statuses for name, record in self._table.records.items() if name != self._name)

@@ -1,6 +1,6 @@
-"""Key management over queries: every member changes or lists its gossip keys when one asks (gossip.md 11).
+"""Key management over queries: every member changes or lists its gossip keys on request (gossip.md 11).
 
-Pure: the ring is `swim.keyring`'s value, encrypting with it and keeping its file is the driver's.
+Pure: the keyring is a value from `swim.keyring`. The driver encrypts with it and maintains its file.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ KEY_QUERIES = frozenset({*_CHANGES, KEY_PREFIX + LIST})
 
 
 def key_text(key: bytes) -> str:
-    """A key as operators see it."""
+    """Encode a key in base64, as operators see it."""
     return base64.b64encode(key).decode("ascii")
 
 
 def carry_out(name: str, payload: bytes, keyring: Keyring | None) -> tuple[KeyResponse, Keyring | None]:
-    """The answer to key query `name`, and the ring that results."""
+    """Execute the key query `name`, and return the response and the resulting keyring."""
     try:
         key = decode_as(KeyRequest, payload).key or b""
     except DecodeError as error:
@@ -53,7 +53,7 @@ def carry_out(name: str, payload: bytes, keyring: Keyring | None) -> tuple[KeyRe
 
 
 def encode_truncated(response: KeyResponse, bytes_max: int) -> bytes:
-    """The encoded answer; a list of keys is cut, and says so, until it fits."""
+    """Encode a response, truncating its key list until it fits and adding a notice if so."""
     data = encode(response)
     keys = response.keys or ()
     for count in range(len(keys) - 1, -1, -1):
@@ -65,7 +65,7 @@ def encode_truncated(response: KeyResponse, bytes_max: int) -> bytes:
 
 
 class KeyOutcome(MutableRecord):
-    """What the pool answered. Counts are of nodes, per key text; `error` is "" when all of them agreed."""
+    """The pool's responses to a key query, with node counts per key. `error` is "" if all nodes succeeded."""
 
     nodes: int
     answers: int = 0
@@ -76,7 +76,7 @@ class KeyOutcome(MutableRecord):
 
     @property
     def is_complete(self) -> bool:
-        """Whether everybody answered."""
+        """Whether all nodes have responded."""
         return self.answers >= self.nodes
 
     @property
@@ -89,7 +89,7 @@ class KeyOutcome(MutableRecord):
         return ""
 
     def count(self, node: str, payload: bytes) -> None:
-        """Add the answer of one node."""
+        """Add one node's response."""
         self.answers += 1
         try:
             response = decode_as(KeyResponse, payload)

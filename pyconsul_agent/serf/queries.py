@@ -1,7 +1,7 @@
-"""Queries: questions that gossip to all nodes; answers come back directly (docs/internals/gossip.md 11).
+"""Queries: requests that are gossiped to all nodes, with responses sent back directly (docs/internals/gossip.md 11).
 
-Here: telling new from seen, who is meant, what is answered by serf itself and what by the application; and the
-answers to what we ask.
+This module detects duplicates, applies filters, serves internal queries, passes the others to the application, and
+collects the responses to this node's own queries.
 """
 
 from __future__ import annotations
@@ -58,19 +58,19 @@ PING_QUERY = INTERNAL_PREFIX + "ping"
 CONFLICT_QUERY = INTERNAL_PREFIX + "conflict"
 
 OPEN_QUERIES_MAX = 256
-"""Queries handed to the application that still wait for an answer. Ours."""
+"""The maximum number of queries awaiting a response from the application. Not in serf."""
 ANSWERS_MAX = 1 << 17
-"""Acks and answers counted for one query of ours. Ours."""
+"""The maximum number of acks and responses counted for one of this node's queries. Not in serf."""
 RELAYS_MAX = 5
-"""Copies of one answer. The original believes any number up to 255 that a stranger asks for."""
+"""The maximum number of relayed copies of a response. Serf accepts any number up to 255 from any sender."""
 
 
 class UnusableExpression(ValueError):
-    """A filter's expression that is not tried: it is wrong, too large or too costly."""
+    """A filter expression is invalid, too large or too expensive to evaluate."""
 
 
 def tag_matches(expression: str, value: str) -> bool:
-    """Unanchored match. Raises UnusableExpression."""
+    """Return whether the expression matches anywhere in `value`. Raises UnusableExpression."""
     try:
         return compile_regexp(expression).matches(value)
     except BadRegexp as error:
@@ -78,7 +78,10 @@ def tag_matches(expression: str, value: str) -> bool:
 
 
 def is_meant(query: Query, name: str, tags: Mapping[str, str]) -> bool:
-    """Whether every filter passes. Raises DecodeError or UnusableExpression: then the query is not for us either."""
+    """Return whether this node passes every filter.
+
+    Raises DecodeError or UnusableExpression, which count as no match.
+    """
     for data in query.filters or ():
         item = decode_filter(data)
         if isinstance(item, NodeFilter):
@@ -111,7 +114,7 @@ class QueryBuffer:
         self._open: dict[tuple[int, int], OpenQuery] = {}
 
     def receive(self, query: Query) -> bool:
-        """True if the query is new."""
+        """Record a query, and return True if it is new."""
         self.clock.witness(query.ltime)
         now = self.clock.time
         if query.ltime < self.min_time or (now > EVENT_SLOTS and query.ltime < now - EVENT_SLOTS):
@@ -127,7 +130,7 @@ class QueryBuffer:
         return True
 
     def open(self, query: Query, now: float) -> bool:
-        """Keep `query` for an answer by the application; False when too many wait already."""
+        """Hold `query` for the application's response. Return False if too many are already waiting."""
         for key in [key for key, item in self._open.items() if item.deadline <= now]:
             del self._open[key]
         if len(self._open) >= OPEN_QUERIES_MAX:
@@ -136,13 +139,13 @@ class QueryBuffer:
         return True
 
     def close(self, ltime: int, id: int, now: float) -> Query | None:
-        """The query to answer, once; None when it is unknown, answered or over."""
+        """Remove and return an open query, or None if it is unknown, has a response, or has expired."""
         item = self._open.pop((ltime, id), None)
         return item.query if item is not None and now < item.deadline else None
 
 
 class _OwnQuery(MutableRecord):
-    """A query of our own. `seen`: (node, was it an ack)."""
+    """A query sent by this node. `seen` holds (node, is_ack) for each reply so far."""
 
     ltime: int
     deadline: float
@@ -150,7 +153,7 @@ class _OwnQuery(MutableRecord):
 
 
 class QueryHandler:
-    """Receives queries, answers those it knows, hands up the others, forwards answers of others. Emits effects."""
+    """Serves internal queries, passes the others to the application, and relays responses, all through effects."""
 
     def __init__(self, name: str, table: MemberTable, rng: random.Random, emit: Callable[[SerfEffect], None]) -> None:
         self._name = name
@@ -160,7 +163,7 @@ class QueryHandler:
         self._book = QueryBuffer()
         self._asked: dict[int, _OwnQuery] = {}
         self.keyring: Keyring | None = None
-        """What the key queries work on."""
+        """The keyring that key queries operate on."""
         self.answers_key_queries = True
 
     @property
@@ -169,11 +172,11 @@ class QueryHandler:
         return self._book.clock
 
     def ignore_before(self, ltime: int) -> None:
-        """Queries of earlier times are history."""
+        """Ignore all queries with a Lamport time before `ltime`."""
         self._book.min_time = ltime
 
     def receive(self, query: Query, tags: Mapping[str, str], now: float) -> bool:
-        """Handle `query` if it is new; True when it is to be spread further."""
+        """Handle `query` if it is new. Return True if it must be rebroadcast."""
         if not self._book.receive(query):
             return False
         try:
@@ -200,7 +203,10 @@ class QueryHandler:
             self._warn("unhandled internal query", query=query.name)
 
     def respond(self, ltime: int, id: int, payload: bytes, now: float) -> bool:
-        """The application's answer; False when the query is unknown, answered or over. Raises ValueError: too long."""
+        """Send the application's response.
+
+        Return False if the query is no longer open. Raises ValueError if it is too long.
+        """
         query = self._book.close(ltime, id, now)
         if query is None:
             return False
@@ -208,7 +214,7 @@ class QueryHandler:
         return True
 
     def _answer_conflict(self, query: Query) -> None:
-        """Say what we know of the name in the payload; its owner is silent."""
+        """Respond with our record for the name in the payload. The name's owner does not respond."""
         name = (query.payload or b"").decode("utf-8", "surrogateescape")
         if name == self._name:
             return
@@ -246,7 +252,7 @@ class QueryHandler:
         relay_factor: int,
         filters: Sequence[Filter] = (),
     ) -> tuple[Query, bytes]:
-        """A query of our own and its bytes, to be received here too and broadcast. Raises ValueError."""
+        """Create and encode a query, which the caller must deliver locally and broadcast. Raises ValueError."""
         if len(self._asked) >= PENDING_QUERIES_MAX:
             raise ValueError("too many queries are running")
         query = Query(
@@ -269,7 +275,7 @@ class QueryHandler:
         return query, data
 
     def answered(self, response: QueryResponse) -> None:
-        """An answer or ack came in; each node counts once."""
+        """Handle a response or an ack, ignoring duplicates from the same node."""
         asked = self._asked.get(response.id)
         if asked is None or asked.ltime != response.ltime:
             self._emit(log_line(LogLevel.DEBUG, "response to an unknown query", id=response.id, sender=response.from_))
@@ -282,19 +288,19 @@ class QueryHandler:
         self._emit(QueryAnswered(response.id, response.from_, None if is_ack else response.payload or b""))
 
     def next_deadline(self) -> float | None:
-        """When the first query of ours is over."""
+        """Return when the first of this node's queries expires."""
         if not self._asked:
             return None
         return min((asked.deadline for asked in self._asked.values()), default=None)
 
     def expire(self, now: float) -> None:
-        """End queries whose time is over."""
+        """Finish the queries that have reached their deadline."""
         for number in [number for number, asked in self._asked.items() if asked.deadline <= now]:
             self.forget(number)
             self._emit(QueryFinished(number))
 
     def forget(self, id: int) -> None:
-        """No more answers are wanted."""
+        """Stop accepting responses to a query."""
         self._asked.pop(id, None)
 
     # --- sending ------------------------------------------------------------------------------------------------
@@ -315,7 +321,7 @@ class QueryHandler:
         self._relay(query, data)
 
     def _relay(self, query: Query, data: bytes) -> None:
-        """Send copies around corners, for pools where not everybody reaches everybody."""
+        """Send copies of a response through other members, for pools without full connectivity."""
         count = min(query.relay_factor, RELAYS_MAX)
         if count == 0 or len(self._table.records) < count + 1:
             return
@@ -335,7 +341,9 @@ class QueryHandler:
             self._emit(SendUser((member.address, member.port), wrapped))
 
     def forward(self, message: Relay) -> None:
-        """Do what a relay asks: only answers are forwarded, a relay must not become anybody's anonymous sender."""
+        """Forward a relayed message, but only if it is a query response, so that relays cannot send
+        arbitrary traffic.
+        """
         inner = message.inner
         if not 0 < len(inner) <= QUERY_RESPONSE_BYTES_MAX or inner[0] != QueryResponse.TYPE:
             self._warn("relay of something that is no answer ignored")

@@ -1,6 +1,6 @@
-"""Reconnects to failed members, and to those known before a restart that were not seen again.
+"""Reconnects to failed members, and to those known before a restart that have not been seen since.
 
-Nobody knows who else is looking, so each throws dice such that all together make a few attempts a round.
+Nodes do not coordinate, so each makes an attempt at random, such that the whole pool makes a few per round.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from pyconsul_agent.serf.table import MemberTable
 from pyconsul_agent.wire.gossip import Address
 
 RECONNECTS_SOON_MAX = 32
-"""Attempts that a whole pool makes per round, on average, to reach members that failed lately, however many did."""
+"""The cap on the whole pool's average attempts per round to reach recently failed members."""
 
 
 class Reconnector:
-    """One node's part in it."""
+    """Chooses this node's share of the reconnection attempts."""
 
     def __init__(self, config: SerfConfig, table: MemberTable, rng: random.Random) -> None:
         self._config = config
@@ -27,12 +27,12 @@ class Reconnector:
         self._rng = rng
 
     def any(self) -> list[Reconnect]:
-        """A round for all that are missing: as many attempts of the pool as there are."""
+        """Run a round for all missing members. On average, the pool makes one attempt per missing member."""
         missing = self._table.missing(-math.inf)
         return self._attempt(missing, len(missing))
 
     def recent(self, now: float) -> list[Reconnect]:
-        """A round for those that failed lately."""
+        """Run a round for the members that failed recently."""
         missing = self._table.missing(now - self._config.reconnect_soon_s)
         return self._attempt(missing, min(len(missing), RECONNECTS_SOON_MAX))
 

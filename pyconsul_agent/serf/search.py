@@ -17,21 +17,23 @@ from pyconsul_agent.structs.member import Member, MemberEvent, MemberEventKind, 
 from pyconsul_agent.wire.known_servers import KnownServer, KnownServers
 
 SERVERS_MAX = 64
-"""More are not remembered; the one met longest ago goes."""
+"""The maximum number of remembered servers. The one met longest ago is evicted first."""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.5, 10.0
 PAUSE_GROWTH = 1.5
 SETTLED_S = 600.0
-"""A server that has a leader looks no longer than this after its start: whoever is missing then is gone for good."""
+"""How long after startup a server with a leader keeps searching. Servers still missing then are considered gone."""
 
 
 class Round(Record):
-    """What to do now. `places`: addresses, `ip:port`, where a member of the pool may be; then wait for `pause_s`."""
+    """One round of the search: try `places` (`ip:port` of possible pool members), then wait for `pause_s`."""
 
     missing: tuple[KnownServer, ...]
     places: tuple[str, ...]
     pause_s: float
     is_stranded: bool = False
-    """No leader and no other living server: a join met only the agent itself or members that have gone since."""
+    """Whether there is no leader and no other live server: joins reached only this agent or members that
+    are now gone.
+    """
 
 
 class Search:
@@ -49,15 +51,15 @@ class Search:
 
     @property
     def memory(self) -> KnownServers:
-        """To be kept for the next start."""
+        """The state to save for the next start."""
         return KnownServers(tuple(self._servers.values()), self._left)
 
     def leave(self, *, returns: bool) -> None:
-        """This agent leaves on purpose; unless it `returns`, its next start looks for nobody."""
+        """Record a deliberate leave. Unless the agent `returns`, it will not search after its next start."""
         self._left = not returns
 
     def member_event(self, event: MemberEvent) -> bool:
-        """Remember servers as they come, forget those that are gone for good. Whether to look soon."""
+        """Remember new servers and forget those that are permanently gone. Return whether to search soon."""
         server_id = event.member.tags.get("id", "")
         if server_id == self._own_id:
             return False
@@ -79,15 +81,18 @@ class Search:
         return True
 
     def look(self, members: Sequence[Member], now: float, *, is_settled: bool) -> Round:
-        """Who is missing among `members`. `is_settled`: there is a leader, or for a client a server."""
+        """Plan a round for the servers missing from `members`.
+
+        `is_settled` means a known leader, or a server for a client.
+        """
         if is_settled and now > self._ends:
             known = {member.tags.get("id") for member in members}
             for server_id in self._servers.keys() - known:
                 del self._servers[server_id]
         missing = self._missing(members)
         if not missing:
-            # Our own place as well, since after the next start somebody else may have it. While others are missing the
-            # one of before is of more use.
+            # Remember our own address too, since another agent may have it after the next start. While servers are
+            # missing, our previous address is more useful.
             for member in members:
                 if member.tags.get("id") == self._own_id:
                     self._meet(member)
@@ -110,6 +115,6 @@ class Search:
         return info is not None and info.id != self._own_id
 
     def _missing(self, members: Sequence[Member]) -> tuple[KnownServer, ...]:
-        """Known servers that are not seen; one that left while we looked on is not missing."""
+        """Return the known servers that are absent or failed. One that was seen leaving is not missing."""
         seen = {member.tags.get("id") for member in members if member.status is not MemberStatus.FAILED}
         return tuple(server for server in self._servers.values() if server.id not in seen)

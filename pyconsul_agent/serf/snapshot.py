@@ -28,7 +28,7 @@ SNAPSHOT_COMPACTION_FACTOR = 2
 
 
 def known_addresses(state: SnapshotState) -> dict[str, Address]:
-    """Where the members of the snapshot were; what is no `ip:port` is passed over."""
+    """Return the addresses of the snapshot's members, skipping any that is not `ip:port`."""
     found = {}
     for name, text in state.alive.items():
         host, _, port = text.rpartition(":")
@@ -38,7 +38,7 @@ def known_addresses(state: SnapshotState) -> dict[str, Address]:
 
 
 class SnapshotRecorder:
-    """Follows one pool from the state that was replayed."""
+    """Records one pool's changes, starting from the replayed state."""
 
     def __init__(self, config: SerfConfig, start: SnapshotState, file_bytes: int = 0) -> None:
         self._config = config
@@ -50,10 +50,10 @@ class SnapshotRecorder:
         self._must_sync = False
 
     def member_event(self, event: MemberEvent) -> None:
-        """Record a join, or that a member is gone for good.
+        """Record a join, or that a member is permanently gone.
 
-        Beyond serf, which forgets failed members: a node that was cut off sees all others fail, and would find nobody
-        after its restart.
+        Unlike in serf, failed members are kept. A partitioned node sees all others fail, and would otherwise find no
+        peer after a restart.
         """
         if self._has_left:
             return
@@ -73,7 +73,7 @@ class SnapshotRecorder:
         self._lines.append(alive_line(member.name, address))
 
     def clocks(self, member: int, event: int, query: int) -> None:
-        """Record clocks that have grown."""
+        """Record the clocks that have advanced."""
         if self._has_left:
             return
         if member > self._clock:
@@ -87,7 +87,7 @@ class SnapshotRecorder:
             self._lines.append(query_clock_line(query))
 
     def leave(self) -> None:
-        """We leave on purpose: nothing more is recorded."""
+        """Record a deliberate leave, and stop recording."""
         if self._has_left:
             return
         self._has_left = True
@@ -96,7 +96,7 @@ class SnapshotRecorder:
             self._alive.clear()
 
     def flush(self) -> AppendSnapshot | ReplaceSnapshot | None:
-        """What to write now."""
+        """Return the write to perform now, or None if nothing is pending."""
         if not self._lines:
             return None
         text = "".join(self._lines)

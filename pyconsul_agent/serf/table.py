@@ -1,8 +1,8 @@
-"""Serf's member list, and the rules of a member's status (docs/internals/gossip.md 10).
+"""Serf's member list, and the rules for a member's status (docs/internals/gossip.md 10).
 
-Two sources meet here: memberlist's word that a node lives or is gone, and the intents that members spread about
-themselves (join, leave). Only an intent that came first makes a departed node `left` instead of `failed`. Knows no
-queues and no time-outs but its own; what changed is collected in `changes`.
+It combines two sources: memberlist's notifications that a node is alive or gone, and the join and leave intents that
+members broadcast. A departed node is `left` instead of `failed` only if its intent arrived first. The table has no
+queues, and no timeouts but its own. Changes are collected in `changes`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ TAGS_REMEMBERED = 2048
 
 @lru_cache(maxsize=TAGS_REMEMBERED)
 def tags_of(meta: bytes) -> Mapping[str, str]:
-    """The tags in a node's meta; none if they cannot be read. One meta is asked for often: do not change the result."""
+    """Decode the tags in a node's meta, or return none if it is unreadable. The result is cached: do not modify it."""
     try:
         return decode_tags(meta)
     except DecodeError:
@@ -38,7 +38,7 @@ def tags_of(meta: bytes) -> Mapping[str, str]:
 
 
 def member_of(node: Node, status: MemberStatus) -> Member:
-    """The node record as serf shows it. Tags that cannot be read are no tags."""
+    """Convert a node record to a serf member. Unreadable tags are treated as empty."""
     versions = node.versions if len(node.versions) >= 6 else bytes(6)
     return Member(
         name=node.name,
@@ -56,14 +56,14 @@ def member_of(node: Node, status: MemberStatus) -> Member:
 
 
 class IntentKind(enum.Enum):
-    """What was announced."""
+    """The kind of an intent."""
 
     JOIN = "join"
     LEAVE = "leave"
 
 
 class Intent(MutableRecord):
-    """The newest announcement about a name that is no member yet."""
+    """The newest intent for a name that is not a member yet."""
 
     kind: IntentKind
     ltime: int
@@ -71,7 +71,7 @@ class Intent(MutableRecord):
 
 
 class Record(MutableRecord):
-    """A member and what only we know of it. `gone_at` (s) is when it failed or left."""
+    """A member and this node's private state for it. `gone_at` is when it failed or left, in seconds."""
 
     member: Member
     status_ltime: int = 0
@@ -103,12 +103,12 @@ class MemberTable(MutableRecord):
     changes: list[MemberEvent] = field(default_factory=list)
     pending_prunes: dict[str, float] = field(default_factory=dict)
     lost: dict[str, Address] = field(default_factory=dict)
-    """Members of an earlier life of this node (its snapshot) that were not seen in this one."""
+    """The members from the snapshot that have not been seen since the restart."""
 
     # --- memberlist's word ------------------------------------------------------------------------------------
 
     def joined(self, node: Node, now: float) -> None:
-        """Memberlist found `node` alive."""
+        """Handle memberlist's notification that `node` is alive."""
         record = self.records.get(node.name)
         status = MemberStatus.ALIVE
         self.lost.pop(node.name, None)
@@ -126,7 +126,10 @@ class MemberTable(MutableRecord):
         self._changed(MemberEventKind.JOIN, record)
 
     def gone(self, node: Node, now: float) -> bool:
-        """Memberlist lost `node`. False when its state made no sense for that ("Bad state when leave")."""
+        """Handle memberlist's notification that `node` is gone.
+
+        Return False for an unexpected status ("Bad state when leave").
+        """
         record = self.records.get(node.name)
         if record is None:
             return True
@@ -145,7 +148,7 @@ class MemberTable(MutableRecord):
         return True
 
     def updated(self, node: Node) -> None:
-        """Memberlist saw new tags or versions."""
+        """Handle memberlist's notification of new tags or versions."""
         record = self.records.get(node.name)
         if record is None:
             return
@@ -155,17 +158,17 @@ class MemberTable(MutableRecord):
     # --- intents ----------------------------------------------------------------------------------------------
 
     def is_foreign_word(self, message: JoinIntent) -> bool:
-        """Whether others hold a state of this very node that it never announced.
+        """Return whether a peer holds a status for this node that this node never announced.
 
-        Only this node announces its joins, so a newer time is a leave that somebody believed: one that still shows us
-        as leaving passes it on in its push/pulls, where it looks like a join. (Before our first announcement it may
-        also be one of an earlier life.)
+        Only this node announces its joins, so a newer time must come from a leave intent. A peer that still shows this
+        node as leaving spreads that time in its push/pulls, where it looks like a join. (Before this node's first
+        announcement, it may also date from before a restart.)
         """
         record = self.records.get(self.local_name)
         return message.node == self.local_name and record is not None and 0 < record.status_ltime < message.ltime
 
     def join_intent(self, message: JoinIntent, now: float) -> bool:
-        """A node says that it is here. True if that is news worth spreading."""
+        """Apply a join intent. Return True if it is new and must be rebroadcast."""
         self.clock.witness(message.ltime)
         record = self.records.get(message.node)
         if record is None:
@@ -178,14 +181,14 @@ class MemberTable(MutableRecord):
         return True
 
     def leave_intent(self, message: LeaveIntent, now: float, *, local_is_staying: bool) -> LeaveOutcome:
-        """A node says that it leaves, or somebody says so of a failed one."""
+        """Apply a leave intent, sent by the leaving node itself or on behalf of a failed one."""
         self.clock.witness(message.ltime)
         record = self.records.get(message.node)
         if record is None:
             news = self._buffer(IntentKind.LEAVE, message.node, message.ltime, now)
             return LeaveOutcome.REBROADCAST if news else LeaveOutcome.IGNORE
         is_about_us = message.node == self.local_name and local_is_staying
-        # A tie is no tie for those who heard of the leave first: to them our join of the same time is old.
+        # Refute on a tie too: nodes that received the leave first treat our join with the same time as old.
         if message.ltime < record.status_ltime or (message.ltime == record.status_ltime and not is_about_us):
             return LeaveOutcome.IGNORE
         if is_about_us:
@@ -203,7 +206,7 @@ class MemberTable(MutableRecord):
         return LeaveOutcome.REBROADCAST
 
     def leave_intents(self) -> list[LeaveIntent]:
-        """The leave of each other member that is leaving now, as it was believed here."""
+        """Return the accepted leave intent of every other member that is currently leaving."""
         return [
             LeaveIntent(ltime=record.status_ltime, node=name)
             for name, record in self.records.items()
@@ -248,7 +251,9 @@ class MemberTable(MutableRecord):
             del self.intents[name]
 
     def missing(self, since: float) -> list[tuple[str, Address]]:
-        """Where to look for members that failed at `since` (s) or later, or were not found again after a restart."""
+        """Return the names and addresses of members that failed at or after `since`, or were not seen
+        after a restart.
+        """
         failed = [self.records[name] for name in self.failed if self.records[name].gone_at >= since]
         found = [(record.member.name, (record.member.address, record.member.port)) for record in failed]
         return [*found, *self.lost.items()]
@@ -282,7 +287,7 @@ class MemberTable(MutableRecord):
 
 
 def _own_timeout_s(member: Member) -> float:
-    """How long the member itself wants to be remembered; 0 if it does not say, or nothing that can be read."""
+    """Return the member's own reconnect timeout, or 0 if its tag is missing or invalid."""
     text = member.tags.get(RECONNECT_TIMEOUT_TAG)
     if not text:
         return 0.0

@@ -1,8 +1,8 @@
-"""Keeps this agent's services equal to what the running containers of this host describe.
+"""Keeps this agent's services in sync with the containers that run on this host.
 
-Events only say which containers to inspect again, and each minute all are, so a missed one does no harm. While
-the engine does not answer its containers may well run on, so their services stay; only those that were kept on disk
-from before this start go, if nobody can vouch for them.
+Events only indicate which containers to inspect again, and all are inspected every minute, so a missed event is
+harmless. While the engine is unreachable, its containers may still be running, so their services stay. Only services
+restored from disk are removed, if the engine has not responded since startup.
 """
 
 from __future__ import annotations

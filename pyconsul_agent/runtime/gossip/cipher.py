@@ -22,11 +22,11 @@ class AESCipher:
         self._aes: AESGCM = AESGCM(key)
 
     def seal(self, nonce: bytes, plain: bytes, aad: bytes) -> bytes:
-        """Ciphertext and tag."""
+        """Encrypt `plain`, and return the ciphertext followed by its tag."""
         return self._aes.encrypt(nonce, plain, aad)
 
     def open(self, nonce: bytes, sealed: bytes, aad: bytes) -> bytes | None:
-        """The plain bytes, or None."""
+        """Return the plaintext, or None if authentication fails."""
         from cryptography.exceptions import InvalidTag
 
         try:
@@ -36,7 +36,7 @@ class AESCipher:
 
 
 class GossipSeal:
-    """Puts encryption on what leaves and takes it off what comes; does nothing without a keyring."""
+    """Encrypts outgoing data and decrypts incoming data. Without a keyring, it does neither."""
 
     def __init__(
         self,
@@ -69,19 +69,19 @@ class GossipSeal:
         return self._token_bytes(NONCE_LENGTH) if cipher is not None else b""
 
     def packet(self, data: bytes) -> bytes:
-        """A datagram to send."""
+        """Wrap a datagram for sending."""
         cipher = self._outgoing()
         return data if cipher is None else seal_packet(data, cipher, self._nonce(cipher))
 
     def unpack(self, data: bytes) -> bytes:
-        """What a datagram holds. Raises DecodeError."""
+        """Return the contents of a received datagram. Raises DecodeError."""
         return open_packet(data, self._ciphers, verify_incoming=self._verify_incoming)
 
     def stream(self, message: bytes, *, opens: bool, compress: bool = True) -> bytes:
-        """A stream message to write."""
+        """Wrap a stream message for sending."""
         cipher = self._outgoing()
         return wrap_stream(message, cipher, self._nonce(cipher), opens=opens, compress=compress)
 
     def reader(self, *, opened: bool) -> StreamReader:
-        """Reads one stream message."""
+        """Return a reader for one stream message."""
         return StreamReader(self._ciphers, verify_incoming=self._verify_incoming, opened=opened)

@@ -1,7 +1,7 @@
-"""Drives the Swim and Serf cores of a pool: feeds them the sockets' bytes, performs their effects, runs one timer.
+"""Drives a pool's Swim and Serf cores: feeds them network data, performs their effects, and runs one timer.
 
-Effects are carried out in order before the next input. The timer is set to the cores' next deadline; how late it runs
-is told to Swim, which must not take our own standing still for the silence of others.
+Effects are performed in order before the next input. The timer is set to the cores' next deadline. Its lateness is
+reported to Swim, which must not mistake a local stall for silence from other members.
 """
 
 from __future__ import annotations
@@ -53,17 +53,17 @@ from pyconsul_agent.wire.gossip import Ack, Address, PushNodeState, PushPull, St
 from pyconsul_agent.wire.gossip_stream import encode_stream
 
 PACKETS_MAX = 4096
-"""Datagrams read but not yet handled; beyond it new ones are dropped, as the socket's own buffer would."""
+"""The maximum number of datagrams waiting to be handled. Further ones are dropped, as a socket buffer would."""
 ROUNDS_MAX = 10_000
-"""Effects may cause effects; this many rounds after one input can only be a bug."""
+"""The maximum number of rounds of cascading effects after one input. Reaching it indicates a bug."""
 ANSWER_S = 2.0
-"""How long somebody has to say that he is there."""
+"""How long another agent has to respond to a direct ping or a request for its member list."""
 AFTER_ERROR_S = 1.0
-"""When the timer is tried again after an error of our own."""
+"""The delay before the timer fires again after an internal error."""
 
 
 class GossipDriver:
-    """Feeds Swim and Serf and does what they say. `swim`, `serf` and `datagrams` are set by the pool at its start."""
+    """Feeds Swim and Serf and performs their effects. The pool sets `swim`, `serf` and `datagrams` at startup."""
 
     swim: Swim
     serf: Serf
@@ -83,9 +83,10 @@ class GossipDriver:
         quit: Callable[[], None],
         report: Callable[[bytes], None],
     ) -> None:
-        """`reconnect` begins to try a failed member; `quit` ends the pool, whose name another has won.
+        """Create the driver.
 
-        `report` takes the messages of `reports`.
+        `reconnect` starts an attempt to reach a failed member. `quit` stops the pool after it has lost a name conflict.
+        `report` receives the messages for `reports`.
         """
         self.datagrams: Datagrams | None = None
         self.subscriptions: list[Subscription] = []
@@ -124,7 +125,7 @@ class GossipDriver:
         self._ended = False  # nothing is read any more, and no timer set
 
     def silence(self) -> None:
-        """Close what calls us, and let nobody wait for what will not happen."""
+        """Stop all input and timers, and release every waiter."""
         self._ended = True
         if self._timer is not None:
             self._timer.cancel()
@@ -140,7 +141,7 @@ class GossipDriver:
     # --- inputs ---------------------------------------------------------------------------------------------------
 
     def packet(self, data: bytes, source: Address) -> None:
-        """A datagram came."""
+        """Queue a received datagram."""
         self._meter.udp_received.add(len(data))
         if not self._packets:
             asyncio.get_running_loop().call_soon(self._flush_packets)
@@ -148,7 +149,7 @@ class GossipDriver:
             self._packets.append((data, source))
 
     def _flush_packets(self) -> None:
-        """One burst of datagrams at once, so that Swim can take the newest news first."""
+        """Handle a whole burst of datagrams at once, so that Swim can process the newest first."""
         packets, self._packets = self._packets, []
         if not packets or self._ended:
             return
@@ -193,7 +194,7 @@ class GossipDriver:
         self.perform(now)
 
     async def answers(self, name: str, to: Address) -> bool:
-        """Whether another agent of that name is at that address now."""
+        """Return whether another agent with that name responds at that address."""
         if to == self.swim.endpoint:
             return False
         deadline = self._env.clock.monotonic() + ANSWER_S
@@ -205,7 +206,10 @@ class GossipDriver:
             return False
 
     async def _members_at(self, to: Address) -> Sequence[PushNodeState]:
-        """The member list of the agent at that address, by a push/pull that pushes nothing; empty without an answer."""
+        """Fetch an agent's member list with a push/pull that pushes nothing.
+
+        Return an empty list if it does not respond.
+        """
         request = encode_stream(PushPull(False, (), b""))
         order = OpenStream(0, StreamPurpose.PUSH_PULL, to, "", request, self._env.clock.monotonic() + ANSWER_S)
         try:
@@ -230,7 +234,7 @@ class GossipDriver:
             self._arm(now + AFTER_ERROR_S)
 
     def _note_lag(self, now: float, due: float) -> None:
-        """Tell Swim when this loop stood still, before it judges others by what it has not read yet."""
+        """Report an event loop stall to Swim, before it suspects members whose packets are still unread."""
         if self._timer is None:
             return
         fresh = self._env.clock.lag(due) - self._lag_told

@@ -1,8 +1,8 @@
-"""Detection of a copied data directory: another living agent has this agent's node ID.
+"""Detects a copied data directory: another live agent has this agent's node ID.
 
-Of two such agents the newcomer gives way: one that has once met the pool without a twin in it never looks again.
-A member that lists our ID at another address raises only a suspicion, since that is normal after a move or a rename.
-The proof is an agent that answers there and claims the ID itself.
+Of two such agents, the newcomer yields: an agent that has once seen the pool without a duplicate never checks again. A
+member list with our ID at another address only raises a suspicion, since that is normal after a move or a rename. It is
+proven when an agent responds at that address and claims the ID itself.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pyconsul_agent.serf.table import tags_of
 from pyconsul_agent.wire.gossip import Address, NodeState, PushNodeState, address_text
 
 CONFIRMATIONS = 5
-"""One a second. An agent that is being replaced has that long to announce its leave."""
+"""The number of checks, one per second. An agent that is being replaced has this long to announce its leave."""
 INTERVAL_S = 1.0
 
 
@@ -29,7 +29,7 @@ class Duplicate(Record):
 
 
 class DuplicateWatch:
-    """The twin detection of one pool's member."""
+    """Detects whether another member of the pool (a twin) has this node's ID."""
 
     def __init__(
         self,
@@ -39,7 +39,10 @@ class DuplicateWatch:
         members_at: Callable[[Address], Awaitable[Sequence[PushNodeState]]],
         answers: Callable[[str, Address], Awaitable[bool]],
     ) -> None:
-        """`members_at` fetches an agent's member list, empty without an answer; `answers` pings one by its name."""
+        """Set up detection.
+
+        `members_at` fetches an agent's member list (empty on failure); `answers` pings it by name.
+        """
         self._node_id = node_id
         self._own_endpoint = own_endpoint
         self._members_at = members_at
@@ -64,7 +67,7 @@ class DuplicateWatch:
             await self._cleared.wait()
 
     def inspect(self, members: Sequence[PushNodeState], *, we_asked: bool) -> None:
-        """Take the other side's member list of a push/pull."""
+        """Check a peer's member list from a push/pull for a twin."""
         if self._established:
             return
         twin = self._twin_in(members)
@@ -75,7 +78,7 @@ class DuplicateWatch:
             self._cleared.clear()
 
     async def wait(self) -> Duplicate:
-        """Return when a twin is proven."""
+        """Wait until a twin is proven, and return it."""
         while True:
             twin = await self._suspects.get()
             for _ in range(CONFIRMATIONS):
@@ -88,7 +91,7 @@ class DuplicateWatch:
                 self._cleared.set()
 
     async def _is_there(self, twin: Duplicate) -> bool:
-        """The ping alone would be answered by ourselves, where our former address still leads here."""
+        """Return whether the twin really exists. A ping is not enough, as our former address may still lead to us."""
         if not await self._answers(twin.name, twin.endpoint):
             return False
         return self._twin_in(await self._members_at(twin.endpoint)) == twin

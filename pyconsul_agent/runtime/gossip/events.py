@@ -10,7 +10,7 @@ from pyconsul_agent.serf.effects import QueryReceived
 from pyconsul_agent.structs.member import MemberEvent, UserEvent
 
 EVENTS_MAX = 8192
-"""Events that wait for one subscriber; beyond it the oldest go, with a log line."""
+"""The maximum number of queued events per subscriber. Beyond it, the oldest are dropped and a warning is logged."""
 
 PoolEvent = MemberEvent | UserEvent | QueryReceived
 
@@ -26,7 +26,7 @@ class Subscription:
         self.dropped = 0
 
     def put(self, event: PoolEvent) -> bool:
-        """For the pool. False when an older event had to go for it."""
+        """Queue an event from the pool. Return False if an older event was dropped to make room."""
         room = len(self._events) < EVENTS_MAX
         if not room:
             self._events.popleft()
@@ -36,7 +36,7 @@ class Subscription:
         return room
 
     def close(self) -> None:
-        """No more events; what is queued can still be read."""
+        """End the subscription. Queued events can still be read."""
         if self._closed:
             return
         self._closed = True

@@ -10,39 +10,39 @@ from pyconsul_agent.errors import NetError
 STOPPED = "gossip pool is stopped"
 
 Answers = asyncio.Queue[tuple[str, bytes] | None]
-"""(node, payload) of each answer to a query; None: that were all."""
+"""A queue with (node, payload) for each response to a query. None marks the end."""
 
 
 class PoolFutures:
-    """Futures of one pool. Whoever begins to wait takes its entry out again, but for a join, which ends once."""
+    """The futures of one pool. Each waiter removes its own entry, except for joins, which are removed on completion."""
 
     def __init__(self) -> None:
         self.joins: dict[int, asyncio.Future[str | None]] = {}
-        """None when the join succeeded, else why not."""
+        """The pending joins. Each result is None on success, or the error."""
         self.broadcasts: dict[int, asyncio.Future[bool]] = {}
         self.intents: dict[int, asyncio.Future[bool]] = {}
-        """True when the time was over before the word was spread."""
+        """The pending intents. Each result is True if the broadcast timed out."""
         self.answers: dict[int, Answers] = {}
 
     def joined(self, number: int, error: str | None) -> None:
-        """A join has ended."""
+        """Complete a join's future."""
         _settle(self.joins.pop(number, None), error)
 
     def broadcast(self, ticket: int, timed_out: bool) -> None:
-        """Memberlist's word is out, or its time is over."""
+        """Complete the future of a memberlist broadcast that was sent or has timed out."""
         _settle(self.broadcasts.get(ticket), timed_out)
 
     def intent(self, ticket: int, timed_out: bool) -> None:
-        """Serf's word is out, or its time is over."""
+        """Complete the future of a serf intent that was sent or has timed out."""
         _settle(self.intents.get(ticket), timed_out)
 
     def answered(self, number: int, answer: tuple[str, bytes] | None) -> None:
-        """An answer to a query came; None: no more will."""
+        """Deliver a response to a query. None means that no more will follow."""
         if number in self.answers:
             self.answers[number].put_nowait(answer)
 
     def stop(self) -> None:
-        """Let nobody wait for what will not happen."""
+        """Release all waiters, because the pool has stopped."""
         for join in self.joins.values():
             _settle(join, STOPPED)
         for answers in self.answers.values():

@@ -16,7 +16,7 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.swim.keyring import Keyring, KeyringError
 
 FILE_BYTES_MAX = 64 * 1024
-"""More than 256 keys of 32 bytes take."""
+"""The maximum file size, which is more than 256 keys of 32 bytes need."""
 MODE = 0o600
 
 
@@ -29,7 +29,7 @@ class KeyringFile:
         self._log = log
 
     def load(self, configured: Keyring | None) -> Keyring | None:
-        """The keys to start with; a configured one is written if there is no file. Raises ConfigError or OSError."""
+        """Return the initial keys, writing the configured ones if there is no file. Raises ConfigError or OSError."""
         if not self._path:
             return configured
         if self._files.exists(self._path):
@@ -43,9 +43,10 @@ class KeyringFile:
         return configured
 
     def save(self, keyring: Keyring) -> None:
-        """Keep what a key operation made of the ring. Rare and small, so it is durable before the operator hears of it.
+        """Save the keyring after a key operation. This is rare and small, so it is made durable before the operator
+        gets a response.
 
-        A failure is logged: the pool has changed its keys already.
+        A failure is only logged, because the pool has already changed its keys.
         """
         if not self._path:
             return

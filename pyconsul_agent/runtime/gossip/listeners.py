@@ -1,4 +1,4 @@
-"""Consul's own user events, and the callbacks that hear a node's gossip events."""
+"""Consul's own user events, and the callbacks that receive a node's gossip events."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from pyconsul_agent.structs.member import UserEvent
 NEW_LEADER = "consul:new-leader"
 """Fired by each new leader; the payload is its node name."""
 USER_EVENT_PREFIX = "consul:event:"
-"""What users fire carries this prefix on the wire."""
+"""The prefix that the names of user-fired events have on the wire."""
 
 
 class Listeners(Record):
-    """The agent above a node: told of user events, and of servers that (re)appeared."""
+    """The agent's callbacks for user events, and for servers that appear or reappear."""
 
     user_event: Callable[[UserEvent], None]
     server_appeared: Callable[[], None]
     wan_server_appeared: Callable[[str], None]
-    """With its datacenter."""
+    """Called with the datacenter of a server that has appeared in the WAN pool."""

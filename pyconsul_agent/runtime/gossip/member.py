@@ -1,4 +1,4 @@
-"""Membership in the LAN pool, alike at servers and client agents: its options, its parts, its `Delegate` calls."""
+"""LAN pool membership, shared by servers and client agents: its options, its parts and its `Delegate` methods."""
 
 from __future__ import annotations
 
@@ -33,24 +33,24 @@ class MemberConfig(Record, kw_only=True):
     advertise: str
     lan_port: int = 8301
     keyring: Keyring | None = None
-    """Gossip keys; None: gossip in the clear."""
+    """The gossip keys, or None for unencrypted gossip."""
     keyring_dir: str = ""
-    """Where the keys are kept across starts; empty: nowhere."""
+    """The directory in which keys are saved across restarts. If empty, they are not saved."""
     verify_incoming: bool = True
     verify_outgoing: bool = True
     lan: SwimConfig = LAN
     lan_serf: SerfConfig = field(default_factory=SerfConfig)
     joins: tuple[str, ...] = ()
-    """Whom the configuration names to be joined: tried again when servers are missing."""
+    """The configured join addresses, which are retried when servers are missing."""
     search_network: bool = False
-    """Whether servers known from before are also looked for by name and by a question to the local network."""
+    """Whether previously known servers are also searched for by name and by a query to the local network."""
     hold_timeout_s: float = 7.0
     acl: ACLSettings | None = None
-    """None: ACLs are off."""
+    """The ACL settings, or None if ACLs are disabled."""
 
 
 def pool_options(config: MemberConfig, env: Env, log: Log, stem: str, **of_pool: Any) -> GossipOptions:
-    """The options of one pool, with its keys and its snapshot in the files named `stem`."""
+    """Return the options for one pool, whose keyring and snapshot files are named after `stem`."""
     keys = KeyringFile(env.files, config.keyring_dir and f"{config.keyring_dir}/{stem}.keyring", log)
     return GossipOptions(
         keyring=keys.load(config.keyring),
@@ -63,7 +63,7 @@ def pool_options(config: MemberConfig, env: Env, log: Log, stem: str, **of_pool:
 
 
 def lan_pool(config: MemberConfig, env: Env, log: Log, meter: GossipMeter, tags: Mapping[str, str]) -> GossipPool:
-    """The pool of this datacenter, not started yet."""
+    """Create this datacenter's LAN pool, without starting it."""
     options = pool_options(
         config,
         env,
@@ -82,14 +82,14 @@ def lan_pool(config: MemberConfig, env: Env, log: Log, meter: GossipMeter, tags:
 
 
 class LanMember:
-    """The part of `agent.delegate.Delegate` that only asks the LAN pool."""
+    """The part of `agent.delegate.Delegate` that needs only the LAN pool."""
 
     is_server: bool
 
     def __init__(
         self, config: MemberConfig, lan: GossipPool, env: Env, log: Log, is_settled: Callable[[], bool]
     ) -> None:
-        """`is_settled` tells whether a server has a leader, or a client a server."""
+        """Wrap the pool. `is_settled` returns whether a server has a leader, or a client has a server."""
         self._lan = lan
         self.reports = lan.reports
         options = SearchOptions(

@@ -13,7 +13,7 @@ from pyconsul_agent.wire.gossip import Address
 
 
 class GossipOptions(Record, kw_only=True):
-    """One pool. `advertise` None: the bound address. `bind_port` 0: any free one (tests)."""
+    """The options of one pool. `advertise` defaults to the bound address. `bind_port` 0 picks a free port (tests)."""
 
     name: str
     tags: Mapping[str, str] = field(default_factory=dict)
@@ -28,4 +28,4 @@ class GossipOptions(Record, kw_only=True):
     verify_outgoing: bool = True
     snapshot_path: str | None = None
     on_keyring: Callable[[Keyring], None] | None = None
-    """Called when a key query changed the ring, to keep its file: before the answer, so it may write that file."""
+    """Called when a key query changes the keyring. It runs before the response is sent, so it can save the file."""

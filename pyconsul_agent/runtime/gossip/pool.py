@@ -1,7 +1,7 @@
-"""One gossip pool: Swim and Serf on a UDP and a TCP socket of `env`, one group of tasks, and what callers ask of it.
+"""One gossip pool: Swim and Serf on a UDP and a TCP socket from `env`, their task group, and the API for callers.
 
-Decides nothing about the protocol; the driver moves bytes and effects between sockets and cores. After `stop` no task,
-timer or socket of the pool is left.
+It makes no protocol decisions; the driver moves bytes and effects between the sockets and the cores. After `stop`, none
+of the pool's tasks, timers or sockets remain.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from pyconsul_agent.wire.serf import KeyRequest, encode
 JOIN_PARALLEL_MAX = 16
 JOIN_GRACE_S = 10.0
 LOOKUP_PATIENCE_S = (1.0, 9.0)
-"""What is known after the first time is joined before the other names are waited for again."""
+"""The two waits for name lookups. Addresses resolved during the first are joined before the second begins."""
 
 __all__ = ["GossipOptions", "GossipPool", "PoolEvent", "Subscription"]
 
@@ -66,7 +66,7 @@ class GossipPool:
         self._snapshot_file = SnapshotFile(env.files, env.blocking, log, options.snapshot_path, wrote=meter.wrote)
         self._waiting = PoolFutures()
         self.has_started = False
-        """Whether its members can be read."""
+        """Whether the pool has started, so that its members can be read."""
         self.reports = Reports(options.name, env.clock, log, member=self.member, send=self._send_report)
         self._driver: GossipDriver = GossipDriver(
             env,
@@ -91,9 +91,9 @@ class GossipPool:
     # --- life -----------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Bind, become a member of our own pool, begin to rejoin what the snapshot knows.
+        """Bind the sockets, become a member, and start rejoining the members in the snapshot.
 
-        Raises NetError (ports), ValueError (tags too long), OSError (snapshot file).
+        Raises NetError (ports), ValueError (tags too long) or OSError (snapshot file).
         """
         options = self._options
         snapshot = await self._snapshot_file.load(rejoin_after_leave=options.serf.rejoin_after_leave)
@@ -130,7 +130,7 @@ class GossipPool:
             self._spawn(self._rejoin(snapshot.alive))
 
     async def _bind(self) -> None:
-        """One port number for TCP and UDP."""
+        """Bind TCP and UDP to the same port number."""
         host, port = self._options.bind_host, self._options.bind_port
         self._listener = await self._env.net.listen(self._driver.streams.protocol, host, port)
         try:
@@ -184,10 +184,10 @@ class GossipPool:
     # --- membership -----------------------------------------------------------------------------------------------
 
     async def join(self, addresses: Sequence[str]) -> int:
-        """Push/pull with every address (`[name/]host[:port]`, a host may have several); returns how many answered.
+        """Push/pull with every address (`[name/]host[:port]`; a host may have several), and return how many responded.
 
-        Raises NetError when none did, with every reason, as Consul words it; IDTaken when another one has our ID and
-        lives: one that does not answer is ourselves, before we were renamed.
+        If none did, raises NetError with all the reasons in Consul's wording, or IDTaken if another live node has this
+        node's ID. A node with that ID that does not respond is this node under its former name.
         """
         errors: list[str] = []
         count = 0
@@ -234,7 +234,7 @@ class GossipPool:
         return [(target.name, (ip, target.port)) for ip in await self._env.resolver.resolve(target.host)]
 
     async def _join(self, targets: Sequence[tuple[str, Address]], errors: list[str]) -> int:
-        """How many answered; `errors` gets why the others did not."""
+        """Join the targets and return how many responded. The reasons for failures are appended to `errors`."""
         count = 0
         for start in range(0, len(targets), JOIN_PARALLEL_MAX):
             batch = targets[start : start + JOIN_PARALLEL_MAX]
@@ -246,7 +246,7 @@ class GossipPool:
         return count
 
     async def _push_pull(self, targets: Sequence[tuple[str, Address]]) -> list[str | None]:
-        """One joining push/pull with each; None or the error, in order."""
+        """Run a joining push/pull with each target. Return None or the error for each, in order."""
         now = self._now()
         futures = []
         for number in self._driver.swim.join(targets, now):
@@ -260,7 +260,7 @@ class GossipPool:
         return ["i/o timeout" if future in late else future.result() for future in futures]
 
     async def _rejoin(self, alive: Mapping[str, str]) -> None:
-        """Find those whom the snapshot knows."""
+        """Rejoin the pool through the members in the snapshot."""
         serf = self._options.serf
         await rejoin(
             alive,
@@ -274,10 +274,10 @@ class GossipPool:
         )
 
     async def contact(self, address: str, name: str = "", *, is_news: bool = False) -> bool:
-        """Whether another agent answers at an address; both then know whom the other knows. Raises NetError.
+        """Exchange members with the agent at an address, and return whether it responded. Raises NetError.
 
-        At an address that the other had once it may be ourselves who answer: that is nobody. With `is_news` that goes
-        for all living members.
+        This node's own address is skipped, since it may once have been the other agent's. With `is_news`, the addresses
+        of all live members are skipped too.
         """
         me = self.local_member()
         known = {(me.address, me.port)}
@@ -295,12 +295,12 @@ class GossipPool:
             self._log.debug("reconnect failed", node=order.name, address=where, error=error)
 
     async def leave(self) -> None:
-        """Leave in order: intent, then memberlist's word, then time for both to spread. The pool keeps answering."""
+        """Leave gracefully: broadcast the intent, then memberlist's leave, then wait. The pool keeps responding."""
         if await self.begin_leave():
             await self.finish_leave()
 
     async def begin_leave(self) -> bool:
-        """Say that we leave, to as many as the protocol asks for; False if that was done already."""
+        """Broadcast the leave as often as the protocol requires. Return False if that was already done."""
         if self._has_left:
             return False
         self._has_left = True
@@ -313,13 +313,13 @@ class GossipPool:
         return True
 
     async def finish_leave(self) -> None:
-        """Give the word time to reach everybody; follows `begin_leave`."""
+        """Wait for the leave to propagate to all members. Call this after `begin_leave`."""
         await sleep(self._options.serf.leave_propagate_delay_s)
         self._driver.serf.finish_leave()
         self._driver.perform(self._now())
 
     async def force_leave(self, name: str, *, prune: bool = False) -> None:
-        """Take a failed member for left; `prune`: forget it. Raises NetTimeout when the word could not be spread."""
+        """Mark a failed member as left, or with `prune` erase it. Raises NetTimeout if the broadcast times out."""
         if await self._intent_sent(self._driver.serf.force_leave(name, self._now(), prune=prune)):
             raise NetTimeout("timed out broadcasting node removal")
 
@@ -336,7 +336,7 @@ class GossipPool:
         self._driver.perform(self._now())
 
     def respond(self, query: QueryReceived, payload: bytes) -> bool:
-        """Answer a query; False when its time is over. Raises ValueError when the payload is too long."""
+        """Respond to a query. Return False if it has expired. Raises ValueError if the payload is too long."""
         now = self._now()
         answered = self._driver.serf.respond(query.ltime, query.id, payload, now)
         self._driver.perform(now)
@@ -347,16 +347,17 @@ class GossipPool:
         self._driver.perform(self._now())
 
     def set_keyring(self, keyring: Keyring) -> None:
-        """Use other keys from now on; a pool without encryption cannot get one while it runs."""
+        """Replace the keys. Encryption cannot be enabled on a running pool that has none."""
         if not self._seal.is_on:
             raise ConsulError("encryption is not enabled")
         self._seal.set_keyring(keyring)
         self._driver.serf.set_keyring(keyring)
 
     async def key_operation(self, operation: str, key: bytes = b"", *, relay_factor: int = 0) -> KeyOutcome:
-        """`install-key`, `use-key`, `remove-key` or `list-keys` on every member; returns when all answered or in time.
+        """Run `install-key`, `use-key`, `remove-key` or `list-keys` on every member.
 
-        The outcome carries the errors of members. Raises ValueError when the query cannot be sent.
+        Returns when all have responded or the query times out. The outcome includes the members' errors. Raises
+        ValueError if the query cannot be sent.
         """
         assert keys.KEY_PREFIX + operation in keys.KEY_QUERIES, operation
         outcome = KeyOutcome(self._driver.swim.alive_count())
@@ -369,9 +370,9 @@ class GossipPool:
         return outcome
 
     async def ask(self, name: str, payload: bytes, *, relay_factor: int = 0) -> AsyncGenerator[tuple[str, bytes], None]:
-        """Ask every member; (node, payload) of the answers as they come, until the time for them is over.
+        """Query every member, and yield (node, payload) for each response until the query times out.
 
-        Raises ValueError, at the first step, when the query cannot be sent.
+        Raises ValueError on the first iteration if the query cannot be sent.
         """
         now = self._now()
         timeout_s = self._driver.serf.query_timeout_s(self._driver.swim.alive_count())
@@ -389,7 +390,7 @@ class GossipPool:
         return await self._outcome(self._waiting.intents, ticket)
 
     async def _outcome(self, book: dict[int, asyncio.Future[bool]], ticket: int) -> bool:
-        """Carry out what was begun and wait until it is spread; True when it timed out."""
+        """Perform the pending effects and wait for the ticket's broadcast. Return True if it timed out."""
         book[ticket] = asyncio.get_running_loop().create_future()
         self._driver.perform(self._now())
         try:
@@ -401,7 +402,7 @@ class GossipPool:
 
     @property
     def local_address(self) -> Address:
-        """Where the pool is bound."""
+        """The address that the pool is bound to."""
         assert self._listener is not None
         return self._listener.local
 
@@ -416,7 +417,9 @@ class GossipPool:
         return self._seal.keyring
 
     def wrong_keys(self, lasting_s: float) -> dict[str, str]:
-        """The hosts whose streams could not be read for their key, recently and over `lasting_s`, and why."""
+        """Return the hosts whose streams have had a wrong key, recently and for at least `lasting_s`,
+        with the reasons.
+        """
         return self._driver.streams.wrong_keys(lasting_s)
 
     def forget_wrong_key(self, host: str) -> None:
@@ -424,14 +427,14 @@ class GossipPool:
         self._driver.streams.forget_wrong_key(host)
 
     def members(self) -> list[Member]:
-        """All members known, self, failed and left ones too, by name."""
+        """Return all known members sorted by name, including this node and failed and left ones."""
         return self._driver.serf.members()
 
     def member(self, name: str) -> Member | None:
         return self._driver.serf.member(name)
 
     def local_member(self) -> Member:
-        """Ourselves."""
+        """Return this node's own member record."""
         member = self._driver.serf.member(self._options.name)
         assert member is not None
         return member
@@ -448,35 +451,35 @@ class GossipPool:
         return self._driver.twins.is_contested
 
     async def wait_until_id_is_uncontested(self) -> None:
-        """Return once no other living member may own our node ID. Someone must be in `wait_for_twin`."""
+        """Wait until no other live member may own this node's ID. Another task must be running `wait_for_twin`."""
         await self._driver.twins.uncontested()
 
     async def wait_for_twin(self) -> str:
-        """Return, with its name and address, when another living member is proven to own our node ID."""
+        """Wait until another live member is proven to own this node's ID, and return its name and address."""
         twin = await self._driver.twins.wait()
         return f"'{twin.name}' at {endpoint(*twin.endpoint)}"
 
     def coordinate(self) -> VivaldiCoordinate:
-        """Our network coordinate."""
+        """Return this node's network coordinate."""
         return self._driver.serf.coordinate
 
     def cached_coordinate(self, name: str) -> VivaldiCoordinate | None:
-        """A member's coordinate as it last told us."""
+        """Return the coordinate that a member last reported."""
         return self._driver.serf.cached_coordinate(name)
 
     def stats(self) -> dict[str, str]:
-        """The section `serf_lan` or `serf_wan` of `consul info`."""
+        """Return the `serf_lan` or `serf_wan` section of `consul info`."""
         values = {name: str(value) for name, value in self._driver.serf.stats().items()}
         values["encrypted"] = "true" if self.is_encrypted else "false"
         values["health_score"] = str(self._driver.swim.health_score)
         return dict(sorted(values.items()))
 
     def measures(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
-        """Gauges, once in an interval of the metrics; none before the start."""
+        """Return the gauges, or none if the pool is not running. Called once per metrics interval."""
         return self._meter.look(self.stats()) if self._owner is not None else iter(())
 
     def subscribe(self) -> Subscription:
-        """Member events, user events and queries from now on."""
+        """Subscribe to all future member events, user events and queries."""
         subscription = Subscription(self._driver.subscriptions.remove)
         self._driver.subscriptions.append(subscription)
         return subscription

@@ -11,14 +11,16 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError
 
 REJOIN_CONTACTS = 3
-"""Members that we talk to. One, as in serf, may itself be back only now and not know that the others take us for dead;
-then nobody would tell us, and so make us deny it, before the next push/pull.
+"""The number of members to contact.
+
+Serf contacts only one, which may have just restarted too and not know that the others consider us dead. We would then
+not learn of that, and refute it, until the next push/pull.
 """
 REJOIN_STAGGER_S = 1.0
-"""How long a member of the snapshot has for its answer before the next one is tried besides."""
+"""How long to wait for a member's response before also trying the next one."""
 
 Contact = Callable[[str, str], Awaitable[bool]]
-"""(name, address) -> whether a push/pull with it succeeded. Raises NetError for an address that is none."""
+"""A function of (name, address) that returns whether a push/pull succeeded. Raises NetError for an invalid address."""
 
 
 async def rejoin(
@@ -32,7 +34,7 @@ async def rejoin(
     own_name: str,
     interval_s: float,
 ) -> None:
-    """Try those who were alive, every `interval_s`, until somebody answers or comes to us."""
+    """Try the previously live members every `interval_s`, until one responds or another member contacts us."""
     known = sorted((name, address) for name, address in alive.items() if name != own_name)
     while known and not await _attempt(known, contact, rng, log, pool):
         log.warn("Failed to re-join any previously known node")
@@ -42,10 +44,9 @@ async def rejoin(
 
 
 async def _attempt(known: list[tuple[str, str]], contact: Contact, rng: random.Random, log: Log, pool: str) -> bool:
-    """Contact them in random order until a few have answered; whether any did.
+    """Contact the members in random order until a few have responded. Return whether any did.
 
-    The next one is tried when one has answered or failed, or when a second has passed: an address that nobody has any
-    more does not say so.
+    The next one is tried when one has responded or failed, or after a second, because an unused address gives no error.
     """
     rng.shuffle(known)
     waiting = list(known)
@@ -75,7 +76,7 @@ async def _attempt(known: list[tuple[str, str]], contact: Contact, rng: random.R
 
 
 async def _contact(name: str, address: str, contact: Contact, log: Log, pool: str) -> bool:
-    """Whether a member of the snapshot answered where it was."""
+    """Return whether a member from the snapshot responded at its former address."""
     log.event("rejoin_attempt", pool=pool, name=name, address=address)
     try:
         return await contact(name, address)

@@ -24,25 +24,25 @@ from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.gossip import Address
 
 REPORT_TYPE = b"\xf0"
-"""In the place of serf's message type, far from those that serf has."""
+"""The type byte of a report. It takes the place of serf's message type, far from the values that serf uses."""
 REPORT_BYTES_MAX = 1200
 ANSWER_S = 1.0
-"""How long answers are waited for."""
+"""How long to wait for responses."""
 ROUND_TRIP_S_MAX = 4.0
-"""A later answer tells too little of the other's clock."""
+"""The longest accepted round trip. A slower response says too little about the sender's clock."""
 QUESTIONS_KEPT = 24
-"""Of so many questions to each member it is remembered whether they were answered."""
+"""The number of recent requests per member for which the outcome is remembered."""
 
 
 class ReceivedReport(Record):
-    """An answer, and by how much its sender's clock was ahead of this one."""
+    """A member's report, and how far its clock was ahead of the local one."""
 
     report: Report
     clock_ahead_s: float
 
 
 class Reports:
-    """Asks and answers for one pool. `heard` has the last answer of each member that was asked last."""
+    """Requests and serves reports in one pool. `heard` has the last report from each member of the last request."""
 
     def __init__(
         self,
@@ -61,14 +61,14 @@ class Reports:
         self._own: Report | None = None
         self._own_expires = -math.inf
         self._asked: dict[str, BoundedCache[float, bool]] = {}
-        """By member and stamp, whether the last questions were answered."""
+        """Whether each recent request got a response, by member and stamp."""
         self._awaited: set[str] = set()
         self._complete = asyncio.Event()
         self._probes: dict[asyncio.Event, tuple[str, float]] = {}
         """The member and stamp that each running `responds` waits for."""
         self.heard: dict[str, ReceivedReport] = {}
         self.on_orders: Callable[[], None] | None = None
-        """Is called when a member announces orders for this agent."""
+        """Called when a member announces orders for this agent."""
 
     def announce_orders(self, member: Member) -> None:
         """Ask a member to fetch its orders from the leader."""
@@ -104,7 +104,7 @@ class Reports:
         self._own = own
 
     async def ask(self, members: Sequence[Member]) -> None:
-        """Return when all have answered, or after `ANSWER_S`."""
+        """Request a report from each member, and wait until all have responded or `ANSWER_S` has passed."""
         stamp = self._clock.monotonic()
         self._asked = {member.name: self._asked.get(member.name) or BoundedCache(QUESTIONS_KEPT) for member in members}
         for answered in self._asked.values():
@@ -136,17 +136,17 @@ class Reports:
         return responded.is_set()
 
     def certificate_ends(self) -> dict[str, int]:
-        """The ends of the certificates in this agent's report and in the last answers, by member."""
+        """Return each member's certificate expiry, from this agent's report and the last ones received."""
         reports = [self._own, *(each.report for each in self.heard.values())]
         return {each.sender: each.certificate_ends for each in reports if each and each.certificate_ends}
 
     def lapses(self, name: str) -> int:
-        """How often a member has answered again after it had not, among the last questions."""
+        """Return how often a member has resumed responding after a missed request, among the recent requests."""
         answers = self._asked[name].values() if name in self._asked else ()
         return sum(now and not before for before, now in pairwise(answers))
 
     def receive(self, data: bytes) -> None:
-        """A message that begins with `REPORT_TYPE`."""
+        """Handle a message that starts with `REPORT_TYPE`."""
         try:
             if len(data) > REPORT_BYTES_MAX:
                 raise DecodeError("it is too long")
@@ -162,7 +162,7 @@ class Reports:
         elif self._own is None or self._clock.monotonic() >= self._own_expires:
             return
         elif (asker := self._member(report.sender)) is not None:
-            # To the member's own address: a forged source must not direct answers at a stranger.
+            # Respond to the member's known address, so that a forged source cannot direct responses at a third party.
             answer = replace(self._own, stamp=report.stamp, wall_ns=self._clock.wall_ns())
             self._send((asker.address, asker.port), REPORT_TYPE + msgpack.encode(answer))
 

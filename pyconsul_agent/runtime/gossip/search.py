@@ -1,7 +1,7 @@
-"""Drives the search for missing servers that `serf.search` plans, and answers others who search.
+"""Drives the search for missing servers that `serf.search` plans, and responds to other agents' searches.
 
-Whoever answers at an address that a server once had is asked: any agent of the pool tells where all others are. What
-the configuration names is tried again, and with `on_network` the missing servers' names and the local network.
+It contacts any agent at a server's former address, since every member of the pool knows where the others are. It also
+retries the configured join addresses and, with `on_network`, the missing servers' names and the local network.
 """
 
 from __future__ import annotations
@@ -25,31 +25,34 @@ from pyconsul_agent.wire import known_servers, server_search
 from pyconsul_agent.wire.known_servers import KnownServer, KnownServers
 
 GROUP: Address = ("239.255.83.3", 8303)
-"""Where the local network is asked: UDP, one hop, IPv4."""
+"""The multicast group for searching the local network: UDP, one hop, IPv4."""
 ANY_HOST = "0.0.0.0"  # noqa: S104 -- only who proves to be of the cluster is answered
 ROUND_S = 2.0
-"""How long those asked in one round have for their answers."""
+"""How long one round waits for responses."""
 CONTACTS_MAX = 64
 ANSWERS_PER_S_MAX = 50
 
 
 class SearchOptions(GoStruct):
-    """`address` is where others find this agent's gossip, `joins` is whom its configuration names."""
+    """The options for the search. `address` is the advertised gossip address, and `joins` the configured addresses."""
 
     own_id: str
     datacenter: str
     address: Address
     is_server: bool
     data_dir: str = ""
-    """Without one nothing is remembered."""
+    """The data directory. Without one, known servers are not saved."""
     joins: Sequence[str] = ()
     on_network: bool = False
-    """Ask by name, and the local network."""
+    """Whether to also search by server name and on the local network."""
     rejoin_after_leave: bool = False
 
 
 class ServerSearch:
-    """Runs one agent's search in its LAN pool. `is_settled` tells whether it has a leader, or a client a server."""
+    """Runs one agent's search in its LAN pool.
+
+    `is_settled` returns whether it has a leader (a server, for a client).
+    """
 
     def __init__(
         self, pool: GossipPool, env: Env, log: Log, options: SearchOptions, is_settled: Callable[[], bool]
@@ -70,7 +73,7 @@ class ServerSearch:
         self._ear: Datagrams | None = None
         self._nonce = b""
         self._answers = (0, 0)
-        """(second, questions answered in it)"""
+        """The current second, and the number of requests handled in it."""
 
     def _search_with(self, memory: KnownServers) -> Search:
         options = self._options
@@ -80,20 +83,20 @@ class ServerSearch:
     # --- life -----------------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Read what is remembered; comes before the first member event."""
+        """Load the known servers. Call this before the first member event."""
         memory = await self._load()
         self._looks = not memory.left and any(server.id != self._options.own_id for server in memory.servers)
         self._search = self._search_with(memory)
 
     async def start(self) -> None:
-        """Begin to look; the pool has started."""
+        """Start searching. The pool must already be running."""
         self._started = True
         if self._options.on_network:
             await self._open()
         self._tasks.start(self._run(), "search for servers")
 
     async def stop(self) -> None:
-        """Stop looking and answering; what is known is on disk then."""
+        """Stop searching and responding, and save the known servers."""
         await self._tasks.close()
         for socket in (self._voice, self._ear):
             if socket is not None:
@@ -102,27 +105,27 @@ class ServerSearch:
             await self._save()
 
     def leave(self) -> None:
-        """This agent leaves on purpose."""
+        """Record that this agent is leaving deliberately."""
         self._search.leave(returns=self._options.rejoin_after_leave)
 
     def member_event(self, event: MemberEvent) -> None:
-        """Tell of a member that came, changed or went."""
+        """Handle a member that has joined, changed or gone."""
         if self._search.member_event(event):
             self._news.set()
 
     @property
     def looks_for_others(self) -> bool:
-        """Whether this agent met other servers in an earlier life, and returns to them by itself."""
+        """Whether this agent knew other servers before its restart, and rejoins them automatically."""
         return self._looks
 
     def names(self) -> dict[str, str]:
-        """The names of the servers that are remembered, by ID."""
+        """Return the names of the known servers, by ID."""
         return {server.id: server.name for server in self._search.memory.servers}
 
     # --- the file -------------------------------------------------------------------------------------------------
 
     async def _load(self) -> KnownServers:
-        """What is remembered. A file that cannot be read is passed over: it only helps to find others."""
+        """Read the known servers. An unreadable file is ignored, since it is only an aid to finding them."""
         path = self._path
         if path is None or not self._env.files.exists(path):
             return KnownServers()
@@ -159,7 +162,7 @@ class ServerSearch:
                     await self._news.wait()
 
     async def _look(self, missing: Sequence[KnownServer], places: Sequence[str]) -> None:
-        """One round."""
+        """Run one round of the search."""
         works = [self._contact(place) for place in (*places, *self._options.joins)]
         if self._options.on_network and missing:
             works += [self._contact_by_name(server.name) for server in missing]
@@ -183,7 +186,10 @@ class ServerSearch:
             self._log.debug("no known server there", address=place, error=str(error))
 
     async def _contact_by_name(self, name: str) -> None:
-        """As containers find each other. What a search domain makes of the name on the Internet is none of ours."""
+        """Contact a server by host name, as containers do.
+
+        Public addresses, which a search domain may yield, are ignored.
+        """
         try:
             found = await self._env.resolver.resolve(name)
         except NetError as error:
@@ -210,7 +216,7 @@ class ServerSearch:
             self._log.warn("Cannot ask the local network for known servers", error=str(error))
 
     def _secrets(self, server_ids: Iterable[str]) -> list[bytes]:
-        """What proves that one belongs to the cluster: the gossip keys, without encryption a server's ID."""
+        """Return the secrets that prove cluster membership: the gossip keys, or the server IDs without encryption."""
         keyring = self._pool.keyring
         return list(keyring.keys) if keyring is not None else [server_id.encode() for server_id in server_ids]
 
@@ -221,7 +227,7 @@ class ServerSearch:
             self._voice.send(server_search.question(secrets, self._nonce), GROUP)
 
     def _asked(self, data: bytes, from_: Address) -> None:
-        """Somebody looks for servers."""
+        """Respond to another agent's search for servers."""
         second = int(self._env.clock.monotonic())
         count = self._answers[1] if self._answers[0] == second else 0
         if self._voice is None or count >= ANSWERS_PER_S_MAX or (self._nonce and self._nonce in data):

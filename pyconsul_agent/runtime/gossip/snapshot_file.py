@@ -12,16 +12,16 @@ from pyconsul_agent.serf.effects import AppendSnapshot, ReplaceSnapshot
 from pyconsul_agent.wire.serf_snapshot import SnapshotState, replay
 
 WRITES_MAX = 1024
-"""Writes that wait for the disk (one every half second); beyond it the oldest go, with a log line."""
+"""The maximum number of queued writes (one per half second). Beyond it, the oldest are dropped and logged."""
 SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024
-"""A longer file is not ours: it is compacted far earlier."""
+"""The maximum file size. A larger file was not written by this agent, which compacts it much earlier."""
 SNAPSHOT_MODE = 0o644
 
 _ENCODING, _ERRORS = "utf-8", "surrogateescape"
 
 
 class SnapshotFile:
-    """One file; without a path everything here is a no-op."""
+    """One pool's snapshot file. Without a path, every method is a no-op."""
 
     def __init__(
         self,
@@ -31,7 +31,10 @@ class SnapshotFile:
         path: str | None,
         wrote: Callable[[str, float], None] = lambda name, seconds: None,
     ) -> None:
-        """`wrote` hears of each write: `appendLine` or `compact`, seconds."""
+        """Set up the file.
+
+        `wrote` is called after each write with `appendLine` or `compact` and the duration in seconds.
+        """
         self._wrote = wrote
         self._files = files
         self._blocking = blocking
@@ -43,7 +46,7 @@ class SnapshotFile:
         self.bytes_at_start = 0
 
     async def load(self, *, rejoin_after_leave: bool) -> SnapshotState | None:
-        """What the file says; empty when it is new, None when no file is kept. Raises OSError."""
+        """Return the file's state, which is empty for a new file, or None if there is no path. Raises OSError."""
         path = self._path
         if path is None:
             return None
@@ -78,12 +81,12 @@ class SnapshotFile:
         self._wake.set()
 
     def finish(self) -> None:
-        """Let `run` end after what is queued."""
+        """Make `run` return once the queued writes are done."""
         self._finishing = True
         self._wake.set()
 
     async def run(self) -> None:
-        """Write until `finish`."""
+        """Perform queued writes until `finish` is called."""
         while True:
             await self._wake.wait()
             self._wake.clear()

@@ -1,7 +1,7 @@
 """The TCP side of a gossip pool: one message each way per connection, bounded in number, size and time.
 
-Connections are tasks of the pool's group. What an exchange means is `swim`'s; here bytes are moved and
-errors of a connection are logged with the peer's address.
+Connections run as tasks in the pool's group. `swim` interprets the messages; this module moves the bytes and logs
+connection errors with the peer's address.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from pyconsul_agent.wire.gossip_stream import error_reply
 
 WRONG_KEYS_MAX = 8
 WRONG_KEY_KEPT_S = 70.0
-"""Two attempts of an agent that tries to join."""
+"""How long a wrong key is remembered: long enough for two attempts by an agent that is trying to join."""
 READ_BYTES = 64 * 1024
 OPENED_MAX = 128
-"""Streams that we have open at one time; further ones fail at once."""
+"""The maximum number of concurrent outgoing streams. Further ones fail immediately."""
 
 Spawn = Callable[[Coroutine[Any, Any, None]], None]
-"""Start a task that the pool owns."""
+"""A function that starts a task owned by the pool."""
 Answer = Callable[[StreamMessage, Address], bytes | None]
-"""What a peer's stream message is answered with; None: nothing."""
+"""A function that returns the response to a peer's stream message, or None for no response."""
 
 
 class GossipStreams:
@@ -70,7 +70,9 @@ class GossipStreams:
         """By host: the reason, and the times of the first and the last refusal in a row."""
 
     def wrong_keys(self, lasting_s: float) -> dict[str, str]:
-        """The hosts whose streams could not be read for their key, recently and over `lasting_s`, and why."""
+        """Return the hosts whose streams have had a wrong key, recently and for at least `lasting_s`,
+        with the reasons.
+        """
         oldest = asyncio.get_running_loop().time() - WRONG_KEY_KEPT_S
         noted = sorted(self._wrong_keys.items())
         return {host: reason for host, (reason, first, last) in noted if last > oldest and last - first >= lasting_s}
@@ -89,7 +91,7 @@ class GossipStreams:
     # --- streams that peers open --------------------------------------------------------------------------------
 
     def protocol(self) -> asyncio.BaseProtocol:
-        """For `Net.listen`."""
+        """Create the protocol for an incoming connection. This is the factory for `Net.listen`."""
         return stream_protocol(self._accept, asyncio.StreamReader(limit=READ_BYTES))
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -106,7 +108,7 @@ class GossipStreams:
         self._spawn(self._serve(reader, writer, peer))
 
     def close(self) -> None:
-        """Cut the accepted streams that are left: a task that is cancelled before it runs closes nothing."""
+        """Abort the remaining incoming streams, since a task that is cancelled before it starts closes nothing."""
         self._is_closed = True
         while self._serving:
             self._serving.pop().transport.abort()
@@ -143,7 +145,7 @@ class GossipStreams:
     # --- streams that we open -----------------------------------------------------------------------------------
 
     async def exchange(self, order: OpenStream) -> StreamMessage:
-        """Dial, write, read the answer. Raises NetError (texts as Go has them) or DecodeError."""
+        """Connect, send the request and read the response. Raises NetError (with Go's texts) or DecodeError."""
         where = endpoint(*order.to)
         if self._opened >= OPENED_MAX:
             raise NetError("too many streams are open")
