@@ -387,7 +387,7 @@ class Writer(asyncio.StreamWriter):
 
     def writelines(self, data: Iterable[bytes | bytearray | memoryview]) -> None:
         """See asyncio."""
-        self.write(b"".join(data))  # asyncio's own of 3.12 and 3.13.0 minds neither a slow peer nor a lost one
+        self.write(b"".join(data))  # asyncio's version in 3.12 and 3.13.0 ignores slow and lost peers
 
 
 def as_ipv4(host: str) -> str:

@@ -1,8 +1,8 @@
-"""Many deadlines on one event-loop timer, for waits that mostly end early.
+"""Many deadlines on one event loop timer, for waits that usually end early.
 
-A timer of the loop costs half a kilobyte and a microsecond to make and to cancel; ten thousand blocked reads and their
-connections would have twenty thousand. Here a deadline is an entry in the table of its instant. Instants are `GRAIN_S`
-apart, for deadlines more than `FAR_S` away a second: what is due is told up to that much late, never early.
+A loop timer costs half a kilobyte and a microsecond to create and cancel, and ten thousand blocked reads with their
+connections would need twenty thousand. Here, deadlines are grouped by instant. Instants are `GRAIN_S` apart, or one
+second for deadlines more than `FAR_S` away. A deadline fires up to that much late, but never early.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Deadlines:
     def _ring(self) -> None:
         """Fire the first instant and any later ones that are due. Callbacks may add and remove deadlines."""
         self._timer = None
-        now = max(asyncio.get_running_loop().time(), self._armed * GRAIN_S)  # loops round, some downwards
+        now = max(asyncio.get_running_loop().time(), self._armed * GRAIN_S)  # some loops round the time down
         try:
             while self._order and self._order[0] * GRAIN_S <= now:
                 self._told = self._order[0]
@@ -97,7 +97,7 @@ class Deadlines:
                         del waiting[item]
                         self._count -= 1
                         item.late()
-                if self._order and self._order[0] == self._told:  # else all had gone
+                if self._order and self._order[0] == self._told:  # otherwise all deadlines were removed
                     del self._instants[heappop(self._order)]
         finally:
-            self._arm()  # an error of one must not leave the others without a timer
+            self._arm()  # a failing callback must not leave the other deadlines without a timer

@@ -1,7 +1,7 @@
-"""Makes a forked child release the sockets of event loops whose threads stayed in its parent.
+"""Makes a forked child release the sockets of event loops whose threads stayed in the parent.
 
-Else it keeps their ports and connections open: callers of an agent that has ended would wait instead of being refused,
-and the agent could not listen again.
+Otherwise the child keeps their ports and connections open: clients of a stopped agent would hang instead of being
+refused, and the agent could not listen again.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ def forget(selector: selectors.BaseSelector) -> None:
 def _before() -> None:
     _forking.pair = None
     if _selectors:
-        with suppress(OSError):  # without descriptors the child lets go all the same, a moment later
+        with suppress(OSError):  # without descriptors, the child still releases them a moment later
             _forking.pair = socket.socketpair()
 
 
 def _in_parent() -> None:
     if _forking.pair is not None:
-        with _forking.pair[0] as own, suppress(OSError):  # a child that is late or dead holds up no fork
+        with _forking.pair[0] as own, suppress(OSError):  # a slow or dead child must not block the fork
             _forking.pair[1].close()
             own.settimeout(CHILD_S)
             own.recv(1)

@@ -1,7 +1,7 @@
-"""An event loop in a thread of its own, whose clock can be turned forward.
+"""An event loop in its own thread, with a clock that can be fast-forwarded.
 
-While it is turned, time does not wait: whenever nothing is ready to run, it jumps to the next timer. So everything that
-would have happened in that time happens, in order, and only there; the rest of the program keeps its own time.
+During fast-forwarding, the clock jumps to the next timer whenever nothing is ready to run. Everything that would have
+happened in that time happens, in order. The rest of the program keeps its own time.
 """
 
 from __future__ import annotations

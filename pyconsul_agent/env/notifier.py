@@ -1,7 +1,7 @@
-"""`Notifier`, a condition that cannot lose a wake-up: the waiter names the state that it has seen.
+"""`Notifier`, a condition that cannot lose a wake-up, because the waiter names the version that it has seen.
 
-An `asyncio.Event` that is cleared or replaced loses what happens between a look at the state and the wait, as soon as
-any `await` comes between the two. A `Notifier` has no wait without a version or a predicate.
+An `asyncio.Event` that is cleared or replaced loses any change between checking the state and waiting, if there is an
+`await` between the two. Every wait on a `Notifier` takes a version or a predicate.
 """
 
 from __future__ import annotations

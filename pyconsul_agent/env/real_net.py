@@ -124,7 +124,7 @@ class RealDatagrams:
         try:
             self._socket.sendto(data, (host, port))
         except (OSError, ValueError, OverflowError):
-            # Full buffers, no route, an address or a port that is none: lost, as a datagram may be.
+            # Full buffers, no route, or an invalid address or port: drop the datagram, as UDP allows.
             self.dropped += 1
 
     def _drain(self) -> None:
@@ -135,7 +135,7 @@ class RealDatagrams:
                 data, from_ = self._socket.recvfrom(DATAGRAM_BYTES_MAX)
             except (BlockingIOError, InterruptedError):
                 return
-            except OSError as error:  # an ICMP answer to something sent earlier; the next read goes on
+            except OSError as error:  # an ICMP error for an earlier datagram; keep reading
                 if self._failed is not None:
                     self._failed(dial_failure("udp", "", error, step="read"))
                 continue

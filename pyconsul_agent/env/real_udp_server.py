@@ -76,7 +76,7 @@ class RealUDPServer:
             else:
                 self._socket.sendmsg((data,), ancillary, 0, to)
         except (OSError, ValueError, OverflowError):
-            # Full buffers, no route, an address or a port that is none: lost, as a datagram may be.
+            # Full buffers, no route, or an invalid address or port: drop the datagram, as UDP allows.
             self.dropped += 1
 
     def _drain(self) -> None:
@@ -107,7 +107,7 @@ class RealUDPServer:
                     batch.append((data, from_, None))
             except (BlockingIOError, InterruptedError):
                 break
-            except OSError:  # an ICMP answer to something sent earlier; the next read goes on
+            except OSError:  # an ICMP error for an earlier datagram; keep reading
                 continue
         return batch
 

@@ -70,5 +70,5 @@ def _tell(future: asyncio.Future[Any], settle: Callable[[Any], None], outcome: o
     try:
         loop.call_soon_threadsafe(lambda: None if future.cancelled() else settle(outcome))
     except RuntimeError:
-        if not loop.is_closed():  # else nobody is left to hear it
+        if not loop.is_closed():  # a closed loop has no waiter to notify
             raise

@@ -1,7 +1,7 @@
 """Resolves host names with the operating system's resolver.
 
-A look-up whose DNS server is silent takes half a minute, and nothing can end it. So each has a thread of its own, for
-which nobody waits: neither other look-ups nor the end of the process.
+A lookup at an unresponsive DNS server takes half a minute and cannot be cancelled. Each lookup therefore runs in its
+own daemon thread, which delays neither other lookups nor process exit.
 """
 
 from __future__ import annotations

@@ -40,4 +40,4 @@ class SystemdNotifier:
             try:
                 sender.sendto(text.encode(), self._path)
             except OSError:
-                return  # nobody is left to be told
+                return  # the service manager is not listening

@@ -1,8 +1,8 @@
-"""Timeouts for asyncio: a backport of `asyncio.timeout` as later versions of Python have it.
+"""Timeouts for asyncio: a backport of `asyncio.timeout` from later Python versions.
 
-Up to 3.11.3 (Debian 12 has 3.11.2) a task that was ever cancelled and went on is never told TimeoutError again: the
-timeout's own cancellation goes through and ends the task. `asyncio.TaskGroup` leaves such a trace of a cancellation in
-its parent whenever a child fails while the group is being left (gone in 3.13), hence also `env.tasks.together`.
+Up to 3.11.3 (Debian 12 has 3.11.2), a task that was once cancelled and continued never gets TimeoutError again: the
+timeout's own cancellation propagates and ends the task. `asyncio.TaskGroup` leaves such a stale cancellation on its
+parent whenever a child fails while the group is exiting (fixed in 3.13), which is why `env.tasks.together` exists.
 """
 
 from __future__ import annotations

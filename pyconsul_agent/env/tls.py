@@ -101,15 +101,15 @@ class TLSMaterial(Record):
 
     def _set_up(self, context: ssl.SSLContext, *, any_curve: bool = False) -> ssl.SSLContext:
         settings = self.settings
-        # One curve, which everybody has: OpenSSL 3.0 spends seven eighths of a handshake on weighing its usual seven.
-        # But up to TLS 1.2 the same list limits the keys of peers' certificates.
+        # Offer only P-256, which all peers support: OpenSSL 3.0 spends seven eighths of a handshake on its default
+        # seven curves. Up to TLS 1.2, however, the same list also restricts the keys in peer certificates.
         known = b"".join([*self.chain, *self.authorities])
         if not any_curve and not any(curve in known for curve in LARGER_CURVES):
             context.set_ecdh_curve("prime256v1")
         suites = [SUITES[name] for name in settings.cipher_suites]
         old = settings.min_version in OLD_VERSIONS
         if suites or old:
-            # What TLS 1.0 and 1.1 sign with is below the level that OpenSSL wants by itself.
+            # TLS 1.0 and 1.1 use signatures below OpenSSL's default security level.
             context.set_ciphers(":".join(suites or ["DEFAULT"]) + (":@SECLEVEL=0" if old else ""))
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", DeprecationWarning)  # an old version is used only if it is asked for

@@ -1,11 +1,12 @@
-"""TLS over any connection of asyncio's kind: real, simulated or in memory, from its first byte on or later.
+"""TLS over any asyncio connection (real, simulated or in memory), from its first byte or as a later upgrade.
 
-A `TLSLayer` stands between two protocols' worth of connection: to the transport below it is the protocol, to the
-protocol above it is the transport. OpenSSL works on buffers only, so the same code runs on every loop.
+A `TLSLayer` acts as the protocol of the transport below it, and as the transport of the protocol above it. OpenSSL
+works only on buffers, so the same code runs on every loop.
 
-Why not the loop's own: `start_tls` cannot be given bytes that have already come, as they have when a byte in clear
-announces TLS; asyncio's takes 277 KiB for each idle connection (this one 20); and none can half-close, on which the
-transfer of snapshots rests. For the protocol above nothing differs from TCP, so no `sslcontext` is told of.
+The loop's own TLS is unsuitable for three reasons. `start_tls` cannot be given bytes that have already arrived, as
+happens when an unencrypted byte announces TLS. asyncio's needs 277 KiB per idle connection, against 20 here. And no
+loop supports half-close, which snapshot transfers rely on. The protocol above sees no difference from TCP, so no
+`sslcontext` is exposed.
 """
 
 from __future__ import annotations
@@ -148,7 +149,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._flush()
         self._open = True
         self._end_handshake(None)
-        self._open = self._open and not self._closing  # whoever heard of the handshake's end may have refused the peer
+        self._open = self._open and not self._closing  # the handshake callback may have rejected the peer
         if self._open:
             self._above.connection_made(self)
             self._read()
@@ -190,7 +191,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             self._flush()
             self._break(tls_reason(error))
             return
-        if self._out.pending:  # an answer to a change of keys
+        if self._out.pending:  # a response to a key update
             self._flush()
         if before:
             last = b"".join((*before, last))
@@ -249,7 +250,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         return True
 
     def _say_end(self) -> None:
-        with contextlib.suppress(ssl.SSLError):  # it would wait for the peer's, for which nobody else does
+        with contextlib.suppress(ssl.SSLError):  # unwrap would wait for the peer's close_notify
             self.tls.unwrap()
         self._flush()
 

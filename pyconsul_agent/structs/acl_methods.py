@@ -60,8 +60,8 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 
 P = Where.PRIMARY
 
-# Tokens that are not local, and policies and roles, are the primary datacenter's. Which tokens are local only the
-# endpoint can tell, so it passes the others on.
+# Global tokens, policies and roles belong to the primary datacenter. Only the endpoint can determine whether a token is
+# local, so it forwards the other token requests itself.
 APPLY = Method("ACL.Apply", ACLRequest, str, where=P, write=True)
 AUTH_METHOD_DELETE = Method(
     "ACL.AuthMethodDelete", ACLAuthMethodDeleteRequest, bool, write=True, metric="acl.authmethod.delete"

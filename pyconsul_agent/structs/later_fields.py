@@ -1,7 +1,7 @@
-"""Fields of the catalog that only later versions of Consul have.
+"""Catalog fields that exist only in later Consul versions.
 
-Servers of an earlier version would drop them and hold another state than ours. So where the `VersionGate` is shut,
-users are refused them (`unavailable`), and a leader drops them from what other agents send (`as_presented`).
+Older servers would drop them, and their state would diverge. While the `VersionGate` is closed, they are therefore
+rejected in user requests (`unavailable`), and the leader strips them from what other agents send (`as_presented`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The answer to a snapshot request: its head, and the archive that follows when one was asked for."""
+"""The response to a snapshot request: its header, and the archive that follows if one was requested."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The outputs of the log: a stream that is never buffered, and a file that is rotated.
+"""The log's outputs: an unbuffered stream and a rotated file.
 
-A sink takes whole lines and must not raise: an agent does not die of a full disk under its log. Losses are counted.
+A sink takes whole lines and must not raise, so that a full log disk cannot crash the agent. Lost lines are counted.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Metrics sent to statsd, dogstatsd (datagrams) and statsite (a TCP stream). Values are sent as they are measured.
+"""Sends metrics, as they are measured, to statsd and dogstatsd (UDP) and to statsite (TCP).
 
-Values wait in a bounded queue; what does not fit is dropped and counted, since metrics must never hold anything up.
-Datagrams tell nobody whether they arrive, so their receiver's name is looked up again now and then.
+Values wait in a bounded queue. Overflow is dropped and counted, since metrics must never block anything. UDP gives no
+delivery feedback, so the receiver's name is resolved again periodically.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ def without_secrets(address: str) -> str:
     public = {"provider", *(key for keys in PUBLIC.values() for key in keys)}
     found, shown = words(address), []
     if len(found) % 3 or set(found[1::3]) != {"="}:
-        return "provider=hidden"  # which word is a value cannot be told
+        return "provider=hidden"  # keys cannot be distinguished from values
     for key, value in zip(found[::3], found[2::3], strict=True):
         shown.append(f"{key}={(redacted_url(value) if '@' in value else value) if key in public else 'hidden'}")
     return " ".join(shown)

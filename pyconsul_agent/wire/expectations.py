@@ -117,7 +117,7 @@ def body_failures(expect: Expectation, start: bytes, total: int, content_type: s
         try:
             regexp = compile_regexp(expect.body)
             budget = Budget(STEPS_MAX) if regexp.width <= WIDTH_MAX else Budget()
-            # The mark keeps `$` from taking the cut for the end.
+            # The appended character keeps `$` from matching where the body was truncated.
             if not regexp.matches(text + "\ufffd" if is_cut else text, budget):
                 failures.append(f"Expect.Body: wanted a match of {_shown(expect.body)}, got none in {size} bytes")
         except BadRegexp as error:

@@ -34,7 +34,7 @@ TEXT_ERRORS = "surrogateescape"
 def encode(value: object) -> bytes:
     """Encode one message: a struct, a list or tuple of structs, a mapping, or a scalar."""
     try:
-        # A packer of its own: one that is shared would be met again by other threads, and by what it calls itself.
+        # Use a new packer: a shared one could be re-entered by other threads or by its own callbacks.
         packer = msgpack.Packer(default=opened, strict_types=True, use_bin_type=False, unicode_errors=TEXT_ERRORS)
         return cast(bytes, packer.pack(value))
     except TypeError:  # as in `pack`

@@ -85,7 +85,7 @@ class ValueScanner:
                 pending.pop()
                 left = pending[-1]
             if items + left <= items_max:
-                # Scalars one after another are most of what there is: no more is done for each than must be.
+                # Runs of scalars make up most of the input, so this loop does the minimum for each.
                 size, run = 0, left
                 while left and position < stop:
                     size = scalar[buffer[position]]
@@ -119,7 +119,7 @@ class ValueScanner:
             position += size
             items += 1
             left -= 1
-            # What is announced counts at once: each needs at least a byte that has yet to come.
+            # Declared children count immediately, since each needs at least one more byte.
             if items + children > items_max:
                 raise DecodeError(f"message of over {items_max} values", offset=position)
             if children:

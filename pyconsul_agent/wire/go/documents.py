@@ -1,8 +1,8 @@
-"""Files of JSON and HCL as people, editors and shells save them: bytes into text, text into plain values. Pure.
+"""Decodes JSON and HCL files as people, editors and shells save them: bytes to text, and text to values. Pure.
 
-Read is what can mean only one thing: text with a byte order mark, UTF-16 (PowerShell's `>`), line ends of Windows, JSON
-in a file that is called HCL, comments and surplus commas in JSON. What was read but may be meant otherwise becomes one
-of the `doubts`, which the caller shows. Everything else is refused with its place.
+Unambiguous variations are accepted: byte order marks, UTF-16 (PowerShell's `>`), Windows line endings, JSON in an HCL
+file, and comments and trailing commas in JSON. Input that is accepted but may have been meant differently is added to
+`doubts`, which the caller displays. Everything else is rejected with its position.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ class Rendered(dict[str, Any]):
 
 def encode(value: object, *, pretty: bool = False) -> bytes:
     """Encode `value` (structs, mappings, sequences, scalars) as JSON exactly as Go does."""
-    data = b"true" if value is True else dump(render(value))  # the answer to most writes
+    data = b"true" if value is True else dump(render(value))  # the response to most writes
     return indent(data) if pretty else data
 
 
