@@ -1,4 +1,4 @@
-"""The leader's ACL duties: built-in rows, deletion of expired tokens, and upgrade of tokens of before 1.4."""
+"""The leader's ACL duties: creating built-in rows, deleting expired tokens, and upgrading pre-1.4 tokens."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from pyconsul_agent.version import Presented, of_release
 
 INTERVAL_S = 1.0
 BATCH_ROWS = 128
-"""So many tokens change with one command."""
+"""The maximum number of tokens that one command changes."""
 
 
 class ACLDuties:
@@ -59,9 +59,10 @@ class ACLDuties:
         agreed_ns: Callable[[], int],
         servers: Callable[[], Iterable[ServerInfo]] = tuple,
     ) -> None:
-        """`initial_management` is the secret of the first management token, empty if it is not chosen.
+        """Create the duties.
 
-        `agreed_ns` is the time by which tokens are deleted.
+        `initial_management` is the secret of the first management token, or empty if none is configured. `agreed_ns`
+        returns the time that decides when tokens are deleted.
         """
         self._store = store
         self._proposer = proposer
@@ -74,7 +75,7 @@ class ACLDuties:
         self._wall_ns = wall_ns
         self._agreed_ns = agreed_ns
         self._next_end = ((0, 0), 0)
-        """A version of the table of tokens, and when the first of its tokens expires."""
+        """A version of the token table, and the earliest expiration time in that version."""
 
     # --- before anybody is answered ---------------------------------------------------------------------------------
 
@@ -127,7 +128,7 @@ class ACLDuties:
     # --- all the time -----------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Delete tokens whose time is over, and bring old ones into today's form, until cancelled."""
+        """Delete expired tokens and upgrade legacy ones, until cancelled."""
         while True:
             await sleep(INTERVAL_S)
             await self._tried(self._reap, "failed to reap expired ACL tokens")
@@ -142,7 +143,7 @@ class ACLDuties:
             self._log.error(complaint, error=str(error))
 
     async def _store_server_token(self) -> None:
-        """Only once a server of Consul needs it; ours never do. One that a leader of Consul has stored stays."""
+        """Store the server token once a Consul server needs one (pyconsul never does). An existing one is kept."""
         if enabled_at(self._store.tables, SERVER_TOKEN):
             return
         if any(not server.is_ours and of_release(server.build).server_token for server in self._servers()):
@@ -150,7 +151,7 @@ class ACLDuties:
             await propose(self._proposer, CommandType.SYSTEM_METADATA, body)
 
     async def _reap(self) -> None:
-        """Those of the primary datacenter are its own affair: elsewhere only local ones."""
+        """Delete expired tokens. A secondary datacenter deletes only its local ones."""
         version = self._store.generation, self._store.index(acl.TOKENS)
         is_known = version == self._next_end[0]
         if is_known and self._wall_ns() < self._next_end[1]:
@@ -170,7 +171,7 @@ class ACLDuties:
             await propose(self._proposer, CommandType.ACL_TOKEN_DELETE, body)
 
     async def _upgrade(self) -> None:
-        """Tokens of the old API get an accessor, and management ones the built-in policy."""
+        """Give legacy tokens an accessor, and link legacy management tokens to the built-in policy."""
         old = self._store.tables.acl_tokens.lookup("old", b"")[:BATCH_ROWS]
         if old:
             await self._set([self._upgraded(token) for token in old], compare=True)

@@ -36,23 +36,23 @@ from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import msgpack
 
 INTERVAL_S = 1.0
-"""Least time between two rounds."""
+"""The minimum time between two rounds."""
 BACKOFF_MAX_S = 64.0
 FETCH_ROWS = 512
-"""So many rows are asked for at once."""
+"""The maximum number of rows fetched in one request."""
 BATCH_BYTES = 256 * 1024
-"""About so much goes into one command."""
+"""The approximate size limit of one command."""
 NO_RIGHTS = "the replication token may not read the secrets of tokens: it needs acl:write"
 
 
 class Kind(Record, kw_only=True):
-    """What is copied, and by which calls and commands."""
+    """A kind of replicated row, with the RPCs that fetch it and the commands that store it."""
 
     name: str
     key: str
-    """The attribute by which rows are known."""
+    """The name of the attribute that identifies a row."""
     rows: str
-    """The field of replies that holds them."""
+    """The name of the reply field that holds the rows."""
     listing: Method[Any, Any]
     list_more: dict[str, Any]
     batch: Method[Any, Any]
@@ -61,7 +61,7 @@ class Kind(Record, kw_only=True):
     set: Callable[[Sequence[Any]], tuple[CommandType, Any]]
     delete: Callable[[Sequence[str]], tuple[CommandType, Any]]
     status: str
-    """The field of the status that says how far it is."""
+    """The name of the status field that reports this kind's replicated index."""
 
 
 POLICIES = Kind(
@@ -109,7 +109,7 @@ TOKENS = Kind(
 
 
 class ACLReplication:
-    """The duties of a leader of a secondary datacenter."""
+    """The ACL replication duties of a secondary datacenter's leader."""
 
     def __init__(
         self,
@@ -123,7 +123,7 @@ class ACLReplication:
         secret: Callable[[], str],
         wall_ns: Callable[[], int],
     ) -> None:
-        """`secret` gives the replication token; without one nothing is copied yet."""
+        """Create the duties. `secret` returns the replication token. Nothing is replicated until there is one."""
         self._store = store
         self._proposer = proposer
         self._remote = remote
@@ -136,14 +136,14 @@ class ACLReplication:
         self.status = ACLReplicationStatus(
             enabled=True, source_datacenter=primary, replication_type="tokens" if with_tokens else "policies"
         )
-        """How far it is, for operators."""
+        """The replication progress, as reported to operators."""
 
     def duties(self) -> list[tuple[str, Callable[[], Coroutine[Any, Any, None]]]]:
-        """What a leader runs, with names."""
+        """Return the duties that the leader runs, each with its name."""
         return [(f"copying of {kind.name}", lambda kind=kind: self._run(kind)) for kind in self._kinds]  # type: ignore[misc]
 
     async def _run(self, kind: Kind) -> None:
-        """Copy until cancelled."""
+        """Replicate one kind until cancelled."""
         index, failures = 0, 0
         self._set_running(1)
         try:
@@ -174,8 +174,8 @@ class ACLReplication:
         return GoTime(self._wall_ns() // NANOSECONDS_PER_SECOND)
 
     async def _round(self, kind: Kind, after: int, secret: str) -> int:
-        """Wait until the primary's index has passed `after`, take over what differs; its index."""
-        # Of its leader: a follower that is catching up would have rows deleted here, or old ones kept.
+        """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
+        # Read from the primary's leader. A lagging follower would cause rows to be deleted here, or old ones kept.
         asked = {"datacenter": self._primary, "token": secret}
         listed = await self._remote(
             kind.listing, kind.listing.request(min_query_index=after, **asked, **kind.list_more)
@@ -206,7 +206,9 @@ class ACLReplication:
         return max(1, int(listed.index))
 
     async def _bring_links(self, rows: Sequence[Any], secret: str) -> None:
-        """What roles and tokens link to comes first: they must not be worth less here than they are there."""
+        """Copy the policies and roles that these rows link to first, so that the rows grant no less than in the
+        primary.
+        """
         tables = self._store.tables
         for kind, field, table in ((POLICIES, "policies", tables.acl_policies), (ROLES, "roles", tables.acl_roles)):
             links = {link.id for row in rows for link in getattr(row, field, None) or ()}
@@ -215,7 +217,7 @@ class ACLReplication:
 
 
 def _is_another_token(mine: Any, theirs: Any) -> bool:
-    """Whether a token was made anew under the same accessor. Its hash covers neither secret nor expiration."""
+    """Return whether a token was recreated with the same accessor. Its hash covers neither secret nor expiration."""
     if not isinstance(mine, ACLToken):
         return False
     return unix_ns(mine.create_time) != unix_ns(theirs.create_time) or theirs.secret_id not in (
@@ -226,13 +228,13 @@ def _is_another_token(mine: Any, theirs: Any) -> bool:
 
 
 def _stepping_aside(here: Mapping[str, Any], there: Mapping[str, Any]) -> list[Any]:
-    """Policies or roles whose names others have taken, named by their IDs until they are copied: names are unique."""
+    """Return the policies or roles whose unique names others now have, renamed to their IDs until they are copied."""
     owners = {fold(row.name): key for key, row in there.items()}
     return [replace(row, name=key, hash=None) for key, row in here.items() if owners.get(fold(row.name), key) != key]
 
 
 def _batches(rows: Sequence[Any]) -> Iterator[list[Any]]:
-    """The rows in parts of about `BATCH_BYTES`."""
+    """Split the rows into batches of about `BATCH_BYTES`."""
     part: list[Any] = []
     size = 0
     for row in rows:

@@ -1,6 +1,6 @@
-"""Autopilot: judges health, promotes stable newcomers, removes dead servers (docs/internals/raft.md#autopilot).
+"""Autopilot: evaluates health, promotes stable servers, and removes dead ones (docs/internals/raft.md#autopilot).
 
-The driver; how it judges is in server_health.py.
+This is the driver. The rules are in server_health.py.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from pyconsul_agent.wire.netrpc import without_wrapping
 
 STATE_INTERVAL_S = 2.0
 DEADLINE = "context deadline exceeded"
-"""What Go says of a call that took too long."""
+"""Go's error text for a call that timed out."""
 REMOVAL_INTERVAL_S = 10.0
 FOREIGN_LOG = "it has the log of another cluster"
 VOTERS_MIN = 3
@@ -59,11 +59,11 @@ class LeaderLog(Protocol):
         """Return the IDs of the servers that have the log of another cluster."""
 
     def is_replica(self, server_id: str) -> bool:
-        """Whether that server follows the leader, and has a complete log that matches the leader's."""
+        """Return whether that server follows the leader, and has a complete log that matches the leader's."""
 
 
 class Autopilot:
-    """The driver; runs while this server leads."""
+    """Runs autopilot while this server is the leader."""
 
     def __init__(
         self,
@@ -106,17 +106,17 @@ class Autopilot:
 
     @property
     def server_states(self) -> Mapping[str, ServerState]:
-        """The last judgment by server id; empty while not leading."""
+        """The latest evaluation by server ID. Empty while this server is not the leader."""
         return self._server_states
 
     def server_added(self) -> None:
-        """A server joined: look for dead ones soon."""
+        """Schedule an early check for dead servers, because a server has joined."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Judge and promote every 2 s, look for the dead every 10 s and after a server was added or promoted.
+        """Evaluate and promote servers every 2 s, and remove dead ones every 10 s and after an addition or promotion.
 
-        compat: Consul promotes every 10 s. Who comes back after a leave shall soon be able to stand in for others.
+        compat: Consul promotes every 10 s. Here, a server that returns after leaving can soon cover for others.
         """
         self._server_states = {}
         self._running_since = self._clock.monotonic()
@@ -134,7 +134,7 @@ class Autopilot:
             self._server_states = {}
 
     async def _judge(self) -> dict[str, ServerInfo]:
-        """Ask all servers and renew their states. Returns those that answered, by id."""
+        """Poll all servers and update their states. Returns those that responded, by ID."""
         configuration, _ = self._membership.configuration()
         known = servers_by_id(self._members(), self._datacenter)
         present = [server.id for server in configuration.servers or () if server.id in known]
@@ -174,9 +174,10 @@ class Autopilot:
             self._log.warn("autopilot could not change the configuration", error=str(error))
 
     async def _promote(self, answered: Mapping[str, ServerInfo]) -> None:
-        """Give votes only to servers that answer right now: a vote counts at once, so a silent one can cost the quorum.
+        """Promote only servers that respond right now, because an unresponsive new voter can cost the quorum.
 
-        A stored state is not enough: a round takes as long as its slowest server.
+        A new vote counts immediately. The stored state is not recent enough, as a round takes as long as its slowest
+        server.
         """
         now = self._clock.monotonic()
         for server_id in promotable(self._server_states.values(), self._config(), now, self._running_since):
@@ -191,10 +192,10 @@ class Autopilot:
             self._wake.set()  # beside a dead voter, the new one has only raised the quorum
 
     async def _quorum_answers(self) -> bool:
-        """Whether a majority of the voters answers right now.
+        """Return whether a majority of the voters responds right now.
 
-        If not, a removal could not be committed. It would still count at once, and the removed server could then no
-        longer restore the quorum by returning.
+        If not, a removal could not be committed. It would still take effect immediately, and the removed server could
+        then no longer restore the quorum by returning.
         """
         configuration, _ = self._membership.configuration()
         known = servers_by_id(self._members(), self._datacenter)
@@ -229,9 +230,9 @@ class Autopilot:
         return worth_removing(dead, configuration, known) if self._keeps_voters else dead
 
     async def _remove_failed(self, name: str, server_id: str) -> None:
-        """Make a server `left`, which takes it out of raft and catalog; one with lasting sessions only out of raft.
+        """Mark a server as `left`, removing it from raft and the catalog, or only from raft if it has lasting sessions.
 
-        compat: Consul always makes it `left`, which ends its sessions before their TTL.
+        compat: Consul always marks it as `left`, which invalidates its sessions before their TTL.
         """
         if not self._has_sessions(name):
             self._log.info("Attempting removal of failed server node", name=name)
@@ -241,7 +242,7 @@ class Autopilot:
             await self._membership.remove_server(server_id)
 
     def _has_failed(self, server_id: str) -> bool:
-        """By what gossip says now: a server may return while another one is being removed."""
+        """Return whether gossip reports the server as failed now. It may return while another one is being removed."""
         info = servers_by_id(self._members(), self._datacenter).get(server_id)
         return info is not None and info.status is MemberStatus.FAILED
 
@@ -266,6 +267,6 @@ def worth_removing(dead: Removals, configuration: Configuration, known: Mapping[
 
 
 def autopilot_config(store: Store) -> AutopilotConfig:
-    """The stored configuration; the defaults until there is one."""
+    """Return the stored configuration, or the defaults if there is none yet."""
     _, config = system.autopilot_config(store, WatchSet())
     return config or DEFAULTS

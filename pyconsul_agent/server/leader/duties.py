@@ -1,4 +1,4 @@
-"""Assembles a leader's duties in order, and its first writes of configured values that the state lacks."""
+"""Assembles a leader's duties in order, including its initial writes of configured values that the state lacks."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ GATEWAYS_PAUSE_S, GATEWAYS_RETRY_S = 0.05, 5.0
 
 
 def make_autopilot(core: Core, *, is_enrolled: bool) -> Autopilot:
-    """It judges the servers whenever this one leads."""
+    """Create the autopilot, which evaluates the servers whenever this one is the leader."""
     raft = core.raft
     return Autopilot(
         raft,
@@ -72,7 +72,7 @@ def make_leader_loop(
     peering: Duty,
     enrolling: ServerEnrollment | None = None,
 ) -> LeaderLoop:
-    """`on_ready` hears when a new leader may answer reads."""
+    """Create the leader loop with all its duties. `on_ready` is called when a new leader may serve reads."""
     config, store, raft, log = core.config, core.store, core.raft, core.log
     now, meter, connect = core.env.clock.monotonic, core.meters.duties, methods.connect
     servers = partial(core.datacenters.servers_in, config.datacenter)
@@ -156,7 +156,7 @@ def make_leader_loop(
 
 
 async def _watch_external_checks(core: Core, gate: VersionGate) -> None:
-    """Look for checks that nobody runs, while this datacenter is known to use external checks."""
+    """Periodically check for external checks that no agent runs, while this datacenter is known to use any."""
     duty = None
     while True:
         await sleep(EXTERNAL_CHECKS_LOOK_S)
@@ -195,7 +195,7 @@ async def _control_api_gateways(core: Core, gate: VersionGate) -> None:
 
 
 class InitialWrites:
-    """What must be written before a new leader answers reads: the first leader of a cluster writes most of it."""
+    """The writes that a new leader makes before it serves reads. Most are made only by a cluster's first leader."""
 
     def __init__(
         self,
@@ -214,7 +214,7 @@ class InitialWrites:
         self._log = log
 
     def steps(self) -> tuple[Callable[[], Awaitable[None]], ...]:
-        """In this order."""
+        """Return the steps in the order in which they must run."""
         return self._autopilot, self._intentions, self._entries
 
     async def _autopilot(self) -> None:

@@ -20,7 +20,7 @@ from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 
 
 def judged(entry: ConfigEntry) -> ConfigEntry:
-    """The entry with its defaults filled in. Raises RPCError when it cannot be used."""
+    """Validate the entry, and return it with its defaults filled in. Raises RPCError."""
     return checked(entry)
 
 
@@ -33,10 +33,10 @@ async def establish_entries(
     datacenter: str,
     connect_enabled: bool,
 ) -> None:
-    """Write what is absent; what is there stays, whatever it says. For the primary datacenter.
+    """Write the entries that do not exist yet, and leave existing ones unchanged. For the primary datacenter only.
 
-    compat: an entry that is refused is logged and the next one goes on; in 1.10 such a server cannot lead at all.
-    Raises RPCError when nothing can be written any more.
+    compat: a rejected entry is logged and skipped, whereas in 1.10 it prevents the server from leading at all. Raises
+    RPCError if leadership is lost.
     """
     for entry in entries:
         kind, name = kind_of(entry), name_of(entry)
@@ -48,7 +48,7 @@ async def establish_entries(
             reason = "intentions are still being migrated to config entries"
             log.error(f"Refusing to apply configuration entry {words} because {reason}")
         elif config_entry.get(store, WatchSet(), kind, name)[1] is None:
-            # Compared with nothing: whoever writes it meanwhile is not overwritten.
+            # A check-and-set against no entry, so that a concurrent write is not overwritten.
             request = ConfigEntryRequest(op=UPSERT_CAS, datacenter=datacenter, entry=config_entry.for_log(entry))
             await _write(proposer, log, words, request)
 

@@ -45,13 +45,13 @@ from pyconsul_agent.version import VersionGate
 
 PAUSE_S, PAUSE_MAX_S, WAIT_S = 1.0, 60.0, 60.0
 LOCAL_KINDS = (EXPORTED_SERVICES, BOUND_API_GATEWAY)
-"""Kinds that each datacenter has for itself."""
+"""The kinds that are specific to each datacenter and are not replicated."""
 SINCE_1_9 = (SERVICE_INTENTIONS, MESH)
-"""Kinds that older servers cannot decode: copied once intentions are in entries, which shows that there is none."""
+"""The kinds that pre-1.9 servers cannot decode. They are copied once migrated intentions show that none is left."""
 
 
 class EntryReplication:
-    """`token` gives the replication token; what that may not read is not copied."""
+    """Replicates config entries. `token` returns the replication token. Entries that it cannot read are not copied."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class EntryReplication:
         self._refused: set[str] = set()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Replicate until cancelled."""
         index, failures = 0, 0
         while True:
             try:
@@ -84,8 +84,8 @@ class EntryReplication:
             await sleep(backoff_s(failures, PAUSE_S, PAUSE_MAX_S))
 
     async def _copy(self, after: int) -> int:
-        """Wait until the primary's index has passed `after`, take over what differs; its index."""
-        if self._config.acl and not self._token():  # the answer would be empty, and everything deleted
+        """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
+        if self._config.acl and not self._token():  # the reply would be empty, and everything deleted
             raise RPCError("there is no replication token")
         from pyconsul_agent.state import config_order
 
@@ -98,7 +98,7 @@ class EntryReplication:
             return config_order.by_key(row for row in self._store.tables.config_entries.scan() if kind_of(row) in kinds)
 
         if await self._apply_all(config_order.differences(here(), there)):
-            # All in one batch, so that no reader sees a step of it.
+            # Commit in one batch, so that no reader sees an intermediate step.
             writes = await paced(config_order.detour(here(), there))
             await asyncio.gather(*(self._propose(op, entry) for op, entry in writes))
         return reply.index
@@ -120,7 +120,7 @@ class EntryReplication:
             return await self._remote(CONFIG_ENTRY_LIST_ALL, replace(asked, kinds=known))
 
     def _storable(self, entries: Iterable[ConfigEntry]) -> list[ConfigEntry]:
-        """The entries that every server here can hold. Intentions that one would widen deny instead."""
+        """Return the entries that every local server can store. Intentions that one would widen are changed to deny."""
         from pyconsul_agent.structs.config_effect import later_part, needed_row
         from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
 
@@ -146,7 +146,7 @@ class EntryReplication:
         return kept
 
     async def _apply_all(self, changes: list[tuple[str, ConfigEntry]]) -> list[tuple[str, ConfigEntry]]:
-        """Entries depend on each other: what is refused is tried again while others succeed. Returns the rest."""
+        """Apply the changes, and return those that failed. Entries depend on each other, so retry while any succeed."""
         while changes:
             refused = []
             for op, entry in changes:
@@ -163,7 +163,7 @@ class EntryReplication:
         try:
             await self._propose(op, entry)
         except LegacyIDRefused:
-            # An intention was deleted and made again, and the state lets no ID change. Both commit in one batch.
+            # An intention was recreated, and the state rejects a changed ID. Both writes commit in one batch.
             await asyncio.gather(self._propose(DELETE, entry), self._propose(UPSERT, entry))
 
     async def _propose(self, op: str, entry: ConfigEntry) -> None:

@@ -30,9 +30,9 @@ from pyconsul_agent.wire.external_checks import NOT_RUN, REPORTS, is_external
 T = TypeVar("T")
 
 GRACE_S = 60.0
-"""Longer than a takeover, and than the restart of the only agent."""
+"""How long a check may be unattended. This exceeds both a takeover and a restart of the only agent."""
 REPORT_KEPT_S = 3600.0
-"""Of an agent that has gone, while others are at work."""
+"""How long a departed agent's report is kept while other agents are running checks."""
 OPERATIONS_MAX = 32
 
 
@@ -49,7 +49,10 @@ class UnattendedChecks:
         self._gone_since: dict[str, float] = {}
 
     async def look(self) -> None:
-        """Fail what has been unattended for `GRACE_S`, and delete old reports. What fails is tried at the next look."""
+        """Fail checks that were unattended for `GRACE_S`, and delete old reports.
+
+        Failed writes are retried next time.
+        """
         runners = Runners(self._store)
         rows = await paced(external_checks(self._store, runners))
         unattended = {(row.node, row.check_id): row for row in rows if row.state == UNATTENDED}

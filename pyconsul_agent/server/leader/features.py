@@ -22,7 +22,10 @@ LOOK_INTERVAL_S = 5.0
 
 
 class Features:
-    """`servers` are those that gossip knows. One that only the raft configuration has may be of any version."""
+    """Enables features that all servers support.
+
+    `servers` returns those that gossip knows. A server that is only in the raft configuration may run any version.
+    """
 
     def __init__(
         self,
@@ -42,7 +45,7 @@ class Features:
         self._configuration = configuration
 
     async def establish(self) -> None:
-        """Switch on what all servers have by now. Raises RPCError."""
+        """Enable the features that all servers now support. Raises RPCError."""
         for feature in self._missing():
             known = {server.id: of_release(server.build) for server in self._servers()}
             complete = all(server.id in known for server in self._configuration().servers or ())
@@ -51,7 +54,7 @@ class Features:
                 self._log.info("all servers support a feature, enabled it", feature=feature)
 
     async def run(self) -> None:
-        """Until all are on. Raises RPCError."""
+        """Keep checking until all features are enabled. Raises RPCError."""
         while self._missing():
             await sleep(LOOK_INTERVAL_S)
             await self.establish()
@@ -68,7 +71,7 @@ class Features:
         return sorted(lacking + unknown)
 
     async def enable_virtual_ips(self) -> None:
-        """Enable them although the presented version has none. Raises RPCError."""
+        """Enable virtual IPs although the presented version has none. Raises RPCError."""
         for feature in (VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS):
             if not enabled_at(self._store.tables, feature):
                 await self._enable(feature)

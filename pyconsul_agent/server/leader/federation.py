@@ -1,11 +1,11 @@
 """Federation states: a leader reports its datacenter's mesh gateways to the primary, and copies those of others.
 
-Three duties (docs/internals/raft.md#leader-duties). `tell` compares the stored state of this datacenter with the mesh
-gateways of its catalog, and has it written in the primary when they differ; so each datacenter has a state as soon as
-it has a leader. `copy` runs in other datacenters than the primary and makes their table equal to its. `prune` runs in
-the primary and deletes the states of datacenters that no server of the WAN is of any more.
+There are three duties (docs/internals/raft.md#leader-duties). `tell` compares this datacenter's stored state with the
+mesh gateways in its catalog, and writes it to the primary when they differ, so each datacenter has a state as soon as
+it has a leader. `copy` runs in secondary datacenters and keeps their table equal to the primary's. `prune` runs in the
+primary and deletes the states of datacenters that no longer have a server in the WAN pool.
 
-Nothing is written while a server is known that may not understand the command (older than Consul 1.8).
+Nothing is written while any known server may not understand the command (older than Consul 1.8).
 """
 
 from __future__ import annotations
@@ -37,17 +37,17 @@ from pyconsul_agent.structs.slices import whole
 
 MESH_GATEWAY = "mesh-gateway"
 FEATURE = "fs"
-"""Tag `ft_fs` of servers that know federation states."""
+"""The feature tag (`ft_fs`) of servers that support federation states."""
 UPSERT, DELETE = "upsert", "delete"
 PAUSE_S = 5.0
-"""Least time between two writes of our own state, and between two looks whether all servers know the command."""
+"""The minimum time between writes of this datacenter's state, and between checks that all servers support them."""
 COPY_PAUSE_S = 1.0
 PRUNE_INTERVAL_S = 3600.0
 BACKOFF_MAX_S = 256.0
 
 
 class Federation:
-    """The duties of a leader toward federation states."""
+    """The leader's duties for federation states."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class Federation:
         *,
         token: Callable[[], str] = lambda: "",
     ) -> None:
-        """`token` gives the secret for the primary datacenter."""
+        """Create the duties. `token` returns the secret for calls to the primary datacenter."""
         self._token = token
         self._store = store
         self._proposer = proposer
@@ -72,7 +72,7 @@ class Federation:
         self._log = log
 
     def duties(self) -> tuple[tuple[str, Callable[[], Coroutine[Any, Any, None]]], ...]:
-        """What a leader of this datacenter runs, with names."""
+        """Return the duties that this datacenter's leader runs, each with its name."""
         found = ("federation state", self.tell)
         if self._datacenters.own == self._datacenters.primary:
             return (found, ("pruning of federation states", self.prune))
@@ -81,7 +81,7 @@ class Federation:
     # --- our own --------------------------------------------------------------------------------------------------
 
     async def tell(self) -> None:
-        """Keep the state of this datacenter as its catalog is, until cancelled."""
+        """Keep this datacenter's federation state in sync with its catalog, until cancelled."""
         while not self._all_know():
             await sleep(PAUSE_S)
         index = 0
@@ -93,13 +93,14 @@ class Federation:
         await self._repeat(turn, "error performing anti-entropy sync of federation state")
 
     async def _tell_once(self, after: int) -> int:
-        """Wait for news later than `after`, tell them if they are any; the index to go on from."""
+        """Wait for a change after index `after`, report it if the gateways differ, and return the new index."""
         found: list[tuple[FederationState | None, tuple[CheckServiceNode, ...] | None]] = []
 
         def query(watch: WatchSet) -> QueryMeta:
             stored, state = system.federation_state(self._store, watch, self._datacenters.own)
             name = kind_index(MESH_GATEWAY)
-            # Not the catalog's tables: any registration would wake us, and the index of the kind tells of each change.
+            # Watch the kind's index, which reflects every change. Watching the tables would wake us for any
+            # registration.
             watch.row(INDEX_TABLE, name.encode())
             catalog, rows = whole(health.service_dump(self._store, WatchSet(), MESH_GATEWAY))
             found[:] = [(state, tuple(rows) or None)]
@@ -126,7 +127,7 @@ class Federation:
         self._log.info("federation state anti-entropy synced")
 
     def _all_know(self) -> bool:
-        """Whether every server that will apply the command knows it; a stored state shows that they do."""
+        """Return whether every server that will apply the command supports it. A stored state proves that they do."""
         if system.federation_states(self._store, WatchSet())[1]:
             return True
         return all(
@@ -149,7 +150,7 @@ class Federation:
         await self._repeat(turn, "replication error of federation states (will retry if still leader)")
 
     async def _copy_once(self, after: int) -> int:
-        """Wait until the primary's index has passed `after`, take over what differs; its index."""
+        """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
         asked = DCSpecificRequest(
             datacenter=self._datacenters.primary, allow_stale=True, min_query_index=after, token=self._token()
         )
@@ -184,7 +185,7 @@ class Federation:
         await propose(self._proposer, CommandType.FEDERATION_STATE, request)
 
     async def _repeat(self, turn: Callable[[], Awaitable[None]], complaint: str) -> None:
-        """Again and again; after failures in a row with pauses that double."""
+        """Run `turn` repeatedly, with exponential backoff after consecutive failures."""
         failures = 0
         while True:
             try:
@@ -197,7 +198,7 @@ class Federation:
 
 
 def same_gateways(one: Sequence[CheckServiceNode] | None, other: Sequence[CheckServiceNode] | None) -> bool:
-    """Whether two lists of instances differ in nothing but indexes."""
+    """Return whether two lists of instances are equal apart from their indexes."""
     one, other = one or (), other or ()
     return len(one) == len(other) and all(_same(mine, theirs) for mine, theirs in zip(one, other, strict=True))
 

@@ -22,16 +22,19 @@ FEATURE = "si"
 """Tag `ft_si` of servers that read intentions from config entries."""
 LOOK_INTERVAL_S = 5.0
 PAUSE_S = 0.02
-"""Between two entries: a state with thousands is moved while others write."""
+"""The pause between two entries, which lets other writes proceed while thousands are migrated."""
 
 
 def _all_read_entries(servers: Iterable[ServerInfo]) -> bool:
-    """Servers before 1.9 do not, and panic on a snapshot that says that entries are used."""
+    """Return whether all servers read intention entries.
+
+    Pre-1.9 servers panic on a snapshot that says they are used.
+    """
     return all(server.features.get(FEATURE) == 1 for server in servers)
 
 
 async def establish_intentions(store: Store, proposer: Proposer, log: Log, servers: Iterable[ServerInfo]) -> None:
-    """Say in the log that config entries are used, once, when there is nothing to move. Raises RPCError."""
+    """Record once in the log that config entries are in use, if there is nothing to migrate. Raises RPCError."""
     if in_config_entries(store.tables) or len(store.tables.intentions) or not _all_read_entries(servers):
         return
     try:
@@ -42,11 +45,11 @@ async def establish_intentions(store: Store, proposer: Proposer, log: Log, serve
 
 
 class IntentionMigration:
-    """Moves the rows of the table that servers before 1.9 used, which a snapshot or a log may bring.
+    """Migrates the rows of the pre-1.9 intentions table, which may come from a snapshot or a log.
 
-    Until the last step everybody reads the table, and nobody may write: that step empties it and says that the entries
-    count from now on, in one command. So a leader that ends on the way leaves nothing but entries that nobody reads
-    yet, and the next one writes them again.
+    Until the last step, all reads use the table and writes are rejected. That step empties the table and switches to
+    the entries in one command. So a leader that fails midway leaves only entries that are not read yet, and the next
+    leader writes them again.
     """
 
     def __init__(
@@ -67,7 +70,10 @@ class IntentionMigration:
         self._servers = servers
 
     async def run(self) -> None:
-        """Over at once when entries are used already. Raises RPCError when it cannot be written."""
+        """Migrate the intentions, or return immediately if entries are already in use.
+
+        Raises RPCError if a write fails.
+        """
         tables = self._store.tables
         if not self._connect_enabled() or in_config_entries(tables):
             return

@@ -1,7 +1,8 @@
 """The leader loop: runs the duties from gaining to losing leadership (docs/internals/raft.md#leader-duties).
 
-Barrier, then once: establish (autopilot's configuration, timers); then reconcile; then wait for a member event, a
-minute, or the end. Consistent reads are allowed only once the duties are established.
+Each round issues a barrier, establishes leadership if that is still due (autopilot's configuration, timers), and
+reconciles the members. It then handles member events for a minute. Consistent reads are allowed only once leadership is
+established.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ BARRIER_TIMEOUT_S = 120.0
 RETRY_S = 5.0
 REASSERT_TIMEOUT_S = 60.0
 EVENTS_MAX = 4096
-"""Member events waiting for the leader; beyond it a full reconcile makes up for those dropped."""
+"""The maximum number of queued member events. If any are dropped, a full reconciliation makes up for them."""
 MEMBERS, ESTABLISH = "leader:members", "leader:establish"
 """The journal's actors for what the loop itself writes; a duty is named after itself."""
 
 
 class Duty(Protocol):
-    """Something that runs as long as this server leads."""
+    """A task that runs for as long as this server is the leader."""
 
     def __call__(self) -> Coroutine[Any, Any, None]: ...
 
@@ -81,7 +82,7 @@ class LeaderLoop:
         """Whether this server leads and has finished what must precede consistent reads."""
 
     def leadership(self, is_leader: bool, term: int) -> None:
-        """Raft says that this server leads now, or no longer."""
+        """Start or stop the duties when raft reports that this server has gained or lost leadership."""
         self._end()
         if is_leader:
             self._log.event("leadership_acquired")
@@ -92,7 +93,7 @@ class LeaderLoop:
             self._log.event("leadership_lost")
 
     def member_event(self, event: MemberEvent) -> None:
-        """A member came, went or changed. Ignored while this server does not lead."""
+        """Queue a member's join, departure or update. Ignored while this server is not the leader."""
         if self._task is None:
             return
         if self._events.full():
@@ -101,10 +102,7 @@ class LeaderLoop:
             self._events.put_nowait(event)
 
     async def introduce(self, name: str) -> None:
-        """Register a living member now if that is still to be done: who may write may also have sessions.
-
-        Raises ConsulError.
-        """
+        """Register a live member now if that is still pending, so that it can create sessions. Raises ConsulError."""
         if self._task is not None:
             for member in self._members():
                 if fold(member.name) == fold(name):
@@ -112,7 +110,7 @@ class LeaderLoop:
                         await self._reconciler.introduce(member)
 
     async def reassert(self) -> None:
-        """Begin the duties anew, since the state has been replaced; returns when that is done. Raises RPCError."""
+        """Restart the duties after the state has been replaced, and wait until that is done. Raises RPCError."""
         if self._task is None:
             raise LeadershipLost
         done = asyncio.get_running_loop().create_future()
@@ -136,7 +134,7 @@ class LeaderLoop:
             self._task = None
 
     async def stop(self) -> None:
-        """End the duties and wait until they have ended."""
+        """Stop the duties, and wait until they have finished."""
         self._end()
         await self._owner.close()
 
@@ -152,7 +150,7 @@ class LeaderLoop:
                     with acting_as(MEMBERS):
                         await self._round()
                 except Exception as error:
-                    # The edge of the task: without it this server would lead on and never be ready for reads.
+                    # Catch everything: otherwise this server would remain the leader but never become ready for reads.
                     self._log.error("leader duties failed, trying again", error=f"{type(error).__name__}: {error}")
                     await sleep(RETRY_S)
         finally:
@@ -185,7 +183,7 @@ class LeaderLoop:
             self._begin(self._after_reconciling)
 
     async def _reassert(self) -> None:
-        """End the duties and establish them again; the state below them is another one."""
+        """Stop the duties and establish them again if a reassert is pending, because the state has been replaced."""
         if not self._reasserts:
             return
         self.ready = False
@@ -197,7 +195,7 @@ class LeaderLoop:
         self._reasserts.clear()
 
     async def _kept(self, duty: Duty, name: str) -> None:
-        """The edge of a duty: one that fails is begun again, since nobody else does its work."""
+        """Run a duty, and restart it whenever it fails, because nothing else does its work."""
         while True:
             try:
                 with acting_as("leader:" + name.lower().replace(" ", "-")):
@@ -207,7 +205,7 @@ class LeaderLoop:
                 await sleep(RETRY_S)
 
     async def _round(self) -> None:
-        """Barrier, establish if need be, reconcile all; then events until the minute is over."""
+        """Issue a barrier, establish leadership if needed, reconcile all members, then handle events for a minute."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         async with timeout(BARRIER_TIMEOUT_S):

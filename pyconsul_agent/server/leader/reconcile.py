@@ -36,13 +36,13 @@ UNKNOWN_NODE = (
 
 
 class AutopilotTrigger(Protocol):
-    """Dead-server clean-up, asked for after a server was added."""
+    """Triggers the cleanup of dead servers after a server is added."""
 
     def server_added(self) -> None: ...
 
 
 class Reconciler:
-    """The duties toward members. Every write goes through the log and is skipped when it would change nothing."""
+    """Reconciles gossip members with the catalog and raft. Writes use the log, and are skipped if nothing changes."""
 
     def __init__(
         self,
@@ -60,9 +60,9 @@ class Reconciler:
         is_refused: Callable[[Member], bool] = lambda member: False,
         keeps_voters: bool = False,
     ) -> None:
-        """`is_refused` tells the members that enrollment does not take in.
+        """Create the reconciler. `is_refused` returns whether enrollment rejects a member.
 
-        With `keeps_voters`, a failed server stays in raft when gossip forgets it; autopilot decides about its vote.
+        With `keeps_voters`, a failed server stays in raft when gossip forgets it, and autopilot decides about its vote.
         """
         self._keeps_voters = keeps_voters
         self._is_refused = is_refused
@@ -101,7 +101,7 @@ class Reconciler:
             await self._unknown(node, self._now() - self._unknown_since[name])
 
     async def _unknown(self, node: Node, for_s: float) -> None:
-        """A server that has restarted knows no member that failed before, so the node may only be absent."""
+        """Handle a node unknown to gossip. It may only be down, because a restarted server forgets failed members."""
         if for_s >= patience_s(self._store(), node.node):
             await self._gone(node.node, MemberEventKind.REAP)
         elif (check := self._serf_check(node.node)) is not None and check.status != "critical":
@@ -111,7 +111,7 @@ class Reconciler:
             await self._mark_failed(node.node, node.id, node.address)
 
     async def event(self, kind: MemberEventKind, member: Member) -> None:
-        """Reconcile what a member event tells."""
+        """Reconcile the member that an event is about."""
         if kind is MemberEventKind.REAP:
             if self._is_ours(member):
                 await self._left(member, MemberEventKind.REAP)
@@ -121,7 +121,7 @@ class Reconciler:
             await self._those_who_waited(member.name)
 
     async def _those_who_waited(self, news_of: str) -> None:
-        """Now one may be taken in whose address was in use, or one let go that could not be spared."""
+        """Retry servers that could not be added because their address was in use, or could not be spared."""
         configured = {server.id for server in self._membership.configuration()[0].servers or ()}
         for member, info in servers_of(self._members(), self._datacenter):
             waits = info.id not in configured if member.status in ALIVE else info.id in configured
@@ -145,7 +145,7 @@ class Reconciler:
         self._measure("leader.reconcileMember", self._now() - began)
 
     async def introduce(self, member: Member) -> None:
-        """Register a living member whose turn has not come yet. Raises ConsulError."""
+        """Register a live member that has not been reconciled yet. Raises ConsulError."""
         is_wanted = member.status is MemberStatus.ALIVE and self._is_ours(member) and not self._is_refused(member)
         if is_wanted and self._serf_check(member.name) is None:
             server = parse_server(member)
@@ -196,13 +196,13 @@ class Reconciler:
         )
 
     def _hold(self, member: Member, server: ServerInfo) -> None:
-        """Raises ConsulError when the server's ID is that of another one that lives: a copied data directory."""
+        """Claim the server's ID. Raises ConsulError if another live server has it (a copied data directory)."""
         holder = self._holders.setdefault(server.id, member.name)
         if holder != member.name:
             raise ConsulError(f"Member '{member.name}' has conflicting node ID '{server.id}' with member '{holder}'")
 
     def _release(self, member: Member) -> None:
-        """It is gone, and may come back under another name."""
+        """Release a departed member's ID, because it may return under another name."""
         if self._holders.get(member.tags.get("id", "")) == member.name:
             del self._holders[member.tags["id"]]
 
@@ -223,7 +223,7 @@ class Reconciler:
         return self._store().tables.checks.get(check_key(node, SERF_CHECK))
 
     async def _join(self, server: ServerInfo) -> None:
-        """Take a server into the raft configuration, first as one without a vote; one that moved keeps its place."""
+        """Add a server to the raft configuration as a non-voter. One that only changed its address keeps its role."""
         alive = self._living_servers() | {server.id: address_of(server)}
         addresses = moved(self._membership.configuration()[0], alive)
         if addresses:
@@ -246,7 +246,7 @@ class Reconciler:
         self._autopilot.server_added()
 
     def _living_servers(self) -> dict[str, str]:
-        """Raft ID -> address; of two with one ID the one that has the place."""
+        """Return the live servers' addresses by raft ID. If two share an ID, the one that claimed it wins."""
         return {
             info.id: address_of(info)
             for member, info in servers_of(self._members(), self._datacenter)
@@ -316,12 +316,12 @@ class Reconciler:
 
 
 def serf_check(node: str, status: str, output: str) -> HealthCheck:
-    """The check that says what gossip thinks of a node."""
+    """Build the check that reflects a node's gossip status."""
     return HealthCheck(node=node, check_id=SERF_CHECK, name=SERF_CHECK_NAME, status=status, output=output)
 
 
 def server_service(member: Member, server: ServerInfo) -> NodeService:
-    """The `consul` service of a server."""
+    """Build a server's `consul` service."""
     meta = {
         "non_voter": "false",
         "read_replica": "true" if server.is_read_replica else "false",
@@ -337,7 +337,7 @@ def server_service(member: Member, server: ServerInfo) -> NodeService:
 
 
 def may_remove(configuration: Configuration, ids: Sequence[str]) -> bool:
-    """Whether removing these servers leaves a quorum of the present voters."""
+    """Return whether removing these servers leaves a quorum of the current voters."""
     voters = [server for server in configuration.servers or () if server.suffrage == Suffrage.VOTER]
     removed = sum(server.id in ids for server in voters)
     quorum = len(voters) // 2 + 1
@@ -345,13 +345,13 @@ def may_remove(configuration: Configuration, ids: Sequence[str]) -> bool:
 
 
 def moved(configuration: Configuration, alive: Mapping[str, str]) -> dict[str, str]:
-    """The addresses to change, by raft ID. `alive`: where the living servers are, by raft ID (`ip:port`).
+    """Return the addresses to change, by raft ID. `alive` maps each live server's raft ID to its `ip:port`.
 
-    A server that is down and whose old address one of the configuration has now gets the address that this one left:
-    containers that start in another order exchange theirs. Addresses stay unique, else nothing is changed yet.
+    If a configured server has taken the address of one that is down, the latter gets the vacated address: containers
+    swap addresses when they start in a different order. Nothing is changed until all addresses would be unique.
 
-    Raft dials a server where gossip sees it. The address in the configuration is what remains after a restart of all,
-    and what `/v1/status/peers` shows; a leader that finds it outdated takes that for a move, never for another server.
+    Raft dials a server at its gossip address. The configured address is what remains after all servers restart, and
+    what `/v1/status/peers` shows. A leader treats an outdated one as a move, never as a different server.
     """
     servers = configuration.servers or ()
     present = {server.id: server.address for server in servers}
@@ -365,5 +365,5 @@ def moved(configuration: Configuration, alive: Mapping[str, str]) -> dict[str, s
             address = present[other]
         wanted[id_] = address
     if len(set(wanted.values())) != len(wanted):
-        return {}  # two are said to live at one address: gossip has not heard everything yet
+        return {}  # two servers appear to share an address: gossip has not converged yet
     return {id_: address for id_, address in wanted.items() if address != present[id_]}

@@ -1,8 +1,7 @@
 """Autopilot's health rules: which servers are healthy and since when, which may be promoted, and which are dead.
 
-The rules are in docs/internals/raft.md 9.
-
-Pure: the driver (autopilot.py) brings what raft, gossip and the servers themselves say.
+The rules are in docs/internals/raft.md 9. This module is pure: the driver (autopilot.py) supplies what raft, gossip and
+the servers report.
 """
 
 from __future__ import annotations
@@ -34,24 +33,27 @@ LEADER, VOTER, NON_VOTER, STAGING = "leader", "voter", "non-voter", "staging"
 ALIVE, FAILED, LEFT = "alive", "failed", "left"
 
 NEVER = Duration(-1)
-"""The last contact of a server that never heard a leader."""
+"""The last-contact value of a server that has never heard from a leader."""
 
 JUDGMENT_VALID_S = 15.0
-"""An older judgment is no evidence: autopilot is stuck, for example in a change that does not commit."""
+"""How long an evaluation stays valid.
+
+An older one means that autopilot is stuck, for example on an uncommitted change.
+"""
 NOT_CHECKED = "the link has not been checked recently"
 
 SERF_STATUS = {ALIVE: MemberStatus.ALIVE, FAILED: MemberStatus.FAILED, LEFT: MemberStatus.LEFT}
 
 
 class Moment(Record):
-    """One instant on both clocks: monotonic seconds to reckon with, wall nanoseconds to show."""
+    """One instant on both clocks: monotonic seconds for calculations, and wall-clock nanoseconds for display."""
 
     monotonic: float
     wall_ns: int
 
     @property
     def go_time(self) -> GoTime:
-        """As structs carry it."""
+        """The wall-clock time in the form that structs use."""
         whole, rest = divmod(self.wall_ns, NANOSECONDS_PER_SECOND)
         return GoTime(whole, rest, 0)  # compat: of a server whose zone is UTC, not the -1 of Go's time.UTC
 
@@ -64,7 +66,10 @@ class AwaitedEntry(Record):
 
 
 class ServerState(Record):
-    """A server of the raft configuration as last judged. `role` and `node_status` are raft-autopilot's words."""
+    """The latest evaluation of a server in the raft configuration.
+
+    `role` and `node_status` use raft-autopilot's terms.
+    """
 
     id: str
     address: str
@@ -79,9 +84,9 @@ class ServerState(Record):
     last_term: int = 0
     last_index: int = 0
     silence: str = ""
-    """Why it did not answer."""
+    """Why the server did not respond, or empty if it did."""
     lag: str = ""
-    """What its answer shows it to lack."""
+    """How the server is behind the leader according to its response, or empty if it is not."""
     judged_at: float = 0.0
     awaited: AwaitedEntry | None = None
     commits_stalled: bool = False
@@ -103,7 +108,7 @@ class LeaderPosition(Record):
 
 
 def contact(text: str) -> Duration:
-    """A server's LastContact; NEVER for "never" and for what cannot be read."""
+    """Parse a server's LastContact. Returns NEVER for "never" and for invalid text."""
     if text == "0":
         return Duration(0)
     try:
@@ -122,10 +127,10 @@ def judge(
     before: Mapping[str, ServerState],
     errors: Mapping[str, str] | None = None,
 ) -> dict[str, ServerState]:
-    """The state of every server of the configuration, by id.
+    """Evaluate every server in the configuration, and return the states by ID.
 
-    One that gossip does not know is `left`. `errors` says why servers did not answer.
-    compat: one that did not answer this time is not healthy. Consul judges it by its last answer, for ever.
+    A server that gossip does not know is `left`. `errors` holds the reasons why servers did not respond. compat: a
+    server that did not respond this time is unhealthy. Consul keeps using its last response indefinitely.
     """
     if (own := fetched.get(leader.id)) and own.evidence is not None:
         # Followers report what they have stored, so compare them with that and not with the leader's memory.
@@ -223,7 +228,7 @@ def _version(info: ServerInfo) -> str:
 
 
 def if_recent(server_states: Mapping[str, ServerState], now: float) -> Mapping[str, ServerState]:
-    """Return the judgment, or an empty one if it is too old to prove anything."""
+    """Return the evaluation, or an empty one if it is too old to prove anything."""
     is_recent = all(now - server.judged_at < JUDGMENT_VALID_S for server in server_states.values())
     return server_states if is_recent else {}
 
@@ -283,7 +288,7 @@ def shown_healthy(server_states: Mapping[str, ServerState]) -> set[str]:
 
 
 def promotable(servers: Iterable[ServerState], config: AutopilotConfig, now: float, running_since: float) -> list[str]:
-    """Ids of servers that have earned their vote."""
+    """Return the IDs of the non-voters that have been healthy for long enough to be promoted."""
     needed = seconds(config.server_stabilization_time)
     if now - running_since < needed:
         needed = 0.0  # a fresh autopilot cannot know how long they have been stable
@@ -295,17 +300,17 @@ def promotable(servers: Iterable[ServerState], config: AutopilotConfig, now: flo
 
 
 class Removals(Record):
-    """Dead servers: raft ids to take out, and names of members to turn from failed to left."""
+    """The dead servers: raft IDs to remove, and names of members to change from failed to left."""
 
     stale_ids: tuple[str, ...] = ()
     failed_names: tuple[str, ...] = ()
 
 
 def removable(configuration: Configuration, servers: Mapping[str, ServerInfo], config: AutopilotConfig) -> Removals:
-    """The dead servers that may go without endangering the quorum. `servers`: every known one by id.
+    """Return the dead servers that can be removed without endangering the quorum. `servers` has all known ones by ID.
 
-    Those without a vote go first; of voters, those that gossip does not know before failed ones, less than half of
-    them in all and never below `MinQuorum`.
+    Non-voters go first. Among voters, those unknown to gossip go before failed ones. Fewer than half of the voters are
+    removed, and their number never drops below `MinQuorum`.
     """
     if not config.cleanup_dead_servers:
         return Removals()
@@ -340,7 +345,7 @@ def removable(configuration: Configuration, servers: Mapping[str, ServerInfo], c
 
 
 def health_reply(server_states: Mapping[str, ServerState]) -> AutopilotHealthReply:
-    """`Operator.ServerHealth`; unhealthy and without servers before the first judgment."""
+    """Build the reply to `Operator.ServerHealth`. Before the first evaluation it is unhealthy and lists no servers."""
     healthy = shown_healthy(server_states)
     servers = tuple(
         AutopilotServerHealth(
@@ -367,7 +372,7 @@ def health_reply(server_states: Mapping[str, ServerState]) -> AutopilotHealthRep
 
 
 def state_reply(server_states: Mapping[str, ServerState]) -> AutopilotState:
-    """`Operator.AutopilotState`."""
+    """Build the reply to `Operator.AutopilotState`."""
     voters = sorted((server for server in server_states.values() if server.has_vote), key=cmp_to_key(_compare))
     healthy = shown_healthy(server_states)
     return AutopilotState(
@@ -380,7 +385,7 @@ def state_reply(server_states: Mapping[str, ServerState]) -> AutopilotState:
 
 
 def all_healthy(server_states: Mapping[str, ServerState]) -> bool:
-    """Return whether there is a judgment, and every server is shown as healthy."""
+    """Return whether there is an evaluation, and every server is shown as healthy."""
     return bool(server_states) and len(shown_healthy(server_states)) == len(server_states)
 
 
@@ -405,7 +410,7 @@ def _server_state(server: ServerState, is_healthy: bool) -> AutopilotServerState
 
 
 def _compare(one: ServerState, other: ServerState) -> int:
-    """The leader first, then healthy ones, of those the longest stable ones; of unhealthy ones the freshest."""
+    """Order servers: the leader, then healthy ones (longest stable first), then unhealthy ones (most recent first)."""
     if LEADER in (one.role, other.role):
         return -1 if one.role == LEADER else 1
     if one.healthy != other.healthy:

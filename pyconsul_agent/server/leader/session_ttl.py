@@ -1,10 +1,10 @@
 """Expires sessions whose TTL is not renewed.
 
-Only the leader counts; a new leader gives every session its full time again.
+Only the leader runs timers, and a new leader gives every session its full time again.
 
-Deregistering a node ends all its sessions. So the leader does not, of its own accord, take a node for gone while it has
-one that does not ask for `serfHealth` (P10): neither a failed server that autopilot removes, nor a node that this
-leader's gossip has not met.
+Deregistering a node invalidates all its sessions. So the leader does not deregister a node on its own initiative while
+the node has a session that does not depend on `serfHealth` (P10). That applies both to a failed server that autopilot
+removes and to a node that this leader has never seen in gossip.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 
 SERF_CHECK = "serfHealth"
 UNKNOWN_S_MIN = 300.0
-"""A node that gossip does not know is waited for at least so long, also for a session without TTL."""
+"""The minimum time to wait for a node that gossip does not know, even if its session has no TTL."""
 TTL_FACTOR = 2
 """A session lives this many of its TTLs without renewal."""
 
@@ -37,7 +37,7 @@ RETRY_BASE_S = 10.0
 
 
 def lifetime_s(session: Session) -> float:
-    """Seconds that a session lives without renewal; 0 means for ever."""
+    """Return how many seconds a session lives without renewal, or 0 if it never expires."""
     try:
         return TTL_FACTOR * seconds(parse_duration(session.ttl)) if session.ttl else 0.0
     except ValueError:
@@ -45,36 +45,36 @@ def lifetime_s(session: Session) -> float:
 
 
 def lasting_sessions(store: Store, node: str) -> list[Session]:
-    """The sessions of a node that its failure does not end."""
+    """Return the sessions of a node that survive its failure."""
     sessions = store.tables.sessions.lookup("node", fold(node))
     return [each for each in sessions if fold(SERF_CHECK) not in map(fold, session_checks(each))]
 
 
 def patience_s(store: Store, node: str) -> float:
-    """How long a node that gossip does not know stays in the catalog. It may be away, or have left unheard."""
+    """Return how long a node unknown to gossip stays in the catalog. It may be down, or have left unnoticed."""
     return max((max(UNKNOWN_S_MIN, lifetime_s(each)) for each in lasting_sessions(store, node)), default=0.0)
 
 
 class SessionTimers:
-    """Pure: when which session ends. `now` is monotonic seconds."""
+    """Tracks when each session expires, without side effects. `now` is in monotonic seconds."""
 
     def __init__(self) -> None:
         self._deadlines: dict[str, float] = {}
         self._heap: list[tuple[float, str]] = []
         self.ending: set[str] = set()
-        """Sessions whose end is being written: their time was over, and nobody may be told that they have another."""
+        """The expired sessions whose destruction is being committed. Renewing them must not be acknowledged."""
 
     def __len__(self) -> int:
         return len(self._deadlines)
 
     def touch(self, session: Session, now: float) -> None:
-        """Start or restart the time of a session; one without TTL has none."""
+        """Start or restart a session's timer. A session without a TTL has no timer."""
         lifetime = lifetime_s(session)
         if lifetime > 0.0:
             self.set(session.id, now + lifetime)
 
     def set(self, session_id: str, deadline: float) -> None:
-        """End a session at `deadline` unless it is touched before."""
+        """Make a session expire at `deadline` unless it is renewed first."""
         self._deadlines[session_id] = deadline
         heapq.heappush(self._heap, (deadline, session_id))
         if len(self._heap) > 2 * len(self._deadlines) + 64:
@@ -82,26 +82,26 @@ class SessionTimers:
             heapq.heapify(self._heap)
 
     def counts(self, session_id: str) -> bool:
-        """Whether a time runs for this session."""
+        """Return whether a timer is running for this session."""
         return session_id in self._deadlines
 
     def clear(self, session_id: str) -> None:
-        """Forget a session that ended otherwise."""
+        """Drop the timer of a session that was destroyed for another reason."""
         self._deadlines.pop(session_id, None)
 
     def restart(self, sessions: Iterable[Session], now: float) -> None:
-        """Gaining leadership: all sessions begin anew."""
+        """Restart all sessions' timers, on gaining leadership."""
         self.stop()
         for session in sessions:
             self.touch(session, now)
 
     def stop(self) -> None:
-        """Losing leadership: nothing ends here any more."""
+        """Drop all timers, on losing leadership."""
         self._deadlines.clear()
         self._heap.clear()
 
     def expired(self, now: float) -> list[str]:
-        """Sessions whose time is over, in order of their deadlines; they are forgotten."""
+        """Remove and return the expired sessions, in order of their deadlines."""
         ended = []
         while self._heap and self._heap[0][0] <= now:
             deadline, session_id = heapq.heappop(self._heap)
@@ -111,7 +111,7 @@ class SessionTimers:
         return ended
 
     def next_deadline(self) -> float | None:
-        """When `expired` should be asked next; None if never."""
+        """Return when `expired` should be called next, or None if there are no timers."""
         while self._heap and self._deadlines.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None
@@ -150,7 +150,7 @@ class SessionExpiry:
                 pause = self.POLL_S if deadline is None else min(self.POLL_S, max(0.0, deadline - self._now()))
                 await sleep(pause)
                 for session_id in self._timers.expired(self._now()):
-                    # Renewed (or ended) while those before it were written: it lives on.
+                    # Skip a session that was renewed while the earlier ones were being destroyed.
                     if not self._timers.counts(session_id):
                         await self._destroy(session_id)
         finally:

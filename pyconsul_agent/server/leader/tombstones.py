@@ -19,12 +19,18 @@ from pyconsul_agent.structs.system import TombstoneRequest
 TTL_S = 15 * 60.0
 GRANULARITY_S = 30.0
 PER_COMMAND = 4096
-"""Tombstones that one command reaps, about: 100,000 would hold every server for half a second."""
+"""The approximate number of tombstones reaped per command.
+
+Reaping 100,000 would stall every server for half a second.
+"""
 TOMBSTONES = "tombstones"
 
 
 class TombstoneTimer:
-    """Pure: bins of tombstone indexes by when they may go. At most TTL / granularity + 1 bins."""
+    """Groups tombstone indexes by when they may be reaped, in at most TTL / granularity + 1 bins.
+
+    Has no side effects.
+    """
 
     def __init__(self, ttl_s: float = TTL_S, granularity_s: float = GRANULARITY_S) -> None:
         self._ttl_s = ttl_s
@@ -33,7 +39,7 @@ class TombstoneTimer:
         self._hinted = 0
 
     def hint(self, index: int, now: float) -> None:
-        """A tombstone was made at `index`; repeating an index does nothing."""
+        """Record that a tombstone was created at `index`. Repeating an index has no effect."""
         if index <= self._hinted:
             return
         self._hinted = index
@@ -41,12 +47,12 @@ class TombstoneTimer:
         self._bins[place] = max(index, self._bins.get(place, 0))
 
     def expired(self, now: float) -> int | None:
-        """The highest index that may be reaped now; its bins are forgotten. None if there is none."""
+        """Remove the bins that are due, and return the highest index that may be reaped now, or None."""
         due = [place for place in self._bins if place * self._granularity_s <= now]
         return max((self._bins.pop(place) for place in due), default=None)
 
     def next_deadline(self) -> float | None:
-        """When `expired` should be asked next; None if never."""
+        """Return when `expired` should be called next, or None if nothing is pending."""
         return min(self._bins) * self._granularity_s if self._bins else None
 
 
@@ -63,7 +69,7 @@ class TombstoneReaper:
         self._log = log
 
     async def run(self) -> None:
-        """Count every tombstone there is as new, then serve until cancelled (loss of leadership)."""
+        """Treat all existing tombstones as new, then reap them as they expire, until cancelled (loss of leadership)."""
         timer = TombstoneTimer()
         while True:
             timer.hint(self._store.index(TOMBSTONES), self._now())
@@ -73,7 +79,7 @@ class TombstoneReaper:
                 await self._reap(index)
 
     async def _pause(self, deadline: float | None) -> None:
-        """Until a tombstone is made, or until `deadline`."""
+        """Wait until a tombstone is created, or until `deadline`."""
         changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def wake() -> None:
