@@ -10,9 +10,9 @@ INTERVAL_S = 5.0
 
 
 async def reload_when_changed(look: Callable[[], Awaitable[object]], request: Callable[[], None]) -> None:
-    """Call `request` when what `look` returns has changed and is the same again a look later, until cancelled.
+    """Call `request` whenever the result of `look` has changed and is stable for two polls, until cancelled.
 
-    Somebody who replaces a certificate and its key needs a moment for both.
+    The second poll leaves time to replace both a certificate and its key.
     """
     taken = last = await look()
     while True:

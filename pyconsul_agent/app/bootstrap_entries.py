@@ -1,4 +1,4 @@
-"""`config_entries.bootstrap`: config entries as the configuration writes them, for a leader to store."""
+"""Parses `config_entries.bootstrap`: the config entries in the configuration, which a leader stores."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ KEY = "config_entries.bootstrap"
 
 
 def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
-    """The entries of `config_entries`, judged and with their defaults. Raises ConfigError."""
+    """Return the validated entries of `config_entries`, with their defaults. Raises ConfigError."""
     foreign = sorted(key for key in section if key != "bootstrap")
     if foreign:
         raise ConfigError(f"invalid config key config_entries.{foreign[0]}")
@@ -33,9 +33,9 @@ def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
 
 
 def _single(value: Any) -> Any:
-    """Blocks as HCL makes them, lists of one, as the block itself; lists of entries of an entry stay what they are.
+    """Unwrap the one-element lists that HCL makes of blocks. Other lists remain lists.
 
-    A list of one block where a list is meant comes back as the block: the decoder makes a list of it again.
+    A real list of one block is unwrapped too, but the decoder turns it back into a list.
     """
     if isinstance(value, Mapping):
         return {key: _single(inner) for key, inner in value.items()}

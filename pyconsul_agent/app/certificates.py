@@ -16,7 +16,7 @@ from pyconsul_agent.structs.observations import Lifetime
 DAY_S = 86_400.0
 WARNED_DAYS = 28
 OVERDUE_SHARE = 0.09
-"""With so little of its life left, a certificate of `auto_encrypt` should have been renewed."""
+"""The fraction of its lifetime remaining at which an `auto_encrypt` certificate should have been renewed."""
 
 Finding = tuple[bool, str, Mapping[str, object]]
 """Whether it is an error, its message, and the pairs of its log line."""
@@ -46,17 +46,17 @@ class CertificateInspector:
         return WARNED_DAYS * DAY_S
 
     def issued_ends(self) -> int:
-        """The end of the certificate that the cluster issued to this agent, in Unix seconds; 0 without one."""
+        """Return when the cluster-issued certificate expires, in Unix seconds, or 0 if there is none."""
         pairs = zip(self._certificates(), self._tls.now.certificates, strict=True)
         return next((int(each.ends) for each, der in pairs if der == self._tls.now.issued_certificate), 0)
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
-        """Seconds until the first of them ends."""
+        """Yield a gauge with the seconds until the first certificate expires."""
         if left := [self._left_s(certificate) for certificate in self._certificates()]:
             yield "agent.tls.cert.expiry", max(min(left), 0.0), {}
 
     def findings(self) -> Iterator[Finding]:
-        """What is wrong with them, or will be soon."""
+        """Yield the certificates' current and imminent problems."""
         now = self._tls.now
         materials = {each.chain[0]: each for each in (now.https_material, now.rpc_material) if each.chain}
         for certificate, der in zip(self._certificates(), now.certificates, strict=True):
@@ -77,15 +77,15 @@ class CertificateInspector:
             yield from self._as_server(self._read[now.rpc_certificate])
 
     def lifetimes(self) -> list[Lifetime]:
-        """Of the certificates, and of the authorities that they depend on."""
+        """Return the validity periods of the certificates and of the CAs that they depend on."""
         return self._of_contexts()[0]
 
     def unfit(self) -> list[str]:
-        """Why peers refuse a certificate at any time."""
+        """Return the reasons, other than time, for which peers would refuse a certificate."""
         return self._of_contexts()[1]
 
     def _of_contexts(self) -> tuple[list[Lifetime], list[str]]:
-        """Worked out once for each reload."""
+        """Return the lifetimes and the problems, computing them once per reload."""
         now = self._tls.now
         if self._judged is None or self._judged[0] is not now:
             self._judged = now, list(dict.fromkeys(self._lifetimes(now))), list(self._unfit(now))
@@ -121,19 +121,19 @@ class CertificateInspector:
 
 
 class OwnCertificates(CertificateInspector):
-    """The same for a running agent, which logs the findings."""
+    """The inspector for a running agent, which logs its findings."""
 
     def __init__(self, tls: AgentTLS, log: Log, wall_ns: Callable[[], int], *, server_name: str) -> None:
         super().__init__(tls, wall_ns, server_name=server_name)
         self._log = log
 
     def look(self) -> None:
-        """For the start, each reload, and each day."""
+        """Log the current findings. Called at startup, after each reload, and daily."""
         for is_error, message, pairs in self.findings():
             (self._log.error if is_error else self._log.warn)(message, **pairs)
 
     async def run(self) -> None:
-        """Look once a day, until cancelled."""
+        """Check the certificates once a day, until cancelled."""
         while True:
             self.look()
             await sleep(DAY_S)
@@ -147,7 +147,10 @@ def _forbidden(material: TLSMaterial) -> list[str]:
 
 
 def _signers(material: TLSMaterial) -> Iterator[Certificate]:
-    """Those above its certificate, or without any the last to end of all. Of namesakes the last to end counts."""
+    """Yield the certificate's issuers or, if none is known, the CA that expires last.
+
+    Of several CAs with the same subject, the one that expires last is used.
+    """
     known: dict[str, Certificate] = {}
     for der in (*material.chain[1:], *material.authorities):
         with suppress(ValueError):  # as in `_forbidden`

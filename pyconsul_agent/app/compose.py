@@ -63,11 +63,15 @@ if TYPE_CHECKING:
     from pyconsul_agent.interfaces.ipc.handlers import IPCActions
 
 START_AGAIN = -1
-"""In place of an exit code: whoever runs the agent stops it, and makes another."""
+"""A pseudo exit code that asks the agent's owner to stop it and create a new one."""
 REMOVED = 78
 """The exit code of a removed or copied machine, which the systemd unit does not restart."""
 CLEAN_STOP = "PYCONSUL_CLEAN_STOP"
-"""A variable. With 1, exit code 1 means a failure that a restart may fix: a stop by a signal gives 0, a copy 78."""
+"""An environment variable.
+
+If it is 1, exit code 1 means only a failure that a restart may fix: a stop by signal exits with 0, and a copied agent
+with 78.
+"""
 
 
 class Agent:
@@ -97,7 +101,7 @@ class Agent:
         self.finished = asyncio.Event()
         self.exit_code = 0
         self.failure = ""
-        """Why the agent ended by itself and badly, one line."""
+        """A one-line reason if the agent stopped because of a failure."""
         self._logs = logs
         self._storage = storage
         self._log = logs.logger()
@@ -161,7 +165,7 @@ class Agent:
         )
 
     def _make_agent_side(self) -> None:
-        """Services, checks and events of this node; they see the cluster side as one delegate."""
+        """Create this node's services, checks and events, which reach the cluster through one delegate."""
         options, env, log, node, tokens = self.options, self._env, self._log, self.delegate, self._own_tokens
         self.state = factories.make_local_state(options, self.node_id, tokens, changed=lambda: self._sync.changed())
         self._events = Events(options.node_name, self.state.live_services)
@@ -178,7 +182,7 @@ class Agent:
         node.reports.on_orders = self._orders.announce
 
     def _make_interfaces(self) -> None:
-        """HTTP, DNS and the legacy RPC over what is there by now."""
+        """Create the HTTP, DNS and legacy RPC interfaces on top of the existing parts."""
         options, env, log, node, tokens = self.options, self._env, self._log, self.delegate, self._own_tokens
         self._self_endpoints = AgentEndpoints(
             factories.make_identity(options, self.node_id, self.state),
@@ -310,7 +314,7 @@ class Agent:
         self._tasks.start(self._sync.run(), "anti-entropy")
 
     def _contexts(self, options: Options) -> Contexts:
-        """Of the files as they are now. Raises ConfigError."""
+        """Load the TLS contexts from the current files. Raises ConfigError."""
         is_issued = options.auto_encrypt.tls or options.enrolled is not None
         return load_contexts(
             self._env.files,
@@ -321,7 +325,7 @@ class Agent:
         )
 
     async def _encrypt(self) -> None:
-        """Before anything else: get a certificate from the servers, however long that takes, and keep it fresh."""
+        """Obtain a certificate from the servers, however long that takes, and keep it renewed. Must run first."""
         if problem := missing_servers(self.options):
             raise ConfigError(self.options.origins.located(problem))
         source = factories.make_auto_encrypt(
@@ -348,17 +352,17 @@ class Agent:
         yield from self._certificates.gauges()
 
     async def _on_disk(self) -> object:
-        """What a reload would take: it is compared, not used."""
+        """Return what a reload would read, for comparison only."""
         rpc, https, _ = tls_settings(self.options)
         return await self._reloader.on_disk(), contents(self._env.files, rpc, https, grpc_tls_settings(self.options))
 
     async def restored(self) -> None:
-        """Return when the state that was on disk is in place."""
+        """Wait until the state on disk has been loaded."""
         if not isinstance(self.delegate, ClientNode):
             await self.delegate.restored()
 
     async def _recover(self) -> None:
-        """What an operator asks of a server that lost its quorum comes before raft starts."""
+        """Perform a quorum recovery if an operator has requested one. This must happen before Raft starts."""
         options = self.options
         if options.server and options.data_dir:
             from pyconsul_agent.server.recovery import recover_if_asked
@@ -373,7 +377,7 @@ class Agent:
         if options.server and options.retry_join_wan:
             self._tasks.start(self._retry_join(self._joins.retry_wan), "retry join wan")
         if options.start_join and delegate.looks_for_others:
-            # Not the first start: whoever was named then may be elsewhere by now, and is looked for.
+            # This is a restart, so the configured members may have moved. The search for known servers will find them.
             self._tasks.start(self._join_again(options.start_join), "join")
         elif options.start_join:
             await join_with_own_name(
@@ -413,7 +417,7 @@ class Agent:
             self.finished.set()
 
     async def leave(self) -> None:
-        """Leave the cluster in order. `stop` follows. A copy does not leave, since that would remove the original."""
+        """Leave the cluster gracefully, before `stop`. A copy does not leave, since that would remove the original."""
         if not self.delegate.lan.is_id_contested:
             self._sync.note_leaving()
             await self.delegate.leave()
@@ -440,17 +444,17 @@ class Agent:
             self._unlock = None
 
     async def ask(self, method: str, raw_target: str, *, body: bytes = b"", token: str = "") -> Answer:
-        """A request of the program around to this agent's HTTP API, without a socket."""
+        """Send a request from the embedding program to this agent's HTTP API, without a socket."""
         return await ask(self._pipeline, method, raw_target, body=body, token=token)
 
     def record_requests(self, recorder: Recorder) -> None:
-        """Tell `recorder` of the HTTP requests that come over a connection."""
+        """Report the HTTP requests that arrive over a connection to `recorder`."""
         self._http.recorder = recorder
 
     # --- what the interfaces may ask --------------------------------------------------------------------------
 
     async def request_leave(self) -> None:
-        """`/v1/agent/leave` and `consul leave`: leave, then let the process end well."""
+        """Leave the cluster, and then let the process exit with code 0 (`/v1/agent/leave`, `consul leave`)."""
         await self.leave()
         self.exit_code = 0
         asyncio.get_running_loop().call_soon(self.finished.set)
@@ -464,7 +468,7 @@ class Agent:
         self._reloader.request()
 
     def _take_over(self, fresh: Options) -> None:
-        """What may change while the agent runs and is not the registry's. Raises ConfigError, with nothing changed."""
+        """Apply the reloadable options other than services and checks. On ConfigError, nothing is changed."""
         options = reloaded(self.options, fresh)
         dns_config(options, self._own_tokens)  # raises ConfigError
         watches = parse_watches(options.watches, self._env.environ, log=self._log)
@@ -516,7 +520,7 @@ class Agent:
             self.delegate.notifier.use(receivers, post, self._findings.latest)
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
-        """The sections of `consul info`."""
+        """Return the sections of `consul info`."""
         return info.stats(
             self.state,
             {**self.delegate.stats(), **({"external_checks": self._external.stats()} if self._external else {})},
@@ -526,20 +530,20 @@ class Agent:
         )
 
     def host(self) -> Mapping[str, Any]:
-        """The machine, for `/v1/agent/host`."""
+        """Return the host information for `/v1/agent/host`."""
         env = self._env
         return host_document(
             env.files, hostname=env.hostname, data_dir=self.options.data_dir, now_ns=env.clock.wall_ns()
         )
 
     def monitor(self, level: str, *, json_lines: bool) -> AsyncIterator[bytes]:
-        """The log from `level` on, until the reader goes away."""
+        """Stream log lines of `level` and above until the reader disconnects."""
         return info.log_lines(self._logs, level, json_lines=json_lines)
 
     # --- callbacks --------------------------------------------------------------------------------------------
 
     def _tokens_changed(self) -> None:
-        """Another token of the agent's own may see and register what the last one could not."""
+        """Refresh everything that depends on the agent's tokens, since a new token may have different rights."""
         self._pipeline.forget_answers()
         self._dns.reload(dns_config(self.options, self._own_tokens))
         self._sync.tokens_changed()
@@ -554,7 +558,7 @@ class Agent:
             return
         if taken is None:
             return
-        # Servers judge the name under which an event travels, not the one in its payload.
+        # Servers authorize the event's outer name, not the one in its payload.
         if taken.name == REMOTE_EXEC and event.name == USER_EVENT_PREFIX + REMOTE_EXEC:
             self._asked_to_execute(taken)
         else:
@@ -567,19 +571,19 @@ class Agent:
             self._tasks.start(self._remote_exec().run(event), "remote exec")
 
     def _server_appeared(self) -> None:
-        """To a client, a new server is a reason to compare and to refresh; a server has its state already."""
+        """On a client, resync and refresh the cache when a server appears. A server already has the state."""
         if not self.options.server:
             self._sync.server_appeared()
             self._cache.server_appeared()
 
     def _wan_server_appeared(self, datacenter: str) -> None:
-        """Without the primary datacenter, the down policy may have refused this server's own registrations."""
+        """Resync when the primary datacenter appears. Without it, the down policy may have denied our registrations."""
         options = self.options
         if options.acl.enabled and datacenter == options.primary_datacenter != options.datacenter:
             self._sync.tokens_changed()
 
     def _fatal(self, error: BaseException) -> None:
-        """The agent cannot go on (the disk failed, another has its ID): the process must end."""
+        """Make the process exit, because the agent cannot continue (for example, a failed disk or a duplicate ID)."""
         if isinstance(error, StartAgain):
             self._log.warn("starting again", reason=str(error))
             self.exit_code = START_AGAIN

@@ -1,7 +1,7 @@
 """The configuration as `/v1/agent/self` shows it under `DebugConfig`. Pure.
 
-The keys are those of Consul's runtime configuration, so that programs that look one up find it. Secrets are `hidden`,
-also where they are empty. What this agent has no use for is shown with the value that it has in effect.
+The keys are those of Consul's runtime configuration, so that programs that look one up find it. Secrets are shown as
+`hidden`, even if empty. Settings that this agent does not use are shown with their effective values.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ JWT_CONFIG = {
 
 
 def debug_config(options: Options, node_id: str) -> Mapping[str, Any]:
-    """What is in effect, by Consul's names; no secrets."""
+    """Return the effective configuration under Consul's names, without secrets."""
     shown = {
         **dict(_declared(options)),
         **_identity(options, node_id),
@@ -78,7 +78,7 @@ def debug_config(options: Options, node_id: str) -> Mapping[str, Any]:
 
 
 def _declared(section: Any) -> Iterator[tuple[str, Any]]:
-    """The options that name their key here themselves. The functions below have what is computed or constant."""
+    """Yield the options that declare their own debug key. The functions below add computed and constant values."""
     forms: dict[str, Any] = {"duration": _time, "texts": list, "text_map": dict}
     for option in fields(section):
         kind, value = option.metadata["kind"], getattr(section, option.name)
@@ -117,7 +117,10 @@ def _identity(options: Options, node_id: str) -> dict[str, Any]:
 
 
 def _grpc_port(options: Options) -> int:
-    """Nomad looks for `GRPCTLSPort` only from the version on that has it, and places no sidecar without a port."""
+    """Return `GRPCPort`, falling back to the TLS port if the presented version has no `GRPCTLSPort`.
+
+    Nomad reads that key only for versions that have it, and places no sidecar without a port.
+    """
     ports = options.ports
     return (
         ports.grpc_tls if ports.grpc <= 0 < ports.grpc_tls and not options.presented.separate_grpc_tls else ports.grpc
@@ -287,7 +290,7 @@ def _checks(options: Options) -> dict[str, Any]:
 
 
 def _without_secrets(value: Any, key: str = "") -> Any:
-    """A definition with its tokens, the headers and bodies of its requests, and passwords in its texts hidden."""
+    """Return a definition with its tokens, request headers and bodies, and embedded passwords hidden."""
     if key in ("token", "header") or (key == "body" and value):
         return HIDDEN
     if isinstance(value, Mapping):
@@ -359,5 +362,5 @@ def _telemetry(options: Options) -> dict[str, Any]:
 
 
 def _ip_bytes(address: str) -> list[int]:
-    """As Go holds it: sixteen bytes, also for IPv4."""
+    """Return an IP address as Go stores it: 16 bytes, even for IPv4."""
     return list(ipaddress.IPv6Address(address if ":" in address else f"::ffff:{address}").packed)

@@ -24,7 +24,7 @@ NOT_THE_DISK = (errno.EMFILE, errno.ENFILE)
 
 
 class Inspection(Record):
-    """What the data directory shows. The fields are those of `Observations`."""
+    """The result of inspecting the data directory. The fields are those of `Observations`."""
 
     space: tuple[int, int] | None = None
     unused_raft: str = ""

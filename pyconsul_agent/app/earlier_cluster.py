@@ -24,7 +24,7 @@ async def refuse_living_servers(census: Census, name: str) -> None:
 
 
 async def give_way(identity_store: IdentityStore, census: Census, fatal: Callable[[ConsulError], None]) -> None:
-    """End a founder that is still the only server when a rival comes up, which was down at its first start."""
+    """Stop a founder that is still the only server if an older cluster, which was down at its first start, appears."""
     identity = identity_store.identity
     voucher = authorities_in(identity_store.trust.succession[:1])
     while len(identity_store.trust.servers) == 1 and any(
@@ -38,7 +38,7 @@ async def give_way(identity_store: IdentityStore, census: Census, fatal: Callabl
 
 
 def founded_already(server: str, name: str) -> str:
-    """Why a server does not found a prepared cluster, and the cure."""
+    """Return the message that explains why a server does not found a prepared cluster, and how to fix it."""
     return (
         f"the cluster for this init.secret already exists, with a server at {server}: run `cluster retire {name}` "
         "there, and start this machine with an empty data directory and a new join token instead of -init"

@@ -1,8 +1,6 @@
-"""Factories for the parts of an agent, each made of the options and the few other parts that it needs.
+"""Factories for the parts of an agent, each built from the options and the few other parts that it needs.
 
-Nothing here starts anything.
-
-`compose` says in which order they are made, started and stopped.
+Nothing is started here. `compose` defines the order in which the parts are created, started and stopped.
 """
 
 from __future__ import annotations
@@ -104,7 +102,7 @@ def make_node(
     fatal: Callable[[BaseException], None],
     enrollment: Enrollment | None = None,
 ) -> Node:
-    """The cluster side: a server or a client. `fatal` is told why a server cannot go on."""
+    """Create the server node or client node. `fatal` receives the error if a server cannot continue."""
     if options.server:
         from pyconsul_agent.server.node import ServerNode
 
@@ -148,7 +146,7 @@ def make_auto_encrypt(
     log: Log,
     find: Callable[[Sequence[str]], Awaitable[Sequence[str]]],
 ) -> AutoEncrypt:
-    """What gets a certificate from the servers."""
+    """Create the `auto_encrypt` client, which obtains a certificate from the servers."""
     from pyconsul_agent.client.auto_encrypt import AutoEncrypt
 
     dialer = ServerDialer(env.net, tls=tls, datacenter=options.datacenter)
@@ -159,7 +157,7 @@ def make_auto_encrypt(
 
 
 def make_own_tokens(options: Options, env: Env, log: Log) -> OwnTokens:
-    """The agent's own tokens, with those that were set over HTTP if they are to be kept. Raises ConfigError."""
+    """Load the agent's own tokens, including those set over HTTP if they are persisted. Raises ConfigError."""
     keeps = options.acl.enabled and options.acl.enable_token_persistence
     tokens = OwnTokens(own_secrets(options), kept_tokens(env.files, options.data_dir) if keeps else {})
     if options.acl.enabled and options.data_dir:
@@ -171,12 +169,12 @@ def make_own_tokens(options: Options, env: Env, log: Log) -> OwnTokens:
 
 
 def make_token_file(options: Options, env: Env, tokens: OwnTokens) -> TokenFile:
-    """What changes them over HTTP."""
+    """Create the `TokenFile` through which the HTTP API changes the agent's tokens."""
     return TokenFile(tokens, env.files, env.blocking, options.data_dir, keeps=options.acl.enable_token_persistence)
 
 
 def make_local_state(options: Options, node_id: str, tokens: OwnTokens, changed: Callable[[], None]) -> LocalState:
-    """What this node wants the catalog to say; `changed` is called when that changes."""
+    """Create the local state of services and checks. `changed` is called when it needs a sync."""
     return LocalState(
         node_info(options, node_id),
         changed=changed,
@@ -186,7 +184,7 @@ def make_local_state(options: Options, node_id: str, tokens: OwnTokens, changed:
 
 
 def make_anti_entropy(env: Env, state: LocalState, node: Node, tokens: OwnTokens, log: Log) -> AntiEntropy:
-    """What brings the catalog in line with the local state."""
+    """Create the task that syncs the local state to the catalog."""
     return AntiEntropy(
         state,
         node,
@@ -199,7 +197,7 @@ def make_anti_entropy(env: Env, state: LocalState, node: Node, tokens: OwnTokens
 
 
 def make_remote_exec(options: Options, env: Env, node: Node, tokens: OwnTokens, log: Log) -> RemoteExec:
-    """What runs the jobs of `consul exec`."""
+    """Create the runner for `consul exec` jobs."""
     from pyconsul_agent.agent.remote_exec import TEMPORARY_FOLDER, RemoteExec
 
     return RemoteExec(
@@ -215,7 +213,7 @@ def make_remote_exec(options: Options, env: Env, node: Node, tokens: OwnTokens, 
 
 
 def make_client(env: Env, tls: AgentTLS) -> Client:
-    """What asks over HTTP for checks and watches."""
+    """Create the HTTP client for checks and watches."""
     return Client(env.user_net, env.user_resolver, env.blocking, env.environ, tls)
 
 
@@ -229,7 +227,7 @@ def make_registry(
     tls: AgentTLS,
     log: Log,
 ) -> Registry:
-    """Services and checks of this node, with their files and runners."""
+    """Create the registry of this node's services and checks, with their files and runners."""
     return Registry(
         state,
         Persistence(env.files, options.data_dir, env.blocking.worker("agent files"), log),
@@ -260,7 +258,7 @@ def _check_tools(env: Env, node: Node, client: Client, tls: AgentTLS) -> Tools:
 def make_external_checks(
     options: Options, env: Env, node: Node, client: Client, tls: AgentTLS, tokens: OwnTokens, log: Log
 ) -> ExternalChecks | None:
-    """What runs the checks of nodes without an agent, None where that is not asked for."""
+    """Create the runner for checks of nodes without an agent, or return None if it is disabled."""
     if not options.external_checks.enabled:
         return None
     from pyconsul_agent.agent.checks.external import ExternalChecks, ExternalSettings
@@ -287,7 +285,7 @@ def make_external_checks(
 def make_containers(
     options: Options, env: Env, registry: Registry, tokens: OwnTokens, resolver: TokenResolver, log: Log
 ) -> Containers | None:
-    """Who registers the containers of this host, None where that is not asked for."""
+    """Create the task that registers this host's containers, or return None if it is disabled."""
     if not options.register_containers:
         return None
     from pyconsul_agent.agent.containers.registration import Containers, Judge
@@ -312,7 +310,7 @@ def make_containers(
 
 
 def make_leaves(env: Env, node: Node, cache: Cache, log: Log) -> LeafSource:
-    """Leaf certificates of services. Their code is loaded when the first one is asked for."""
+    """Return the source of leaf certificates. Its code is loaded on first use."""
 
     @functools.cache
     def source() -> LeafSource:
@@ -324,7 +322,7 @@ def make_leaves(env: Env, node: Node, cache: Cache, log: Log) -> LeafSource:
 
 
 def make_cache(options: Options, env: Env, node: Node, log: Log) -> Cache:
-    """The cache of `?cached` and `dns_config.use_cache`."""
+    """Create the cache for `?cached` and `dns_config.use_cache`."""
     return Cache(
         node,
         env.clock,
@@ -337,7 +335,7 @@ def make_cache(options: Options, env: Env, node: Node, log: Log) -> Cache:
 
 
 def make_refusals(env: Env, metrics: Metrics, log: Log) -> Refusals:
-    """What counts and logs the requests that this agent itself refuses."""
+    """Create the counter and logger for requests that this agent denies itself."""
     return Refusals(log.named("acl"), metrics.parts.refused, env.clock)
 
 
@@ -351,7 +349,7 @@ def make_pipeline(
     metrics: Metrics,
     log: Log,
 ) -> Pipeline:
-    """The rules of HTTP around the routes."""
+    """Create the pipeline that applies the common HTTP rules around the routes."""
     return Pipeline(
         RouteTable(routes),
         http_rules(options),
@@ -367,7 +365,7 @@ def make_pipeline(
 
 
 def make_ui(options: Options, env: Env) -> UIFiles | None:
-    """The web interface, None where it is off."""
+    """Create the web interface, or return None if it is disabled."""
     wanted = options.ui_config
     if not wanted.enabled and not wanted.dir:
         return None
@@ -379,13 +377,13 @@ def make_ui(options: Options, env: Env) -> UIFiles | None:
 
 
 def make_outside(options: Options, env: Env, gate: Gate | None) -> NonAPIPaths:
-    """What HTTP offers beside the API: the web interface and profiles, where they are on."""
+    """Create the handler for paths outside the API: the web interface and profiles, if enabled."""
     profiles = Profiles() if options.enable_debug or gate is not None else None
     return NonAPIPaths(make_ui(options, env), profiles, gate, presented=options.presented)
 
 
 def make_http(options: Options, env: Env, pipeline: Pipeline, shortcuts: ShortcutParts | None, log: Log) -> HTTPServer:
-    """The HTTP interface."""
+    """Create the HTTP server."""
     return HTTPServer(
         env.user_net,
         env.clock,
@@ -403,7 +401,7 @@ def make_http(options: Options, env: Env, pipeline: Pipeline, shortcuts: Shortcu
 def make_dns(
     options: Options, env: Env, node: Node, cache: Cache, tokens: OwnTokens, metrics: Metrics, log: Log
 ) -> DNSServer:
-    """The DNS interface. Raises ConfigError for a recursor that is no address."""
+    """Create the DNS server. Raises ConfigError for an invalid recursor address."""
     return DNSServer(
         env.user_net,
         node.unheld,
@@ -423,7 +421,7 @@ def make_dns(
 def make_ipc(
     options: Options, env: Env, node: Node, actions: IPCActions, tokens: OwnTokens, refused: Refusals, log: Log
 ) -> IPCServer:
-    """The RPC of 0.5 to 0.7."""
+    """Create the server for the legacy RPC of Consul 0.5 to 0.7."""
     from pyconsul_agent.interfaces.ipc.gate import CommandGate
     from pyconsul_agent.interfaces.ipc.handlers import Handlers
     from pyconsul_agent.interfaces.ipc.server import IPCServer
@@ -438,7 +436,7 @@ def make_ipc(
 
 
 def make_identity(options: Options, node_id: str, state: LocalState) -> Identity:
-    """Who this agent is, for `/v1/agent/self`."""
+    """Return this agent's identity for `/v1/agent/self`."""
     return Identity(
         options.node_name,
         node_id,

@@ -20,7 +20,7 @@ from pyconsul_agent.telemetry.sinks import FileSink
 
 @contextlib.contextmanager
 def log_sinks(options: Options, logs: LogStream, wall_ns: Callable[[], int]) -> Iterator[None]:
-    """Log to `log_file` and syslog too, while inside. Raises ConfigError when they cannot be opened."""
+    """Also log to `log_file` and syslog within this context. Raises ConfigError if they cannot be opened."""
     with contextlib.ExitStack() as opened:
         if options.log_file:
             try:
@@ -47,7 +47,7 @@ def log_sinks(options: Options, logs: LogStream, wall_ns: Callable[[], int]) -> 
 
 @contextlib.contextmanager
 def pid_file(path: str, log: Log) -> Iterator[None]:
-    """The decimal pid in `path` while inside; "" is no file. Raises ConfigError, in Consul's words."""
+    """Keep the process ID in `path`, unless that is "", within this context. Raises ConfigError with Consul's text."""
     if not path:
         yield
         return
@@ -66,7 +66,7 @@ def pid_file(path: str, log: Log) -> Iterator[None]:
 
 
 def http_url(options: Options) -> str:
-    """Where a program of this host reaches the HTTP API; "" when there is none."""
+    """Return the URL at which local programs reach the HTTP API, or "" if there is none."""
     for scheme, hosts, port in (
         ("http", options.resolved.http, options.ports.http),
         ("https", options.resolved.https, options.ports.https),
@@ -79,7 +79,7 @@ def http_url(options: Options) -> str:
 
 
 def tell_address(options: Options, environ: Mapping[str, str]) -> None:
-    """Write down where this agent answers, if the environment says where. Raises ConfigError."""
+    """Write the agent's HTTP URL to the address file, if the environment names one. Raises ConfigError."""
     try:
         address_file.write(environ, http_url(options))
     except OSError as error:
@@ -87,7 +87,10 @@ def tell_address(options: Options, environ: Mapping[str, str]) -> None:
 
 
 def socket_owner(options: Options) -> tuple[int, tuple[int, int]]:
-    """(mode, (user, group)) of unix sockets; -1 is the process's own. Raises ConfigError in Consul's words."""
+    """Return (mode, (user, group)) for Unix sockets; -1 means the process's own.
+
+    Raises ConfigError with Consul's text.
+    """
     given = options.unix_sockets
     try:
         mode = int(given.mode, 8) if given.mode else UNIX_MODE
@@ -101,7 +104,7 @@ def socket_owner(options: Options) -> tuple[int, tuple[int, int]]:
 
 
 def _user(text: str) -> int:
-    """A user's number, or that of a name."""
+    """Return the user ID for a number or a name, or -1 for an empty string."""
     if not text:
         return -1
     if text.isdecimal():

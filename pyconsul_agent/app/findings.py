@@ -49,23 +49,25 @@ if TYPE_CHECKING:
 
 INTERVAL_S = 5.0
 QUICK_INTERVAL_S = 1.0
-"""During a start or an election, so that others are not told of it for long after its end."""
+"""The interval during a start or an election, so that other agents do not see those findings long after they end."""
 MEMBERS_PER_INTERVAL = 64
-"""For each so many members the pauses grow by their length, so a server's packets per second are bounded."""
+"""The pauses grow by their base length for each group of this many members, which bounds a server's packet rate."""
 RECENT_INTERVALS = 3
-"""For so many intervals an answer counts."""
+"""The number of intervals for which another agent's report stays valid."""
 VALID_INTERVALS = 4
 """For this many intervals other agents receive the result of a check."""
 REUSED_S = 1.0
-"""A request is answered from a look that is no older."""
+"""How long the result of a check is reused for requests."""
 WIDE_S = 60.0
-"""For so long after a request a client agent asks the other clients too, not only the servers."""
+"""How long after a request a client agent also queries other clients, not only servers."""
 RECHECK_S = 10.0
-"""Between two checks of the agent's tokens, and two attempts at what was refused that requests bring about."""
+"""The minimum interval between checks of the agent's tokens, and between request-triggered retries of
+refused writes.
+"""
 PATIENCE_S = 1.5
-"""For each call."""
+"""The timeout for each call."""
 CATCH_UP_S = 20.0
-"""In this time an enrolled machine with an old gossip key has fetched the new one, or has learned of its removal."""
+"""The time within which an enrolled machine with an old gossip key fetches the new one or learns of its removal."""
 
 
 class FindingSources(Record, kw_only=True):
@@ -85,7 +87,7 @@ class FindingSources(Record, kw_only=True):
 
 
 class Findings:
-    """Looks every few seconds, and when it is asked."""
+    """Runs the self-diagnosis every few seconds, and on request."""
 
     def __init__(
         self,
@@ -111,12 +113,12 @@ class Findings:
         self._scale = 1
         self._reused_until = self._wide_until = self._retry_due = -math.inf
         self._known_tokens: dict[str, tuple[bool, float]] = {}
-        """Whether the servers know a secret, and when to ask again."""
+        """Whether the servers know each secret, and when to ask again."""
         self._denied_secret: str | None = None
         self._counted: set[tuple[str, str]] = set()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run the checks until cancelled."""
         try:
             while True:
                 async with self._turn:
@@ -128,7 +130,7 @@ class Findings:
                 await disk.close()
 
     async def current(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
-        """The findings of a look at all members that has just been taken, for somebody who may read such nodes."""
+        """Return fresh findings for all members, filtered to the nodes that `may_read` accepts."""
         clock = self._env.clock.monotonic
         if clock() >= self._retry_due and self._sync.refusals():  # whoever asks may have just mended it
             self._retry_due = clock() + RECHECK_S
@@ -145,7 +147,7 @@ class Findings:
         return self._ledger.findings
 
     def note_node_write(self, secret: str, is_allowed: bool) -> None:
-        """The servers have accepted or denied a write of this node."""
+        """Record whether the servers accepted or denied a write of this node with `secret`."""
         self._denied_secret = None if is_allowed else secret
 
     async def _look(self) -> None:
@@ -292,7 +294,7 @@ class Findings:
         return replace(seen, unknown_tokens=unknown, unseen=seen.unseen + unseen)
 
     def _used_tokens(self) -> dict[str, str]:
-        """The secrets that servers must know, by their keys in the configuration."""
+        """Return the secrets that the servers must know, by configuration key."""
         used = {f"acl.tokens.{name}": secret for name, secret in self._tokens.for_servers().items()}
         external = self._options.external_checks
         return used | ({"external_checks.token": external.token} if external.enabled and external.token else {})
@@ -317,7 +319,7 @@ class Findings:
 
 
 async def _exists(look_up: Awaitable[object]) -> bool | None:
-    """Whether the servers know a token; None if they did not say."""
+    """Return whether the servers know a token, or None if they did not respond."""
     try:
         async with timeout(PATIENCE_S):
             return await look_up is not None

@@ -32,13 +32,13 @@ MEMORY = {
     "committedas": "Committed_AS",
     "commitlimit": "CommitLimit",
 }
-"""Our key -> the kernel's."""
+"""Maps our keys to the kernel's."""
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "i686": "386"}
-"""Names of the kernel -> Consul's names, which scripts know."""
+"""Maps the kernel's architecture names to Consul's, which scripts expect."""
 
 
 def runtime_stats(tasks: int) -> Mapping[str, str]:
-    """The section `runtime`. `goroutines` counts what comes nearest to them: the loop's tasks."""
+    """Return the `runtime` section. `goroutines` reports the closest equivalent: the event loop's tasks."""
     machine = platform.machine()
     processors = str(os.cpu_count() or 1)
     return {
@@ -52,7 +52,7 @@ def runtime_stats(tasks: int) -> Mapping[str, str]:
 
 
 def host_document(files: Files, *, hostname: str, data_dir: str, now_ns: int) -> Ordered:
-    """Memory, processors, system and disk."""
+    """Return information about the host's memory, processors, system and disk."""
     return Ordered(
         Memory=_memory(_read(files, "/proc/meminfo")),
         CPU=_processors(_read(files, "/proc/cpuinfo")),

@@ -1,6 +1,6 @@
 """In-process requests to this agent's own HTTP API, without a socket, for watches and an embedding program.
 
-They are answered as a client on this host would be.
+They are handled like requests from a client on this host.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ REMOTE = "127.0.0.1"
 
 
 def own_api(pipeline: Pipeline) -> Fetch:
-    """Rules such as `http_config.block_endpoints` hold for watches too."""
+    """Return a function that queries this agent's API. Rules such as `http_config.block_endpoints` still apply."""
 
     async def fetch(asked: Asked) -> Answer:
         raw_query = urlencode(asked.query, doseq=True, errors="surrogateescape")
@@ -31,7 +31,7 @@ def own_api(pipeline: Pipeline) -> Fetch:
 
 
 async def ask(pipeline: Pipeline, method: str, raw_target: str, *, body: bytes = b"", token: str = "") -> Answer:
-    """One request, `raw_target` as it stands in a request line. A stream is read to its end."""
+    """Send one request, with `raw_target` as in a request line. A streaming response is read to its end."""
     if len(raw_target) + len(token) > HEAD_BYTES_MAX:
         return _answer(head_too_large().response)
     target = pipeline.locate(raw_target, method)

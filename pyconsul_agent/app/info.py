@@ -19,7 +19,7 @@ def stats(
     join_error: str = "",
     name_taken_by: str | None = None,
 ) -> Mapping[str, Mapping[str, str]]:
-    """The sections of `consul info`; `of_node` are those of the cluster side. Of joins only trouble is mentioned."""
+    """Return the sections of `consul info`, including the cluster's (`of_node`). Joins appear only if they failed."""
     monitors = sum(entry.check.type not in ("ttl", "") for entry in state.checks.values())
     ttls = sum(entry.check.type == "ttl" for entry in state.checks.values())
     return {
@@ -38,7 +38,7 @@ def stats(
 
 
 async def log_lines(logs: LogStream, level: str, *, json_lines: bool) -> AsyncIterator[bytes]:
-    """The log from `level` on, a known one, until the reader goes away."""
+    """Stream log lines of `level`, which must be valid, and above until the reader disconnects."""
     wake = asyncio.Event()
     number = parse_level(level)
     assert number is not None

@@ -21,7 +21,7 @@ Find = Callable[[Sequence[str]], Awaitable[Sequence[str]]]
 
 
 class Joins:
-    """Raises ConfigError for a cloud auto-join string that cannot be used."""
+    """An agent's retrying joins. The constructor raises ConfigError for an invalid cloud auto-join string."""
 
     def __init__(self, options: Options, env: Env, node: Delegate, log: Log) -> None:
         self._options = options
@@ -38,7 +38,10 @@ class Joins:
         return found_and_joined
 
     async def retry_lan(self) -> None:
-        """Join. Returns then, unless a cloud is asked whenever the servers are lost. Raises JoinFailed."""
+        """Join the LAN pool.
+
+        With cloud auto-join, keep running to rejoin whenever the servers are lost. Raises JoinFailed.
+        """
         options = self._options
         rules = RetryRules(options.retry_interval, options.retry_max)
         await join_until_done(self.lan, options.retry_join, rules, self._log, pool="lan")
@@ -46,26 +49,26 @@ class Joins:
             await join_when_stranded(self.lan, clouds, self._is_stranded, rules, self._random, self._log)
 
     async def retry_wan(self) -> None:
-        """Join. Raises JoinFailed."""
+        """Join the WAN pool, with retries. Raises JoinFailed."""
         options = self._options
         rules = RetryRules(options.retry_interval_wan, options.retry_max_wan)
         await join_until_done(self._finding(self._node.join_wan), options.retry_join_wan, rules, self._log, pool="wan")
 
     def _is_stranded(self) -> bool:
-        """Whether this server knows no leader, or this client no server."""
+        """Return whether this server knows no leader, or this client knows no server."""
         facts = self._node.stats()["consul"]
         return not facts["leader_addr"] if self._node.is_server else facts["known_servers"] == "0"
 
 
 def missing_servers(options: Options) -> str:
-    """Why no agent starts with these options and no further flags, where Consul asks nobody for ever; else empty."""
+    """Return an error if `auto_encrypt` has no servers to ask (where Consul would wait forever), or else ""."""
     if options.auto_encrypt.tls and not (options.retry_join or options.start_join):
         return "auto_encrypt.tls needs retry_join or -retry-join: the agent requests its certificate from those servers"
     return ""
 
 
 def cloud_warnings(options: Options) -> list[str]:
-    """What cloud auto-join passes over. Raises ConfigError for a string that cannot be used."""
+    """Return warnings about ignored cloud auto-join settings. Raises ConfigError for an invalid string."""
     for key in ("start_join", "start_join_wan"):
         if any(map(is_cloud, getattr(options, key))):
             raise ConfigError(
@@ -89,7 +92,7 @@ async def _as_given(addresses: Sequence[str]) -> Sequence[str]:
 
 
 def finder(options: Options, env: Env, log: Log) -> Find:
-    """What asks the clouds that the options name. Raises ConfigError."""
+    """Return the function that resolves the configured cloud auto-join strings. Raises ConfigError."""
     for warning in cloud_warnings(options):
         log.warn(warning)
     configured = (*options.retry_join, *options.retry_join_wan)

@@ -58,7 +58,7 @@ LIMIT_MODES = ("disabled", "permissive", "enforcing")
 
 
 def as_later(shown: Mapping[str, Any], options: Options) -> dict[str, Any]:
-    """`shown` has the keys of 1.10.11."""
+    """Convert `shown` from the keys of Consul 1.10.11 to those of 1.16.4."""
     limits, tls = options.limits.request_limits, options.tls
     return {
         "GRPCTLSAddrs": [],

@@ -1,4 +1,4 @@
-"""The agent's metrics: the registry that the options ask for, what is read now and then, and the sinks outside."""
+"""The agent's metrics: the configured registry, the periodically read gauges, and the external sinks."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Metrics:
         self._read_before: set[tuple[str, Labels]] = set()
 
     def count_event(self, name: str, fields: Mapping[str, object]) -> None:
-        """A user-visible event was logged."""
+        """Count a user-visible event that was logged."""
         count_event(self.registry, name, fields)
 
     def _emit(self, kind: str, key: Key, value: float) -> None:
@@ -93,7 +93,7 @@ class Metrics:
             self.parts.recorder.add(interval, name or known.leader, known.term)
 
     def history(self) -> MetricsHistory:
-        """The last hour of what the web interface plots."""
+        """Return the last hour of the metrics that the web interface plots."""
         return self.parts.recorder.history()
 
     def _read(self, gauges: Gauges) -> None:
@@ -123,7 +123,7 @@ class Metrics:
         self._lag_s = 0.0
 
     async def stream(self) -> AsyncIterator[Interval]:
-        """Each interval when it is complete, the last one at once; until the reader goes away."""
+        """Yield the last completed interval, and then each new one as it completes, until the reader disconnects."""
         done = self.registry.completed(0)
         last = 0
         for interval in done[-1:]:
@@ -136,12 +136,12 @@ class Metrics:
             await sleep(INTERVAL_S - self._env.clock.wall_ns() / 1e9 % INTERVAL_S)
 
     def close(self) -> None:
-        """Let go of the process."""
+        """Stop monitoring the process."""
         self._env.host.close()
 
 
 def outlets(options: TelemetryOptions, env: Env, log: Log) -> tuple[StatsdSink, ...]:
-    """The sinks outside that the options name. Raises ConfigError."""
+    """Create the configured external sinks. Raises ConfigError."""
     named = log.named("telemetry")
     made: list[StatsdSink] = []
 

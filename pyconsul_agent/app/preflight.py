@@ -1,7 +1,7 @@
 """Preflight checks: finds options with which an agent cannot start, before anything is opened.
 
-`validate` asks it, and so does every start. What depends on the machine, such as a folder that is missing, is found
-when it is used; of folders and of the files of TLS `validate` tells what it can.
+They run for `validate` and at every start. Problems that depend on the machine, such as a missing directory, otherwise
+surface on first use, but `validate` reports what it can about directories and TLS files.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ def judge(options: Options, environ: Mapping[str, str]) -> None:
 
 
 def warnings_of_start(options: Options, env: Env) -> list[str]:
-    """What a start would say beyond the configuration's own warnings.
+    """Return the warnings that a start would log in addition to the configuration's own.
 
-    Raises ConfigError for a damaged file of TLS, and as Consul does for a `data_dir` that is a file. What flags of the
-    start or another machine may mend is only a warning.
+    Raises ConfigError for a damaged TLS file and, as Consul does, for a `data_dir` that is a file. Problems that
+    startup flags or a different machine could fix are only warnings.
     """
     warnings = [*without_effect(options), *cloud_warnings(options), missing_servers(options)]
     if problem := ca_file_problem(options, env.files):
@@ -64,7 +64,7 @@ def warnings_of_start(options: Options, env: Env) -> list[str]:
 
 
 def _of_folders(options: Options, files: Files) -> Iterator[str]:
-    """Those that a start does not make."""
+    """Yield a warning for each missing directory that a start does not create."""
     paths = [("log_file", options.log_file), ("pid_file", options.pid_file)]
     for name in ("http", "https", "grpc", "grpc_tls", "rpc"):
         used = getattr(options.resolved, name) if getattr(options.ports, name) > 0 else ()

@@ -38,7 +38,7 @@ NOT_IN_PLAIN_CLIENTS = (
     "server",
     "state",
 )
-"""An enrolled client loads these too: it shares code with servers, and can become one."""
+"""The modules that only servers and enrolled clients load. The latter share code with servers, and can become one."""
 LIBRARIES = (
     "_strptime",
     "cProfile",
@@ -60,7 +60,7 @@ LIBRARIES = (
     "re2",
     "unicodedata",
 )
-"""Modules of others that our functions, or those of libraries, import at their first use."""
+"""The external modules that our code or its libraries import lazily."""
 
 
 async def preload(options: Options, log: Log) -> None:

@@ -37,20 +37,20 @@ if TYPE_CHECKING:
 LEAVE_TIMEOUT_S = 15.0
 NS = 1_000_000_000
 OLDEST_NS = 1_767_225_600 * NS
-"""2026-01-01: this program is younger."""
+"""2026-01-01, which predates this program, so an earlier clock must be wrong."""
 
 INTERRUPT, TERMINATED, HANGUP = "interrupt", "terminated", "hangup"
 
 
 def run(options: Options, env: Env, *, reread: Reread | None = None) -> int:
-    """Run an agent until it is told to stop; the process's exit code. `reread` gives the options anew on reload."""
+    """Run an agent until it stops, and return the exit code. `reread` returns fresh options for a reload."""
     raise_limit()
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(_main(options, env, reread))
 
 
 def _write(text: str) -> None:
-    """Whole lines to stdout at once. A console that is gone must not stop a server."""
+    """Write whole lines to stdout immediately. A closed console must not stop a server."""
     StreamSink(sys.stdout)(text)
 
 
@@ -59,7 +59,7 @@ def _warn(text: str) -> None:
 
 
 def log_stream(options: Options, env: Env) -> LogStream:
-    """The log on the console, held back until the banner is out."""
+    """Create the console log, which is held back until the banner has been printed."""
     level = parse_level(options.log_level)
     assert level is not None, "validated with the configuration"
     return LogStream(
@@ -74,9 +74,9 @@ def log_stream(options: Options, env: Env) -> LogStream:
 
 
 def storage(env: Env, logs: LogStream, scratch: str) -> Callable[[Options], RaftStorage]:
-    """Where raft keeps its log: files in the data directory, or, for `-dev`, in the folder `scratch`.
+    """Return a factory for Raft's storage, in the data directory or, for `-dev`, in the directory `scratch`.
 
-    Log and snapshots are written by threads of their own, because a snapshot takes seconds.
+    The log and the snapshots are written by separate threads, because a snapshot takes seconds.
     """
 
     def make(options: Options) -> RaftStorage:
@@ -106,7 +106,7 @@ async def _main(options: Options, env: Env, reread: Reread | None) -> int:
 
 
 def _scratch_parent() -> str | None:
-    """None for the usual place. A container with a read-only root has at least memory as a file system."""
+    """Return None for the default temporary directory, or /dev/shm if there is none, as in a read-only container."""
     try:
         tempfile.gettempdir()
     except FileNotFoundError:
@@ -183,7 +183,10 @@ async def _stop(agent: Agent, logs: LogStream) -> None:
 
 
 def _failed(logs: LogStream, error: Exception, *, started: bool) -> int:
-    """One clear line: why the agent does not run. `started`: the screen of the start is out, so it is a log line."""
+    """Report in one line why the agent cannot run, and return the exit code.
+
+    If `started`, the startup output has been printed, so the line goes to the log.
+    """
     text = str(error) if isinstance(error, ConsulError) else f"{type(error).__name__}: {error}"
     if isinstance(error, OSError) and not isinstance(error, ConsulError):
         text = f"{error.filename or ''}: {(error.strerror or text).lower()}".removeprefix(": ")
@@ -228,7 +231,7 @@ async def _wait_for_network(
 
 
 async def _enroll(options: Options, env: Env, signals: asyncio.Queue[str], logs: LogStream) -> bool:
-    """Found a cluster or join one, at the first start. False when a signal cut it short."""
+    """Found or join a cluster at the first start. Return False if a signal interrupted it."""
     from pyconsul_agent.app.first_start import enroll
 
     if options.enrolled is not None and options.enrolled.join_token:
@@ -237,7 +240,7 @@ async def _enroll(options: Options, env: Env, signals: asyncio.Queue[str], logs:
 
 
 async def _start(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> bool:
-    """Start; the classic banner comes when that is done. False when a signal cut it short."""
+    """Start the agent, and then print the classic banner. Return False if a signal interrupted it."""
     if (word := await _first(_ending(signals), agent.start())) is not None:
         logs.release()
         logs.logger().event("signal", name=word)
@@ -249,7 +252,7 @@ async def _start(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> 
 
 
 async def _ending(signals: asyncio.Queue[str]) -> str:
-    """The next signal that ends a process; there is nothing to reload yet."""
+    """Wait for a terminating signal, ignoring SIGHUP because there is nothing to reload yet."""
     while (word := await signals.get()) == HANGUP:
         continue
     return word
@@ -258,7 +261,10 @@ async def _ending(signals: asyncio.Queue[str]) -> str:
 async def _until_told(
     agent: Agent, signals: asyncio.Queue[str], logs: LogStream, notices: SystemdNotifier, stopped: int = 1
 ) -> int:
-    """Wait for the agent's own end or for a signal that ends it; leave if that is configured, else give `stopped`."""
+    """Wait until the agent finishes or a signal stops it, and return the exit code.
+
+    After a signal, leave the cluster if that is configured, or else return `stopped`.
+    """
     log = logs.logger()
     while True:
         word = await _first(signals.get(), agent.finished.wait())
@@ -282,7 +288,7 @@ async def _until_told(
 
 
 async def _leave(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> int:
-    """A graceful leave; another signal or the time limit cuts it short."""
+    """Leave gracefully and return the exit code. Another signal or the timeout aborts the leave."""
     log = logs.logger()
     log.event("graceful_shutdown")
     try:
@@ -302,7 +308,7 @@ async def _leave(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> 
 
 
 async def _first(signal: Coroutine[Any, Any, str], other: Coroutine[Any, Any, Any]) -> str | None:
-    """The signal's word if it comes first, None if `other` ends first; what `other` raises is raised."""
+    """Return the signal's name if it arrives first, or None if `other` finishes first. Errors of `other` propagate."""
     a, b = asyncio.ensure_future(signal), asyncio.ensure_future(other)
     try:
         await asyncio.wait({a, b}, return_when=asyncio.FIRST_COMPLETED)

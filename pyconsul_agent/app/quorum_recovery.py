@@ -1,6 +1,6 @@
-"""Recovery from a lost quorum: examines the surviving servers' data, and requests that they go on alone.
+"""Recovery from a lost quorum: examines the surviving servers' data, and requests that they continue alone.
 
-Works on data directories of stopped agents. The request is `raft/peers.json`, which `server/recovery` carries out at
+It works on the data directories of stopped agents. The request is `raft/peers.json`, which `server/recovery` applies at
 the next start.
 """
 
@@ -20,7 +20,7 @@ from pyconsul_agent.structs.raft import Configuration, Suffrage
 
 
 class Survivor(Record):
-    """What a data directory says. `voters`: raft ID to address, of the last configuration that it knows."""
+    """The state in a server's data directory. `voters` maps Raft IDs to addresses in its last known configuration."""
 
     data_dir: str
     node_id: str
@@ -28,17 +28,17 @@ class Survivor(Record):
     last_index: int
     voters: Mapping[str, str]
     recovering: bool
-    """Whether it has taken over a request already, and has had no leader since."""
+    """Whether it has already applied a recovery request, and has had no leader since."""
     is_enrolled: bool
 
     @property
     def address(self) -> str:
-        """Where raft knew this server last, "" if it was no voter."""
+        """This server's last Raft address, or "" if it was not a voter."""
         return self.voters.get(self.node_id, "")
 
     @property
     def progress(self) -> tuple[int, int]:
-        """Of two servers, the one with more holds all that the other one has and raft had committed."""
+        """The last term and index. A server with a higher value has every committed entry that the other has."""
         return self.last_term, self.last_index
 
 

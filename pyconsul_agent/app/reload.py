@@ -1,7 +1,7 @@
 """Reloads the configuration of a running agent: validates all of it first, then applies it at once.
 
-SIGHUP, `PUT /v1/agent/reload` and the legacy RPC lead here. Between the examination of the new options and their use
-nothing is awaited, so nobody sees half of them.
+SIGHUP, `PUT /v1/agent/reload` and the legacy RPC all lead here. Nothing is awaited between validating the new options
+and applying them, so no other task sees a partial update.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Reread = Callable[[], Options]
 
 
 def warn_of_restart(started_with: Options, fresh: Options, log: Log) -> None:
-    """Name the changes that a reload leaves out."""
+    """Log the changed options that a reload cannot apply."""
     from pyconsul_agent.config.keys import awaiting_restart
 
     if keys := awaiting_restart(started_with, fresh):
@@ -29,7 +29,7 @@ def warn_of_restart(started_with: Options, fresh: Options, log: Log) -> None:
 
 
 class Reloader:
-    """Reloads, one at a time. `take_over` refuses new options by ConfigError or uses them."""
+    """Runs reloads one at a time. `take_over` applies new options, or rejects them with ConfigError."""
 
     def __init__(
         self,
@@ -52,11 +52,11 @@ class Reloader:
         """Why the configuration files were refused at the last reload; empty after a reload that succeeded."""
 
     def request(self) -> None:
-        """Reload soon. Requests that come before it begins are one."""
+        """Schedule a reload. Requests that arrive before it starts are merged."""
         self._wanted.set()
 
     async def on_disk(self) -> object:
-        """What the configuration files hold now, to be compared; nothing where there are none."""
+        """Return the current contents of the configuration files for comparison, or None if there are none."""
         if self._reread is None:
             return None
         try:
@@ -65,7 +65,7 @@ class Reloader:
             return str(error)
 
     async def run(self) -> None:
-        """Reload when requested, until cancelled. An error is in the log already."""
+        """Reload on request, until cancelled. Errors are ignored here because `reload` logs them."""
         while True:
             await self._wanted.wait()
             self._wanted.clear()

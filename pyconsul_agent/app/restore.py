@@ -39,7 +39,9 @@ SETTLE_S = 3.0
 
 
 class Awaited(GoStruct):
-    """RESTORE_FILE: the machines of the archive that have not returned, and their hosts. They are called `until`."""
+    """The contents of RESTORE_FILE: the archive's machines that have not returned, their hosts, and `until` when to
+    call them.
+    """
 
     until: int = wire("Until", default=0)
     names: tuple[str, ...] = wire("Names", default=())
@@ -60,7 +62,7 @@ async def restored(
     census: Census,
     storage: Callable[[Options], RaftStorage],
 ) -> Identity:
-    """Make raft's state from the archive; the identity that completes the restore. Raises ConfigError."""
+    """Create Raft's state from the archive, and return the identity that completes the restore. Raises ConfigError."""
     saved, name = await _read(env, asked), options.node_name.lower()
     if (saved.trust.datacenter, saved.trust.domain) != (options.datacenter, options.domain.strip(".")):
         raise ConfigError(
@@ -167,7 +169,7 @@ async def _survivors(saved: SavedCluster, census: Census) -> tuple[list[str], bo
 
 
 def clear_unfinished(files: Files, data_dir: str) -> None:
-    """Remove what a restore has left that did not come to its end. Raises OSError."""
+    """Remove the leftovers of an unfinished restore. Raises OSError."""
     if files.exists(f"{data_dir}/{RESTORE_FILE}"):
         if files.exists(f"{data_dir}/raft"):
             files.remove_tree(f"{data_dir}/raft")
@@ -178,7 +180,7 @@ def clear_unfinished(files: Files, data_dir: str) -> None:
 
 
 def set_aside(files: Files, data_dir: str) -> str:
-    """Begin a surviving server anew by NEXT_FILE; the folder that is its earlier data directory. Raises OSError."""
+    """Reset a surviving server to the identity in NEXT_FILE. Return the directory with its old data. Raises OSError."""
     identity = stored_identity(files, data_dir) or Identity()
     folder = f"{data_dir}/{SET_ASIDE}{identity.grant.trust.generation}"
     files.make_dirs(folder)

@@ -157,7 +157,7 @@ class RestoreRejoin:
         return awaited.has_followers and not awaited.names and not awaited.is_unlisted
 
     async def _pause(self, seconds: float) -> None:
-        """Sleep, but not beyond a change of the terms."""
+        """Sleep, but wake up early if the terms of the takeover change."""
         own, terms = self._own, self._own.trust.takeover
         await own.changed.until(lambda: own.trust.takeover != terms, self._env.clock.monotonic() + seconds)
 
@@ -204,7 +204,7 @@ class RestoreRejoin:
         )
 
     def _contested(self, source: str) -> None:
-        """Stop for good, unless machines depend on this server already."""
+        """Stop permanently, unless machines already depend on this server."""
         cause = f"the cluster that this server has restored still has a leader, or has had one since, {source}"
         if self.has_followers or self._returned():
             self._contested_by, self._contested_until = source, self._env.clock.monotonic() + CONTESTED_S

@@ -66,7 +66,7 @@ def routes(
     findings: CurrentFindings,
     monotonic: Callable[[], float],
 ) -> list[Route]:
-    """Every route. `own` are the endpoints about the agent itself, whose answers a reload changes."""
+    """Return all routes. `own` holds the endpoints about the agent itself, whose responses change on reload."""
     defaults = http_defaults(options, tokens, lambda: servers_among(delegate.lan_members()))
     families: Sequence[Family] = (
         Status(delegate, defaults, findings),
@@ -114,7 +114,7 @@ def routes(
 
 
 def shortcuts(options: Options, delegate: ServerNode | ClientNode, cache: Cache, tokens: OwnTokens) -> ShortcutParts:
-    """What the shortcuts of HTTP need: the handlers of plain reads, and the path of plain writes."""
+    """Return the parts for the HTTP shortcuts: the handlers for plain reads, and the path for plain writes."""
     defaults = http_defaults(options, tokens, lambda: servers_among(delegate.lan_members()))
     families = (KV(SUSPENDING, defaults), Catalog(SUSPENDING, defaults, cache), Health(SUSPENDING, defaults, cache))
     reads = {route.pattern: dict(route.methods)["GET"] for each in families for route in each.routes() if route.state}
@@ -142,7 +142,7 @@ def _acls(
 ) -> Sequence[Family]:
     if not options.acl.enabled:
         return (ACLsOff(),)
-    # What only agents with ACLs need takes a good part of a start to read.
+    # Imported lazily: only agents with ACLs need this code, and loading it slows startup noticeably.
     from pyconsul_agent.interfaces.http.acl.families import families
 
     return families(delegate, defaults, token_file)

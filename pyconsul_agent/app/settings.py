@@ -46,7 +46,7 @@ SectionT = TypeVar("SectionT")
 
 
 def swim(base: SwimConfig, gossip: Gossip) -> SwimConfig:
-    """A pool's profile with the numbers that users may set."""
+    """Return a pool's profile with the user's gossip settings applied."""
     return replace(
         base,
         compression=gossip.compression,
@@ -77,7 +77,7 @@ def _serf(options: Options, pool: str) -> SerfConfig:
 
 
 def keyring(options: Options) -> Keyring | None:
-    """The gossip keys that the configuration names."""
+    """Return the keyring for the configured gossip key, if there is one."""
     return Keyring(keys=(decode_key(options.encrypt),)) if options.encrypt else None
 
 
@@ -86,7 +86,9 @@ def _keyring_dir(options: Options) -> str:
 
 
 def tls_settings(options: Options) -> tuple[TLSSettings, TLSSettings, str]:
-    """Of the server port and of HTTPS, and the name that checks expect if they use the agent's certificates."""
+    """Return the TLS settings for RPC and HTTPS, and the name that checks expect if they use the agent's
+    certificates.
+    """
     rpc = options.tls.internal_rpc
     called = replace(
         _tls_of(rpc),
@@ -98,7 +100,7 @@ def tls_settings(options: Options) -> tuple[TLSSettings, TLSSettings, str]:
 
 
 def grpc_tls_settings(options: Options) -> TLSSettings:
-    """Of the port for proxies; no files while it is closed."""
+    """Return the TLS settings for the gRPC ports, without any files if both ports are closed."""
     if options.ports.grpc <= 0 and options.ports.grpc_tls <= 0:
         return TLSSettings()
     return replace(_tls_of(options.tls.grpc), use_auto_cert=options.tls.grpc.use_auto_cert)
@@ -109,7 +111,7 @@ def _plain_joins(options: Options) -> tuple[str, ...]:
 
 
 def wanted_certificate(options: Options) -> CertificateRequest:
-    """What a client agent asks servers for with `auto_encrypt`."""
+    """Return the certificate request that a client agent sends for `auto_encrypt`."""
     from pyconsul_agent.client.auto_encrypt import CertificateRequest
 
     return CertificateRequest(
@@ -135,7 +137,7 @@ def _tls_of(port: PortTLS) -> TLSSettings:
 
 
 def acl_settings(options: Options) -> ACLSettings | None:
-    """How access is judged; None: ACLs are off."""
+    """Return the ACL settings, or None if ACLs are disabled."""
     acl = options.acl
     if not acl.enabled:
         return None
@@ -152,7 +154,7 @@ def acl_settings(options: Options) -> ACLSettings | None:
 
 
 def own_secrets(options: Options) -> Mapping[str, str]:
-    """The agent's own tokens as the configuration has them, by the names of `acl.own_tokens`."""
+    """Return the agent's configured tokens, keyed by the names in `acl.own_tokens`."""
     tokens = options.acl.tokens
     return {
         "default": tokens.default,
@@ -165,7 +167,7 @@ def own_secrets(options: Options) -> Mapping[str, str]:
 
 
 def _member_options(options: Options, node_id: str) -> dict[str, Any]:
-    """The fields of `MemberConfig`."""
+    """Return the fields of `MemberConfig`."""
     return {
         "node_name": options.node_name,
         "node_id": node_id,
@@ -189,7 +191,7 @@ def _member_options(options: Options, node_id: str) -> dict[str, Any]:
 
 
 def server_config(options: Options, node_id: str) -> ServerConfig:
-    """For server mode."""
+    """Return the configuration of a server node."""
     at = options.resolved
     pilot = options.autopilot
     return ServerConfig(
@@ -258,13 +260,13 @@ def _history(options: Options) -> HistoryConfig | None:
 
 
 def request_rates(options: Options) -> RequestRates:
-    """How many requests a server takes."""
+    """Return a server's request rate limits."""
     limits = options.limits.request_limits
     return RequestRates(limits.mode, limits.read_rate, limits.write_rate)
 
 
 def client_config(options: Options, node_id: str) -> ClientConfig:
-    """For client mode."""
+    """Return the configuration of a client node."""
     return ClientConfig(
         **_member_options(options, node_id),
         has_acls_tag=not options.presented.clients_omit_acls_tag,
@@ -276,7 +278,7 @@ def client_config(options: Options, node_id: str) -> ClientConfig:
 
 
 def node_info(options: Options, node_id: str) -> NodeInfo:
-    """This node as it registers itself."""
+    """Return this node's own catalog registration."""
     lan, wan = options.resolved.advertise, options.resolved.advertise_wan or options.resolved.advertise
     tagged = dict(options.tagged_addresses)
     tagged.update({"lan": lan, f"lan_ipv{_family(lan)}": lan, "wan": wan, f"wan_ipv{_family(wan)}": wan})
@@ -292,7 +294,7 @@ def node_info(options: Options, node_id: str) -> NodeInfo:
 
 
 def reloaded(old: SectionT, fresh: SectionT) -> SectionT:
-    """`old` with the options that say `reloads`; the rest of `fresh` waits for the next start."""
+    """Return `old` with the options marked `reloads` taken from `fresh`. Other changes need a restart."""
     section: Any = old
     changes = {}
     for option in fields(section):
@@ -308,7 +310,7 @@ def _family(ip: str) -> int:
 
 
 def http_defaults(options: Options, tokens: OwnTokens, servers: Callable[[], Iterable[Server]] = tuple) -> Defaults:
-    """What HTTP handlers fill in."""
+    """Return the defaults that HTTP handlers apply to requests."""
     return Defaults(
         datacenter=options.datacenter,
         node_name=options.node_name,
@@ -328,19 +330,19 @@ def http_defaults(options: Options, tokens: OwnTokens, servers: Callable[[], Ite
 
 
 def servers_among(members: Iterable[Member]) -> list[ServerInfo]:
-    """The servers that have not left; failed ones will come back."""
+    """Return the servers that have not left, including failed ones, which are expected to return."""
     return [info for each in members if each.status is not MemberStatus.LEFT and (info := parse_server(each))]
 
 
 def http_timeouts(options: Options) -> Timeouts:
-    """How long HTTP clients may take."""
+    """Return the timeouts for HTTP clients."""
     http = options.http_config
     given = (http.read_header_timeout, http.read_timeout, http.write_timeout, http.idle_timeout)
     return Timeouts(*(span_s if span_s > 0 else UNLIMITED_S for span_s in given))
 
 
 def http_rules(options: Options) -> Rules:
-    """The rules around HTTP handlers."""
+    """Return the rules that apply to all HTTP handlers."""
     return Rules(
         response_headers=options.http_config.response_headers,
         block_endpoints=options.http_config.block_endpoints,
@@ -353,7 +355,7 @@ def http_rules(options: Options) -> Rules:
 
 
 def dns_config(options: Options, tokens: OwnTokens) -> DNSConfig:
-    """For the DNS interface. Raises ConfigError for a recursor that is no address."""
+    """Return the DNS interface's configuration. Raises ConfigError for an invalid recursor address."""
     dns = options.dns_config
     return DNSConfig(
         node_name=options.node_name,
@@ -387,7 +389,7 @@ def dns_config(options: Options, tokens: OwnTokens) -> DNSConfig:
 
 
 def _recursor(text: str) -> tuple[str, int]:
-    """`ip`, `ip:port` or `[ip]:port`."""
+    """Parse `ip`, `ip:port` or `[ip]:port`. Raises ConfigError."""
     host, port = split(text, DNS_PORT)
     try:
         return str(ipaddress.ip_address(host)), int(port)

@@ -41,7 +41,10 @@ SEARCHES_PER_LOOKUP = 6
 
 
 class Survivor:
-    """`fatal` stops the agent; with `StartAgain` it restarts."""
+    """Searches for a restored cluster and decides whether to join it.
+
+    `fatal` stops the agent, or with `StartAgain` restarts it.
+    """
 
     def __init__(
         self,

@@ -1,6 +1,6 @@
-"""Reports the configuration options that this version does not honor. None is ignored in silence.
+"""Reports the configuration options that this version does not honor, so that none is silently ignored.
 
-Pure. What is said goes into the log once, at the start.
+Pure. The warnings are logged once, at startup.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ OF_CA = ("connect.ca_provider", "connect.ca_config")
 
 
 def without_effect(options: Options) -> list[str]:
-    """A line for each option that is set and does nothing here."""
+    """Return a warning for each option that is set but has no effect."""
     lines = [f"{name} is set, but has no effect in this version" for name in WITHOUT_EFFECT if _is_set(options, name)]
     if options.notifications and not options.server:
         lines.append("notifications is set, but has no effect on a client agent: set it on the servers")
@@ -44,14 +44,14 @@ def _ports_without_certificate(options: Options) -> Iterator[str]:
 
 
 def _services_without_address(options: Options) -> Iterator[str]:
-    """Consul starts with them too."""
+    """Yield a warning for each service with an unusable address. As in Consul, the agent still starts."""
     for service in options.services:
         if any(fault.about == "address" for fault in faults(service)):
             yield f'service "{service.name}" will not reach the catalog: no client can connect to {service.address}'
 
 
 def ca_warnings(options: Options) -> list[str]:
-    """Mistakes in the CA's settings. They stop no agent, since they count only while the cluster has no CA."""
+    """Return warnings about the CA's settings. They are not fatal, since they apply only until the cluster has a CA."""
     connect, given = options.connect, [name for name in OF_CA if _is_set(options, name)]
     if not given or not connect.enabled:
         return [f"{name} is set, but has no effect without connect.enabled" for name in given]

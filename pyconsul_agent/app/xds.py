@@ -46,7 +46,7 @@ def make_port(
     log: Log,
     proxies: Proxies,
 ) -> GRPCPort:
-    """Not listening yet."""
+    """Create the gRPC port, without listening yet."""
 
     def make_server() -> GRPCServer:
         from pyconsul_agent.agent.proxy_watch import ProxySources
@@ -75,7 +75,7 @@ def make_port(
 
 
 async def open_ports(port: GRPCPort, options: Options, tls: AgentTLS, log: Log) -> Options:
-    """Listen where the options say; returns them with the port that was taken. Raises NetError and ConfigError."""
+    """Open the configured ports, and return the options with the port actually used. Raises NetError or ConfigError."""
 
     async def listen(hosts: tuple[str, ...], number: int, *, with_tls: bool) -> int:
         mode, owner = socket_owner(options)

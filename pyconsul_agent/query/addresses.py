@@ -23,7 +23,7 @@ ANY_FAMILY = 0
 
 
 def host_address(default: str, tagged: Mapping[str, str], family: int, *, wan: bool) -> str:
-    """The address to give for an IP version (4, 6 or ANY_FAMILY)."""
+    """Return the address to use for an IP version (4, 6 or ANY_FAMILY)."""
     v4, v6 = tagged.get("lan_ipv4", ""), tagged.get("lan_ipv6", "")
     if wan:
         default = tagged.get("wan") or default
@@ -36,7 +36,7 @@ def host_address(default: str, tagged: Mapping[str, str], family: int, *, wan: b
 def service_endpoint(
     address: str, port: int, tagged: Mapping[str, ServiceAddress], family: int, *, wan: bool
 ) -> tuple[str, int]:
-    """The same for an instance, with its port."""
+    """Like `host_address`, but return a service instance's address and port."""
     texts = {tag: entry.address for tag, entry in tagged.items()}
     if wan and "wan" in tagged:
         port = tagged["wan"].port or port
@@ -44,7 +44,7 @@ def service_endpoint(
 
 
 def with_wan_addresses(reply: ReplyT) -> ReplyT:
-    """A reply with the WAN addresses of its nodes and instances; one that has none is returned as it is."""
+    """Return the reply with its nodes and instances at their WAN addresses. A reply without any is unchanged."""
     changes: dict[str, Any]
     match reply:
         case IndexedNodes(nodes=tuple(nodes)):

@@ -14,7 +14,7 @@ CoordinateSet = Mapping[str, VivaldiCoordinate]
 
 
 def distance_s(one: VivaldiCoordinate, other: VivaldiCoordinate) -> float:
-    """Estimated round trip in seconds; infinite when the dimensions differ."""
+    """Estimate the round-trip time in seconds, which is infinite if the dimensions differ."""
     first, second = one.vec or (), other.vec or ()
     if len(first) != len(second):
         return math.inf
@@ -24,7 +24,7 @@ def distance_s(one: VivaldiCoordinate, other: VivaldiCoordinate) -> float:
 
 
 def between_s(one: CoordinateSet, other: CoordinateSet) -> float:
-    """Distance in a segment that both sets know; infinite if there is none."""
+    """Return the distance in a segment that both sets share, or infinity if there is none."""
     shared = sorted(set(one) & set(other))
     return distance_s(one[shared[0]], other[shared[0]]) if shared else math.inf
 
@@ -35,7 +35,7 @@ def sort_near(
     node_of: Callable[[RowT], str],
     coordinates_of: Callable[[str], CoordinateSet],
 ) -> list[RowT]:
-    """`rows` by distance from `source`, unknown ones last, ties in their order."""
+    """Sort `rows` by distance from `source`. The sort is stable, and unknown distances come last."""
     if not source:
         return list(rows)
     distances = {name: between_s(source, coordinates_of(name)) for name in {node_of(row) for row in rows}}
@@ -43,7 +43,10 @@ def sort_near(
 
 
 def nearest_datacenters(names: Sequence[str], here: VivaldiCoordinate, maps: Sequence[DatacenterMap]) -> list[str]:
-    """`names` by the median distance to the servers of each; those without coordinates last, ties in their order."""
+    """Sort datacenters by the median distance to their servers.
+
+    The sort is stable; those without coordinates come last.
+    """
     known = {entry.datacenter: [row.coord for row in entry.coordinates or () if row.coord] for entry in maps}
     distances = {
         name: _high_median([distance_s(here, other) for other in known.get(name) or ()] or [math.inf]) for name in names

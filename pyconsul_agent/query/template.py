@@ -19,9 +19,9 @@ from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
 NAME_PREFIX_MATCH = "name_prefix_match"
 SHOWN_CHARACTERS_MAX = 200
-"""So much of a string stands in an error about it."""
+"""The maximum number of characters of a string that an error quotes."""
 RENDERED_CHARACTERS_MAX = 1024 * 1024
-"""All strings of a rendered query together: a long name may stand in them very often."""
+"""The limit on the total length of a rendered query's strings, since a long name may be expanded many times."""
 
 
 class BadTemplate(ValueError):
@@ -29,12 +29,12 @@ class BadTemplate(ValueError):
 
 
 def check(query: PreparedQuery) -> None:
-    """Raises BadTemplate when `query` could not be rendered."""
+    """Raise BadTemplate if `query` cannot be rendered."""
     render(query, query.name, segment="")
 
 
 def render(query: PreparedQuery, name: str, *, segment: str) -> PreparedQuery:
-    """The query that a template gives for `name`, asked for by an agent of `segment`. Raises BadTemplate."""
+    """Render a template for `name`, as requested by an agent in `segment`. Raises BadTemplate."""
     if query.template.type != NAME_PREFIX_MATCH:
         raise BadTemplate(f"Bad Template.Type '{query.template.type}'")
     groups = _groups(query.template.regexp, name)
@@ -63,7 +63,7 @@ def render(query: PreparedQuery, name: str, *, segment: str) -> PreparedQuery:
 
 
 def _walk(value: Any, path: str, visit: Callable[[str, str], str]) -> Any:
-    """`value` with every string in it replaced by what `visit` makes of it; keys of maps stay."""
+    """Return `value` with `visit` applied to every string in it, except map keys."""
     if isinstance(value, str):
         return visit(path, value)
     if isinstance(value, tuple):
@@ -92,7 +92,7 @@ _EXPRESSION = patterns.pattern(
 
 
 def _expand(text: str, variables: Mapping[str, str], groups: tuple[str, ...], characters_max: int) -> str:
-    """`text` with its expressions evaluated. Raises BadTemplate, also for a result that is too long."""
+    """Evaluate the expressions in `text`. Raises BadTemplate, also if the result is too long."""
     out: list[str] = []
     at = 0
     left = characters_max - len(text)
@@ -126,7 +126,7 @@ def _value(found: re.Match[str], variables: Mapping[str, str], groups: tuple[str
 
 
 def _groups(pattern: str, name: str) -> tuple[str, ...]:
-    """The whole match and its groups, those that took no part empty; nothing without a match."""
+    """Return the whole match and its groups ("" for unmatched ones), or an empty tuple if there is no match."""
     if not pattern:
         return ()
     try:

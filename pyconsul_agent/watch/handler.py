@@ -1,9 +1,8 @@
-"""The handler of a watch, as definitions name it: a program or an HTTP request, run when the result changes.
+"""A watch's handler: a program or an HTTP request that runs when the result changes. Pure; drivers run it.
 
-Pure; drivers run it.
-
-A program gets the JSON and a newline on standard input, and `CONSUL_INDEX` in its environment; a text instead of a list
-is run by the shell. An HTTP handler gets the same JSON as its body and the index as a header.
+A program receives the JSON and a newline on standard input, and `CONSUL_INDEX` in its environment. A command given as a
+string instead of a list is run by the shell. An HTTP handler receives the same JSON as the body, and the index in a
+header.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ INDEX_HEADER = "X-Consul-Index"
 SHELL = "/bin/sh"
 HTTP_TIMEOUT_S = 10.0
 OUTPUT_BYTES_MAX = 4096
-"""So much of a handler's output is logged by an agent."""
+"""The maximum amount of a handler's output that an agent logs."""
 
 
 class Script(Record):
@@ -32,7 +31,7 @@ class Script(Record):
 
 
 class HTTP(Record):
-    """A request."""
+    """An HTTP endpoint to call, with the settings for the request."""
 
     url: str
     method: str = "POST"
@@ -42,22 +41,22 @@ class HTTP(Record):
 
 
 def shell_arguments(text: str, environ: Mapping[str, str]) -> tuple[str, ...]:
-    """A text as the arguments of the user's shell."""
+    """Return the arguments that run a command string in the user's shell."""
     return (environ.get("SHELL") or SHELL, "-c", text)
 
 
 def environment(environ: Mapping[str, str], index: int) -> dict[str, str]:
-    """What a program sees."""
+    """Return the environment for a handler program."""
     return {**environ, INDEX_VARIABLE: str(index)}
 
 
 def headers(handler: HTTP, news: News) -> list[tuple[str, str]]:
-    """What an HTTP handler is sent."""
+    """Return the headers to send to an HTTP handler."""
     return [("Content-Type", "application/json"), (INDEX_HEADER, str(news.index)), *handler.headers]
 
 
 def parse(definition: Mapping[str, Any], environ: Mapping[str, str]) -> Script | HTTP:
-    """The handler of a definition. Raises BadWatch with Consul's words."""
+    """Parse the handler of a watch definition. Raises BadWatch with Consul's text."""
     given = {str(key).lower(): value for key, value in definition.items()}
     kind, text, arguments = given.get("handler_type", "script"), given.get("handler", ""), given.get("args", [])
     if kind == "http":

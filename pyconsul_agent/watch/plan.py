@@ -1,8 +1,8 @@
-"""A watch plan: the HTTP query to make, whether its answer has changed, and when to retry after an error.
+"""A watch plan: the HTTP query to make, whether its response has changed, and when to retry after an error.
 
-Pure: no clock and no sockets. A driver asks `request()`, hands the outcome to `answered()` or `failed()`, and does what
-they say. `consul watch` drives it with blocking calls, an agent with its loop; both hand the same bytes to handlers
-(`watch/handler.py`).
+Pure: no clock and no sockets. A driver calls `request()`, passes the outcome to `answered()` or `failed()`, and acts on
+the result. `consul watch` drives it with blocking calls, and an agent with its event loop. Both pass the same bytes to
+handlers (`watch/handler.py`).
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from pyconsul_agent.wire.go import gojson
 
 TYPES = ("key", "keyprefix", "services", "nodes", "service", "checks", "event")
 MESH_TYPES = ("connect_roots", "connect_leaf", "agent_service")
-"""Known to Consul, refused in configuration and on the command line."""
+"""The watch types that Consul knows, but that are refused in the configuration and on the command line."""
 RETRY_S = 5.0
 RETRY_S_MAX = 180.0
 
 
 class BadWatch(Exception):
-    """The parameters make no watch; the text is Consul's."""
+    """A watch definition is invalid. The message is Consul's."""
 
 
 class Request(Record):
@@ -35,29 +35,29 @@ class Request(Record):
 
 
 class News(Record):
-    """What a handler is called with: the decoded value in the order of its keys, and the index."""
+    """The input for a handler: the decoded value, with its key order preserved, and the index."""
 
     value: Any
     index: int
 
     def compact(self) -> bytes:
-        """The JSON that a handler reads, with a newline."""
+        """Return compact JSON with a trailing newline, for a handler."""
         return gojson.dump(self.value) + b"\n"
 
     def pretty(self) -> str:
-        """The JSON that people read."""
+        """Return indented JSON, for people to read."""
         return gojson.indent(gojson.dump(self.value)).decode("utf-8", "surrogateescape").rstrip("\n")
 
 
 class Failure(Record):
-    """An answer or a transport that failed: what to log, and how long to wait."""
+    """A failed request: the message to log, and how long to wait before retrying."""
 
     text: str
     retry_s: float
 
 
 class Plan(MutableRecord):
-    """A watch under way. `parameters` are those of the definition without its handler."""
+    """The state of a running watch. `parameters` are those of the definition, without its handler."""
 
     kind: str
     path: str
@@ -70,14 +70,14 @@ class Plan(MutableRecord):
     _event_seen: int = 0
 
     def request(self) -> Request:
-        """What to ask now; the first time it answers at once, then when something changed."""
+        """Return the next request. The first one returns immediately, and later ones block until a change."""
         query = dict(self.parameters)
         if self._index:
             query["index"] = str(self._index)
         return Request(self.path, query, self.token)
 
     def answered(self, status: int, index: int, body: bytes) -> News | Failure | None:
-        """What an answer means: news for the handler, a failure, or nothing new. `index` is its X-Consul-Index."""
+        """Interpret a response as a change for the handler, a failure, or None. `index` is its X-Consul-Index."""
         missing = status == 404 and self.kind in ("key", "keyprefix")
         if status != 200 and not missing:
             text = body.decode("utf-8", "replace")
@@ -89,7 +89,7 @@ class Plan(MutableRecord):
         return self._news(index, value)
 
     def failed(self, text: str) -> Failure:
-        """A request that had no answer. The wait grows with the square of failures in a row."""
+        """Record a failed request. The wait grows with the square of the number of consecutive failures."""
         self._failures += 1
         self._index = 0
         return Failure(text, min(RETRY_S * self._failures**2, RETRY_S_MAX))
@@ -100,12 +100,13 @@ class Plan(MutableRecord):
         if not first and index == seen:
             return None
         if self.kind == "event":
-            # The index of events is no count but made from the last one's id; so it also outlives a failure.
+            # An event index is not a counter but is derived from the last event's ID, so it stays valid after a
+            # failure.
             value, self._event_seen, self._index = list(_after(value, self._event_seen)), index, index
             if not first and not value:
                 return None
         else:
-            # An index that went backwards is that of another history: start over.
+            # If the index went backwards, the history has changed: start over.
             self._index = 0 if index < seen else index
             if not first and value == before:
                 return None
@@ -114,7 +115,7 @@ class Plan(MutableRecord):
 
 
 def _after(events: Sequence[Mapping[str, Any]], index: int) -> Sequence[Mapping[str, Any]]:
-    """The events behind the one whose index was seen last."""
+    """Return the events after the one whose index was seen last."""
     for at, event in enumerate(events):
         if index and _event_index(str(event["ID"])) == index:
             return events[at + 1 :]
@@ -122,7 +123,7 @@ def _after(events: Sequence[Mapping[str, Any]], index: int) -> Sequence[Mapping[
 
 
 def _event_index(identity: str) -> int:
-    """The two halves of an event's id, folded: the index of a list that ends with it."""
+    """Return the index of a list that ends with this event: the XOR of the two halves of its ID."""
     digits = identity.replace("-", "")
     try:
         return int(digits[:16], 16) ^ int(digits[16:32], 16)
@@ -134,7 +135,7 @@ def _event_index(identity: str) -> int:
 
 
 class _Parameters:
-    """Takes values out of a definition by kind; what is left over at the end is unknown."""
+    """Consumes a definition's values by type. Any keys left at the end are unknown."""
 
     def __init__(self, definition: Mapping[str, Any]) -> None:
         self.left = {str(key).lower(): value for key, value in definition.items()}
@@ -164,7 +165,7 @@ class _Parameters:
 
 
 def parse(definition: Mapping[str, Any], *, exempt: Sequence[str] = ()) -> Plan:
-    """A definition as a plan; keys of `exempt` are left to whoever runs handlers. Raises BadWatch."""
+    """Parse a definition into a plan, leaving the keys in `exempt` to the handler's parser. Raises BadWatch."""
     given = _Parameters({key: value for key, value in definition.items() if key.lower() not in exempt})
     datacenter, token, kind = given.text("datacenter"), given.text("token"), given.text("type")
     given.left.pop("handler_type", None)

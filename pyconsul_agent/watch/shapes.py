@@ -1,7 +1,7 @@
-"""Reshapes answers of the HTTP API for watch handlers, as Consul's Go client does by decoding and encoding them.
+"""Reshapes HTTP API responses for watch handlers, as Consul's Go client does by decoding and re-encoding them.
 
-So the keys stand in the order of the client's structs, what it does not know is gone, and what the answer lacks has its
-zero value. The values are plain dicts and lists; their order is the order of writing.
+Keys follow the order of the client's structs, unknown keys are dropped, and missing ones get their zero value. The
+results are plain dicts and lists, which are written in their own order.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ Object = dict[str, Any]
 
 
 def _pick(source: Mapping[str, Any], *fields: tuple[str, Any]) -> Object:
-    """The named keys in order; a key that is missing gets its zero value, `...` leaves out what is empty."""
+    """Return the named keys in order. A missing key gets its zero value; with `...`, an empty one is omitted."""
     picked: Object = {}
     for name, zero in fields:
         value = source.get(name)
@@ -30,7 +30,7 @@ def _sorted(value: Mapping[str, Any] | None) -> Object | None:
 
 
 def pair(source: Mapping[str, Any]) -> Object:
-    """A key of the store."""
+    """Reshape a KV pair."""
     return _pick(
         source,
         ("Key", ""),
@@ -44,7 +44,7 @@ def pair(source: Mapping[str, Any]) -> Object:
 
 
 def node(source: Mapping[str, Any]) -> Object:
-    """A node of the catalog."""
+    """Reshape a catalog node."""
     picked = _pick(
         source,
         ("ID", ""),
@@ -77,7 +77,7 @@ def _proxy(source: Mapping[str, Any]) -> Object:
 
 
 def service(source: Mapping[str, Any]) -> Object:
-    """An instance of a service."""
+    """Reshape a service instance."""
     picked = _pick(
         source,
         ("Kind", ...),
@@ -107,7 +107,7 @@ def service(source: Mapping[str, Any]) -> Object:
 
 
 def check(source: Mapping[str, Any]) -> Object:
-    """A health check."""
+    """Reshape a health check."""
     definition = source.get("Definition") or {}
     picked = _pick(
         source,
@@ -141,7 +141,7 @@ def check(source: Mapping[str, Any]) -> Object:
 
 
 def entry(source: Mapping[str, Any]) -> Object:
-    """An instance with its node and checks."""
+    """Reshape a service instance with its node and checks."""
     return {
         "Node": node(source["Node"]),
         "Service": service(source["Service"]),
@@ -150,7 +150,7 @@ def entry(source: Mapping[str, Any]) -> Object:
 
 
 def event(source: Mapping[str, Any]) -> Object:
-    """A user event."""
+    """Reshape a user event."""
     return _pick(
         source,
         ("ID", ""),

@@ -1,9 +1,8 @@
 """Compiles filter expressions (`?filter=`) into predicates on rows. Pure.
 
-`compile_filter` parses once and makes one function of the whole, which looks at attributes and nothing else. What an
-expression may cost is bounded: its length, its depth, the number of its comparisons, the size of its regular
-expressions together, and the steps of all their searches.
-Source of rules and words: go-bexpr 0.1.2, as Consul 1.10 uses it.
+`compile_filter` parses an expression once and builds a single function that only reads attributes. An expression's cost
+is bounded: its length, its depth, the number of comparisons, the total size of its regular expressions, and the total
+steps of their searches. The rules and error texts follow go-bexpr 0.1.2, as Consul 1.10 uses it.
 """
 
 from __future__ import annotations
@@ -21,27 +20,27 @@ from pyconsul_agent.wire.go.regexp import SIZE_MAX, Budget, compile_regexp
 
 EXPRESSION_CHARACTERS_MAX = 4096
 COMPARISONS_MAX = 256
-"""Of one expression. go-bexpr names 32 and does not enforce it."""
+"""The maximum number of comparisons in one expression. go-bexpr declares 32 but does not enforce it."""
 COMPILED_KEPT_MAX = 256
 
 SEARCH_STEPS_MAX = 1 << 26
-"""Of all searches of one filter in all rows of one answer: about a second, with rows made for that purpose."""
+"""The budget for all of a filter's searches in one response: about a second with worst-case rows."""
 
 RowT = TypeVar("RowT")
 Predicate = Callable[[Any], bool]
 
 
 class FilterError(ValueError):
-    """An expression that is no filter for these rows. The message is for the one who wrote it."""
+    """An expression is not a valid filter for these rows. The message is meant for its author."""
 
 
 class SyntaxProblem(FilterError):
-    """It is no expression at all."""
+    """An expression cannot be parsed."""
 
 
 @lru_cache(maxsize=COMPILED_KEPT_MAX)
 def parse_filter(text: str) -> Expression:
-    """The tree of an expression. Raises SyntaxProblem."""
+    """Parse an expression into a tree. Raises SyntaxProblem."""
     if len(text) > EXPRESSION_CHARACTERS_MAX:
         raise SyntaxProblem(f"the expression is longer than {EXPRESSION_CHARACTERS_MAX} characters")
     try:
@@ -62,12 +61,12 @@ class Filter:
         self._passes = _compile(tree, fields_of(form), self._meter)
 
     def keep(self, rows: Iterable[RowT]) -> list[RowT]:
-        """The rows that pass. Raises ValueError when searches in their texts could take too long."""
+        """Return the rows that match. Raises ValueError if the regular expression searches could take too long."""
         self._meter.left = SEARCH_STEPS_MAX
         return [row for row in rows if self._passes(row)]
 
     def keep_in_steps(self, rows: Sequence[RowT]) -> Steps[list[RowT]]:
-        """As `keep`."""
+        """Like `keep`, but in steps."""
         self._meter.left = SEARCH_STEPS_MAX
         return in_slices(rows, lambda part: filter(self._passes, part))
 
@@ -79,7 +78,7 @@ class _Meter(Budget):
 
 
 def compile_filter(text: str, form: type) -> Filter:
-    """The filter that an expression is for rows of type `form`. Raises FilterError."""
+    """Compile an expression into a filter for rows of type `form`. Raises FilterError."""
     # A cached filter would keep its regular expressions alive, whose memory has a limit of its own.
     return Filter(parse_filter(text), form) if "matches" in text else _cached_filter(text, form)
 
@@ -116,7 +115,7 @@ def _compile(tree: Expression, known: Mapping[str, Field], meter: _Meter) -> Pre
 
 
 def _comparison(match: Match, known: Mapping[str, Field], meter: _Meter) -> Predicate:
-    """Judge the selector, the operator and the value, in this order; then make a function of them."""
+    """Validate the selector, the operator and the value, in this order, and compile them into a predicate."""
     path = _path(match.selector, known)
     last, shown = path[-1], quote(".".join(match.selector))
     if match.operator not in last.operators:
@@ -134,7 +133,7 @@ def _comparison(match: Match, known: Mapping[str, Field], meter: _Meter) -> Pred
 
 
 def _path(selector: tuple[str, ...], known: Mapping[str, Field]) -> list[Field]:
-    """The fields that a selector goes through."""
+    """Return the fields along a selector's path."""
     path: list[Field] = []
     for name in selector:
         field = known.get(name) or known.get("")
@@ -152,7 +151,7 @@ _INTEGER_CHARACTERS_MAX = 80
 
 
 def _integer(text: str) -> int:
-    """strconv.ParseInt with base 0. Raises ValueError with Go's words."""
+    """Parse an integer like strconv.ParseInt with base 0. Raises ValueError with Go's text."""
     problem = "invalid syntax"
     if _INTEGER.fullmatch(text):
         problem = "value out of range"
@@ -173,7 +172,7 @@ def _coerced(field: Field, text: str, shown: str) -> object:
 
 
 def _test(operator: str, wanted: Any, meter: _Meter) -> Predicate:
-    """The comparison itself, of the value that the selector leads to. A list or map may be None, which is empty."""
+    """Return the predicate for the selected value. A list or map may be None, which counts as empty."""
     if operator == "Equal":
         return lambda value: bool(value == wanted)
     if operator == "Not Equal":
@@ -205,18 +204,18 @@ def _search(operator: str, wanted: str, meter: _Meter) -> Predicate:
 
 
 def _reach(attribute: str, test: Predicate, absent: bool) -> Predicate:
-    """`test` of what a struct keeps in a field."""
+    """Return a predicate that applies `test` to a struct's field."""
     # compat: 1.10 ends the connection where a pointer is nil; here it is as an absent key.
     return lambda row: absent if row is None else test(getattr(row, attribute))
 
 
 def _any(test: Predicate) -> Predicate:
-    """`test` of any item of a list."""
+    """Return a predicate that is true if any item of a list passes `test`."""
     return lambda items: items is not None and any(test(item) for item in items)
 
 
 def _look_up(key: str, test: Predicate, absent: bool) -> Predicate:
-    """`test` of what a map has under a key."""
+    """Return a predicate that applies `test` to a map's value for `key`."""
 
     def look_up(row: Any) -> bool:
         value = None if row is None else row.get(key)

@@ -1,8 +1,8 @@
 """The fields that filters may select in each kind of row, by their JSON names, and the operators of each. Pure.
 
-The configuration of a type follows from the type, as in Consul: texts may be compared, searched and matched; numbers
-and booleans compared; lists and maps asked for what they hold and whether they are empty; structs only for their
-fields. `HIDDEN` are the fields that Consul keeps out.
+As in Consul, the operators follow from the type. Strings support equality, containment and matching; numbers and
+booleans support equality; lists and maps support containment and emptiness; and structs only expose their fields.
+`HIDDEN` lists the fields that Consul excludes.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Field(Record):
     kind: Kind
     operators: frozenset[str]
     value: Kind | None
-    """What the value of a comparison must be; None where there is none."""
+    """The required type of a comparison's value, or None if no operator takes one."""
     inner: Mapping[str, Field]
     attribute: str = ""
 
@@ -54,7 +54,7 @@ BOOLEAN = Field("boolean", COMPARE, "boolean", {})
 
 @cache
 def fields_of(form: type) -> Mapping[str, Field]:
-    """The fields of a struct type, by their names in JSON. There are as many types as in the program."""
+    """Return a struct type's fields by JSON name. The cache is bounded by the number of types in the program."""
     hints = typing.get_type_hints(form)
     hidden = HIDDEN.get(form.__name__, frozenset()) | INDEXES
     found: dict[str, Field] = {}
@@ -67,7 +67,7 @@ def fields_of(form: type) -> Mapping[str, Field]:
 
 
 def _field(hint: Any) -> Field | None:
-    """The configuration of a type; None for types that cannot be filtered by."""
+    """Return the `Field` for a type, or None if it cannot be filtered on."""
     if isinstance(hint, types.UnionType):
         (hint,) = (part for part in hint.__args__ if part is not type(None))
     simple = {str: TEXT, int: INTEGER, Duration: INTEGER, bool: BOOLEAN}.get(hint)

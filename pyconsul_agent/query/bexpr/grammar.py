@@ -41,7 +41,7 @@ from pyconsul_agent.query.bexpr.unquote import unquote
 from pyconsul_agent.record import Record
 
 DEPTH_MAX = 80
-"""Each `not` is a level, each pair of parentheses two."""
+"""The maximum nesting depth. Each `not` counts as one level, and each pair of parentheses as two."""
 
 
 class Match(Record):
@@ -244,6 +244,6 @@ _input = rule(
 
 
 def parse(text: str) -> Expression:
-    """The tree of an expression. Raises ParseError, with the words of the original."""
+    """Parse an expression into a tree. Raises ParseError with go-bexpr's text."""
     tree: Expression = peg.parse(_input, text, depth_max=DEPTH_MAX)
     return tree

@@ -1,13 +1,12 @@
-"""A parser machine for ordered choice (PEG) that explains failures in the words of Go's pigeon. Pure.
+"""A PEG parser that reports failures with the texts of Go's pigeon. Pure.
 
-The language of filters is defined by what a parser made by pigeon accepts, and clients see its errors, so this machine
-does as pigeon's does: it remembers how far any attempt came and what was wanted there, and an error that an action or a
-predicate reports counts even if another alternative then matches. Unlike pigeon's, it remembers the result of each rule
-at each place. That changes no outcome, since the same attempt again reports the same; but time is linear in the length
-of the text, where pigeon's grows exponentially with nested parentheses.
+The filter language is defined by a pigeon-generated parser, and clients see its errors, so this one behaves the same.
+It tracks the furthest position reached and what was expected there, and an error from an action or a predicate counts
+even if another alternative then matches. Unlike pigeon, it memoizes each rule's result at each position. This changes
+no outcome, but makes the time linear in the length of the text, whereas pigeon's is exponential in nested parentheses.
 
-A grammar is built of functions `matcher(run, at)`, which return `(end, value)` or None. Places are character indexes;
-errors show them as line:column (byte offset).
+A grammar is built from functions `matcher(run, at)`, which return `(end, value)` or None. Positions are character
+indexes; errors show them as line:column (byte offset).
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ class ParseError(ValueError):
 
 
 class TooDeep(ParseError):
-    """More levels than the parser may go down."""
+    """The expression exceeds the parser's nesting limit."""
 
 
 class Run:
@@ -54,26 +53,26 @@ class Run:
         self.wanted.add("!" + what if self.inverted else what)
 
     def step(self, at: int) -> int:
-        """The place after the character at `at`; bytes that are no text are an error once they come next."""
+        """Return the position after the character at `at`, and report an error if the next one is invalid UTF-8."""
         at += 1
         if at < len(self.text) and _is_bad(self.text[at]):
             self.report("invalid encoding", at)
         return at
 
     def report(self, problem: str, at: int) -> None:
-        """An error of the rule that is being matched. Nothing can undo it."""
+        """Record an error for the current rule. Backtracking does not undo it."""
         rule = f": rule {self.rules[-1]}" if self.rules else ""
         self._errors[f"{self.where(at)}{rule}: {problem}"] = None
 
     def where(self, at: int) -> str:
-        """`line:column (offset)`; a newline counts as column 0 of its next line, as pigeon has it."""
+        """Format a position as `line:column (offset)`. As in pigeon, a newline is column 0 of the next line."""
         seen = self.text[: at + 1]
         line = seen.count("\n") + 1
         column = at - seen.rfind("\n") if "\n" in seen else at + 1
         return f"{line}:{column} ({len(self.text[:at].encode('utf-8', 'surrogateescape'))})"
 
     def finish(self, matched: Matched) -> Any:
-        """The value of the whole. Raises ParseError."""
+        """Return the value of the whole parse. Raises ParseError."""
         if self._errors:
             raise ParseError("\n".join(self._errors))
         if matched is None:
@@ -93,7 +92,7 @@ def _is_bad(character: str) -> bool:
 
 
 def literal(text: str) -> Matcher:
-    """Exactly `text`."""
+    """Match exactly `text`."""
     name = quote(text)
 
     def match(run: Run, at: int) -> Matched:
@@ -111,7 +110,7 @@ def literal(text: str) -> Matcher:
 
 
 def _touch(run: Run, at: int, text: str) -> None:
-    """Read as far as `text` fits: what comes next may be no text, which is an error even so."""
+    """Step over the matching prefix of `text`, so that invalid UTF-8 right after it is still reported."""
     for character in text:
         if not run.text.startswith(character, at):
             return
@@ -119,7 +118,7 @@ def _touch(run: Run, at: int, text: str) -> None:
 
 
 def one_of(name: str, characters: str) -> Matcher:
-    """One character of a class, which errors call `name`."""
+    """Match one character from a class, which errors call `name`."""
     accepted = frozenset(characters)
 
     def match(run: Run, at: int) -> Matched:
@@ -134,7 +133,7 @@ def one_of(name: str, characters: str) -> Matcher:
 
 
 def any_character(run: Run, at: int) -> Matched:
-    """Any one character."""
+    """Match any one character."""
     if at >= len(run.text):
         run.want(True, at, ".")
         return None
@@ -147,7 +146,7 @@ def any_character(run: Run, at: int) -> Matched:
 
 
 def sequence(*parts: Matcher, build: Callable[..., Any] | None = None) -> Matcher:
-    """All parts one after the other; the value is a list, or `build(*values)`."""
+    """Match all parts in order. The value is a list, or `build(*values)`."""
 
     def match(run: Run, at: int) -> Matched:
         values = []
@@ -163,7 +162,7 @@ def sequence(*parts: Matcher, build: Callable[..., Any] | None = None) -> Matche
 
 
 def choice(*alternatives: Matcher) -> Matcher:
-    """The first alternative that matches."""
+    """Match the first alternative that succeeds."""
 
     def match(run: Run, at: int) -> Matched:
         for alternative in alternatives:
@@ -175,12 +174,12 @@ def choice(*alternatives: Matcher) -> Matcher:
 
 
 def maybe(part: Matcher) -> Matcher:
-    """`part`, or nothing."""
+    """Match `part` optionally."""
     return lambda run, at: part(run, at) or (at, None)
 
 
 def many(part: Matcher, *, least: int = 0) -> Matcher:
-    """`part` as often as it comes; the value is a list."""
+    """Match `part` as often as possible, and at least `least` times. The value is a list."""
 
     def match(run: Run, at: int) -> Matched:
         values = []
@@ -193,7 +192,7 @@ def many(part: Matcher, *, least: int = 0) -> Matcher:
 
 
 def chain(part: Matcher, joint: Matcher, build: Callable[[list[Any]], Any]) -> Matcher:
-    """`part joint part joint part`: what a rule says that recurs on its right, without the depth of that."""
+    """Match `part joint part ...`, like a right-recursive rule but without the recursion depth."""
 
     def match(run: Run, at: int) -> Matched:
         found = part(run, at)
@@ -209,12 +208,12 @@ def chain(part: Matcher, joint: Matcher, build: Callable[[list[Any]], Any]) -> M
 
 
 def followed_by(part: Matcher) -> Matcher:
-    """Nothing, where `part` comes next."""
+    """Succeed without consuming input if `part` matches next."""
     return lambda run, at: None if part(run, at) is None else (at, None)
 
 
 def not_followed_by(part: Matcher) -> Matcher:
-    """Nothing, where `part` does not come next."""
+    """Succeed without consuming input if `part` does not match next."""
 
     def match(run: Run, at: int) -> Matched:
         run.inverted = not run.inverted
@@ -226,7 +225,7 @@ def not_followed_by(part: Matcher) -> Matcher:
 
 
 def error(problem: str) -> Matcher:
-    """Report and fail."""
+    """Return a matcher that reports `problem` and fails."""
 
     def match(run: Run, at: int) -> Matched:
         run.report(problem, at)
@@ -236,7 +235,7 @@ def error(problem: str) -> Matcher:
 
 
 def text_of(part: Matcher, build: Callable[[str], Any] = str) -> Matcher:
-    """`part`, whose value is made of the text that it matched. A ValueError of `build` is reported."""
+    """Match `part`, and build the value from the matched text. A ValueError from `build` is reported."""
 
     def match(run: Run, at: int) -> Matched:
         found = part(run, at)
@@ -252,7 +251,7 @@ def text_of(part: Matcher, build: Callable[[str], Any] = str) -> Matcher:
 
 
 class Rule:
-    """A named matcher, which remembers its results; errors say `shown`. It may be defined after it is used."""
+    """A named, memoized matcher, which errors call `shown`. Its body may be set after it is referenced."""
 
     def __init__(self, name: str, shown: str = "", *, nested: bool = False) -> None:
         self._name = name
@@ -277,13 +276,13 @@ class Rule:
 
 
 def rule(name: str, shown: str, body: Matcher) -> Rule:
-    """A rule that is defined at once."""
+    """Create a rule together with its body."""
     made = Rule(name, shown)
     made.body = body
     return made
 
 
 def parse(start: Matcher, text: str, *, depth_max: int) -> Any:
-    """The value of `text`, all of which `start` must match itself. Raises ParseError."""
+    """Parse `text` and return its value. `start` itself must match the end of the input. Raises ParseError."""
     run = Run(text, depth_max)
     return run.finish(start(run, 0))

@@ -15,7 +15,7 @@ CODE_MAX = 0x10FFFF
 
 
 def unquote(quoted: str) -> str:
-    """The text in quotes, escapes resolved, or in backticks, as it is. Raises ValueError with Go's words."""
+    """Unquote a string, resolving escapes in double quotes but not in backticks. Raises ValueError with Go's text."""
     body = quoted[1:-1]
     if quoted.startswith("`"):
         return body.replace("\r", "")
