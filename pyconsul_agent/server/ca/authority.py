@@ -46,7 +46,7 @@ FAILURE_KEPT_S = 1.5
 
 
 class Authority:
-    """`primary` is None in the primary datacenter. Every method raises RPCError."""
+    """Creates, configures and maintains the CA. `primary` is None in the primary datacenter. Methods raise RPCError."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class Authority:
         log: Log,
         agreed_ns: Callable[[], int],
     ) -> None:
-        """`agreed_ns` is the time by which old roots are forgotten."""
+        """Create the authority. `agreed_ns` returns the time that decides when old roots are pruned."""
         self._agreed_ns = agreed_ns
         self._tables = tables
         self._primary = primary
@@ -67,7 +67,7 @@ class Authority:
         self._initial = lambda: initial_configuration(config.ca_provider, {**defaults, **config.ca_config}, env.files)
         self._own_block = config.ca_config
         self._vaults: deque[VaultAPI] = deque(maxlen=2)
-        """Of the configuration in use and the one that is tried: each logs in once."""
+        """The Vault clients of the current configuration and of the one being tried, so that each logs in only once."""
         self._refused_logins = RefusalsByUser(USERS_KEPT_MAX)
         self._env = env
         self._log = log
@@ -77,19 +77,19 @@ class Authority:
         self._in_use: tuple[CAConfiguration, Provider] | None = None
 
     def active(self) -> tuple[CAConfiguration, CARoot, Provider]:
-        """What signs now."""
+        """Return the configuration, root and provider that currently sign certificates."""
         config, root = self._tables.active()
         if self._in_use is None or self._in_use[0] is not config:
             self._in_use = config, self._provider(config)
         return config, root, self._in_use[1]
 
     async def settled(self) -> None:
-        """Return when a change that is under way has ended."""
+        """Wait until any change in progress has finished."""
         async with self._lock:
             return
 
     async def initialize(self) -> None:
-        """Create the CA unless there is one. A stored configuration counts before that of the agent."""
+        """Create the CA if there is none. A stored configuration takes precedence over the agent's."""
         async with self._changing():
             if self._tables.active_root() is not None:
                 return
@@ -111,7 +111,7 @@ class Authority:
             self._log.info(f"initialized {kind} datacenter CA with provider", provider=config.provider)
 
     async def configure(self, wanted: CAConfiguration) -> None:
-        """Replace the configuration, and the signing key if that names another key, kind of key or provider."""
+        """Replace the configuration, and also the signing key if the key, key type or provider changes."""
         async with self._changing():
             await self._tables.barrier()
             stored = self._tables.config()
@@ -128,7 +128,7 @@ class Authority:
                 await self._replace(wanted)
 
     async def maintain(self) -> None:
-        """Do what has become due: forget old roots, renew the intermediate, follow the primary's root."""
+        """Do any maintenance that is due: prune old roots, renew the intermediate, and follow the primary's root."""
         async with self._changing():
             await self._prune()
             config, root, provider = self.active()
@@ -139,7 +139,7 @@ class Authority:
                 await self._replace(replace(config, force_without_cross_signing=False))
 
     def now(self) -> int:
-        """Seconds since 1970."""
+        """Return the time in seconds since 1970."""
         return self._env.clock.wall_ns() // NANOSECONDS_PER_SECOND
 
     @asynccontextmanager
@@ -169,7 +169,7 @@ class Authority:
         return api
 
     async def _prune(self) -> None:
-        """Forget roots that have been inactive for twice the life of a leaf."""
+        """Delete roots that have been inactive for twice the leaf certificate TTL."""
         (index, roots), (_, _, provider) = self._tables.roots(), self.active()
         before = self._agreed_ns() // NANOSECONDS_PER_SECOND - 2 * seconds(provider.settings.leaf_ttl)
         kept = tuple(
@@ -193,7 +193,7 @@ class Authority:
         return same_key and same_kind and await provider.can_sign(root)
 
     async def _replace(self, wanted: CAConfiguration) -> None:
-        """Put a new signing key in place, under the root that the provider or the primary datacenter has."""
+        """Install a new signing key under the provider's root, or under the primary datacenter's."""
         provider, config = self._provider(wanted), self._over_stored(wanted)
         (index, known), old = self._tables.roots(), self._tables.active_root()
         if self._primary is None:
@@ -254,7 +254,7 @@ class Authority:
         return root
 
     def _over_stored(self, wanted: CAConfiguration) -> CAConfiguration:
-        """Ready for a check-and-set. The cluster's ID, and so the trust domain, stays."""
+        """Prepare a configuration for a check-and-set, keeping the cluster ID and therefore the trust domain."""
         stored = self._tables.config() or CAConfiguration()
         cluster_id = stored.cluster_id or wanted.cluster_id or self._env.uuid()
         return replace(wanted, cluster_id=cluster_id, state=_shown_state(wanted), modify_index=stored.modify_index)

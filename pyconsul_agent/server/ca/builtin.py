@@ -99,7 +99,7 @@ class BuiltinProvider:
         return issuing.cross_sign(issuing.load_certificate(successor), serial, self._validity(CROSS_SIGNED_S), *signer)
 
     async def refresh(self) -> float:
-        """It has no credentials."""
+        """Return infinity, because this provider has no credentials to renew."""
         return float("inf")
 
     async def _signer(self, root: CARoot) -> Signer:

@@ -29,7 +29,7 @@ LEAF_PURPOSES = (ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUT
 
 
 def leaf_name(identity: Identity) -> str:
-    """The common name of a leaf."""
+    """Return the common name for a leaf certificate."""
     if identity.role:
         return f"{identity.role.replace('/', '-')}.{identity.trust_domain[:8]}.consul"
     suffix = f".{'agnt' if identity.is_agent else 'svc.default'}.{identity.trust_domain[:8]}.consul"
@@ -37,18 +37,18 @@ def leaf_name(identity: Identity) -> str:
 
 
 def ca_name(provider: str, trust_domain: str, uuid: str, *, is_root: bool) -> str:
-    """The common name of a CA; `uuid` tells it from earlier ones."""
+    """Return the common name for a CA certificate. `uuid` distinguishes it from earlier ones."""
     return f"{'pri' if is_root else 'sec'}-{uuid[:8]}.{provider}.ca.{trust_domain[:8]}.consul"
 
 
 def refuse_weak(key: CertificatePublicKeyTypes) -> None:
-    """Short RSA keys."""
+    """Raise ValueError for an RSA key that is too short."""
     if isinstance(key, rsa.RSAPublicKey) and key.key_size < RSA_BITS_MIN:
         raise ValueError(f"an RSA key must have at least {RSA_BITS_MIN} bits")
 
 
 def check_ca(certificate: x509.Certificate, role: str, now: int) -> None:
-    """It must be able to sign certificates now."""
+    """Raise ValueError unless this is a CA certificate that is currently valid."""
     constraints = issuing.extension(certificate, x509.BasicConstraints)
     usage = issuing.extension(certificate, x509.KeyUsage)
     if constraints is None or not constraints.ca or (usage is not None and not usage.key_cert_sign):
@@ -60,7 +60,7 @@ def check_ca(certificate: x509.Certificate, role: str, now: int) -> None:
 
 
 def check_new_root(text: str, trust_domain: str) -> None:
-    """Peers must accept the leaves below it: after a rotation every service gets one, whether they do or not."""
+    """Raise ValueError if peers would reject leaves under this root. A rotation reissues every leaf regardless."""
     root = issuing.load_certificate(text)
     key, curves = root.public_key(), [curve.name for curve in issuing.CURVES.values()]
     if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name not in curves:
@@ -98,7 +98,7 @@ def _is_within(name: str, subtree: x509.GeneralName) -> bool:
 
 
 def check_intermediate(text: str, root: CARoot, now: int) -> None:
-    """What it signs must be valid under `root`."""
+    """Raise ValueError unless certificates signed by this intermediate would be valid under `root`."""
     certificate, parent = issuing.load_certificate(text), issuing.load_certificate(root.root_cert)
     check_ca(certificate, "intermediate", now)
     constraints = issuing.extension(parent, x509.BasicConstraints)
@@ -111,13 +111,13 @@ def check_intermediate(text: str, root: CARoot, now: int) -> None:
 
 
 def issuers_in(chain: str, own: str) -> str:
-    """The certificates of `chain` other than `own`."""
+    """Return the certificates in `chain` other than `own`."""
     first = issuing.load_certificate(own)
     return "".join(issuing.certificate_pem(each) for each in _all_of(chain) if each != first)
 
 
 def is_issued_under(text: str, root: CARoot) -> bool:
-    """Whether one of the certificates that `root` publishes has signed the first of `text`."""
+    """Return whether the first certificate in `text` is signed by one of those that `root` publishes."""
     certificate = issuing.load_certificate(text)
     for parent in _all_of(root.root_cert):
         try:
@@ -136,12 +136,12 @@ def _all_of(text: str) -> list[x509.Certificate]:
 
 
 def key_id(text: str) -> str:
-    """As `SigningKeyID` has it."""
+    """Return a certificate's key ID in the format of `SigningKeyID`."""
     return issuing.key_id(issuing.load_certificate(text)).hex(":")
 
 
 def root_row(text: str, provider: str, cluster_id: str, now: int) -> CARoot:
-    """The row of an active root that signs by itself."""
+    """Build the row for an active root that signs leaves directly."""
     root = issuing.load_certificate(text)
     key = root.public_key()
     check_ca(root, "root", now)
@@ -164,7 +164,10 @@ def root_row(text: str, provider: str, cluster_id: str, now: int) -> CARoot:
 
 
 def signing_with(root: CARoot, intermediate: str) -> CARoot:
-    """The row once `intermediate` signs leaves; empty: the root itself. Of the others only cross-signed roots stay."""
+    """Return the row with `intermediate` (or the root, if empty) as the signer.
+
+    Only cross-signed roots are kept too.
+    """
     own = key_id(root.root_cert)
     chain = [text for text in root.intermediate_certs or () if key_id(text) == own]
     if intermediate:
@@ -173,7 +176,7 @@ def signing_with(root: CARoot, intermediate: str) -> CARoot:
 
 
 def intermediate_validity(root: CARoot) -> tuple[float, float]:
-    """Begin and end of the intermediate that signs leaves; both 0 if it is missing."""
+    """Return the start and end of the signing intermediate's validity, or (0, 0) if it is missing."""
     for text in reversed(root.intermediate_certs or ()):
         if key_id(text) == root.signing_key_id:
             found = issuing.load_certificate(text)
@@ -182,12 +185,12 @@ def intermediate_validity(root: CARoot) -> tuple[float, float]:
 
 
 def intermediate_is_due(root: CARoot, now: int) -> bool:
-    """Whether the intermediate that signs leaves is missing, or past half of its life."""
+    """Return whether the signing intermediate is missing or past half of its lifetime."""
     return 2 * now >= sum(intermediate_validity(root))
 
 
 def issued(text: str, identity: Identity, root: CARoot, index: int) -> IssuedCert:
-    """A leaf as callers get it: followed by the intermediates, the nearest first."""
+    """Build the reply for an issued leaf. The intermediates follow it in the PEM, nearest first."""
     leaf = x509.load_pem_x509_certificate(text.encode())
     serial = leaf.serial_number
     return IssuedCert(

@@ -18,7 +18,7 @@ CSR_BYTES_MAX = 64 * 1024
 
 
 class SigningRequest(Record):
-    """All that is taken from a CSR: its subject and other extensions never reach a certificate."""
+    """The parts of a CSR that are used. Its subject and other extensions never reach a certificate."""
 
     identity: Identity
     public_key: CertificatePublicKeyTypes
@@ -27,7 +27,7 @@ class SigningRequest(Record):
 
 
 def read_request(text: str, server_name: Callable[[str], str]) -> SigningRequest:
-    """A CSR for a leaf. `server_name` gives the name that the servers of a datacenter are known by."""
+    """Parse and validate a leaf CSR. `server_name` returns the TLS name of a datacenter's servers."""
     uri, key, names = _read(text)
     hosts = tuple(name for name in names if isinstance(name, x509.DNSName | x509.IPAddress))
     if len(hosts) + 1 != len(names):
@@ -45,7 +45,7 @@ def read_request(text: str, server_name: Callable[[str], str]) -> SigningRequest
 
 
 def intermediate_key(text: str, trust_domain: str) -> CertificatePublicKeyTypes:
-    """The key in a CSR for an intermediate CA of this trust domain."""
+    """Return the public key from a CSR for an intermediate CA of this trust domain."""
     uri, key, _ = _read(text)
     if uri.lower() != f"spiffe://{trust_domain}":
         raise ValueError(f"the CSR of an intermediate must be for spiffe://{trust_domain}, not for {uri}")
@@ -53,7 +53,7 @@ def intermediate_key(text: str, trust_domain: str) -> CertificatePublicKeyTypes:
 
 
 def _read(text: str) -> tuple[str, CertificatePublicKeyTypes, list[x509.GeneralName]]:
-    """The only URI, the key and all names of a CSR that is signed by its own key."""
+    """Verify a CSR's self-signature, and return its single URI, its key and all its names."""
     if len(text) > CSR_BYTES_MAX:
         raise ValueError(f"CSR is longer than {CSR_BYTES_MAX} bytes")
     data = issuing.pem_bytes(text)

@@ -1,6 +1,6 @@
 """The leader duty that creates and maintains Connect's CA.
 
-The code that makes certificates is loaded with the first need.
+The code that issues certificates is imported on first use.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ CREDENTIALS_FAILED = "Failed to renew the token of Connect CA"
 
 
 class CADuty:
-    """Exists only while Connect is on."""
+    """The leader duty for the CA. It exists only while Connect is enabled."""
 
     def __init__(self, core: Core, blocking: Blocking, remote: Remote, http: HTTPCall | None = None) -> None:
         self._core = core
@@ -58,7 +58,7 @@ class CADuty:
 
     @cached_property
     def authority(self) -> Authority:
-        """What changes the CA."""
+        """The component that creates and changes the CA."""
         from pyconsul_agent.server.ca.authority import Authority
 
         core = self._core
@@ -67,13 +67,13 @@ class CADuty:
 
     @cached_property
     def signing(self) -> Signing:
-        """What answers CSRs."""
+        """The component that signs CSRs."""
         from pyconsul_agent.server.ca.signing import Signing
 
         return Signing(self.authority, self._tables, self._core.config, self._core.tls.server_name)
 
     async def ensure(self) -> None:
-        """Before a request that needs the CA: have it created if that is still to be done. Raises RPCError."""
+        """Create the CA if it does not exist yet. Call this before a request that needs it. Raises RPCError."""
         core = self._core
         if self._exists():
             return
@@ -86,7 +86,7 @@ class CADuty:
         await self._blocking.run(arrival, lambda watch: QueryMeta(index=connect_ca.roots(core.store, watch)[0]))
 
     async def establish(self) -> None:
-        """A new leader's attempt, if it depends on nobody else. It leads whatever comes of it."""
+        """Try once to create the CA, if that needs no external service. A failure does not prevent leadership."""
         if self._exists():
             kind = "secondary" if self._primary else "primary"
             self._log.info(
@@ -96,11 +96,11 @@ class CADuty:
             await self._attempt()
 
     async def run(self) -> None:
-        """Try again until there is a CA, then maintain it and its provider's credentials."""
+        """Retry until the CA exists, then maintain it and its provider's credentials."""
         await together(self._maintain(), self._keep_credentials())
 
     async def _keep_credentials(self) -> None:
-        """Apart from the maintenance, whose pauses may be longer than the life of a token."""
+        """Renew the provider's credentials. This runs separately, because maintenance pauses may outlast a token."""
         index = 0
         while True:
             pause_s = CREDENTIALS_WAIT_MAX_S
@@ -118,7 +118,7 @@ class CADuty:
         return QueryMeta(index=connect_ca.config(self._core.store, watch)[0])
 
     def _report(self, failed: str, error: Exception | None) -> None:
-        """Log a failure when it begins or its reason changes, and its end. None: the work went well."""
+        """Log a failure when it starts or its cause changes, and log the recovery. An `error` of None means success."""
         if error is None:
             if self._failures.pop(failed, None) is not None and not self._failures:
                 self._log.info("Connect CA works again")
@@ -142,7 +142,7 @@ class CADuty:
                 failures += 1
 
     async def _attempt(self) -> bool:
-        """Create or maintain the CA; whether that went well."""
+        """Create or maintain the CA, and return whether that succeeded."""
         exists = self._exists()
         try:
             if exists and (not self._is_self_contained() or len(self._core.store.tables.ca_roots) > 1):
@@ -157,7 +157,10 @@ class CADuty:
         return True
 
     def _warn_of_expiry(self) -> None:
-        """Once a day. Nothing renews a root, and all leaves end with it."""
+        """Warn once a day if the root is about to expire.
+
+        Roots are never renewed, and all leaves expire with theirs.
+        """
         root = self._tables.active_root()
         if root is None or root.not_after.is_zero:
             return
@@ -171,7 +174,7 @@ class CADuty:
             self._log.warn("The root of Connect's CA expires soon: rotate it", days=days)
 
     async def _wait(self, index: int) -> int:
-        """For the interval, or until the primary's roots have passed `index`; their index."""
+        """Wait for the maintenance interval, or until the primary's roots pass `index`. Return their index."""
         if self._primary is None or not self._exists():
             await sleep(MAINTENANCE_INTERVAL_S)
             return 0

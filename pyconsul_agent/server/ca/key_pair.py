@@ -13,7 +13,7 @@ RSA_BITS_MIN = 2048
 
 
 def check_key_pair(certificate: str, private_key: str) -> None:
-    """Raises RPCError unless both are PEM, the key is strong enough and the certificate is for it."""
+    """Raise RPCError unless both are valid PEM, the key is strong enough, and the certificate matches it."""
     try:
         # The key is only compared, never used; testing the primes of a large one would stall the server.
         key = load_pem_private_key(private_key.encode(), None, unsafe_skip_rsa_key_validation=True)

@@ -14,7 +14,7 @@ WAIT_MAX_S = 0.5
 
 
 class SigningLimiter:
-    """Spaces signatures evenly; without a rate it bounds how many are under way."""
+    """Spaces signing requests evenly. If there is no rate limit, it limits their concurrency instead."""
 
     def __init__(self) -> None:
         self._last_at = float("-inf")
@@ -23,7 +23,7 @@ class SigningLimiter:
 
     @asynccontextmanager
     async def turn(self, per_second: float, concurrent: int) -> AsyncIterator[None]:
-        """0 is no limit. Raises RPCError when the turn does not come within `WAIT_MAX_S`."""
+        """Wait for a turn to sign. A limit of 0 is disabled. Raises RPCError if the wait would exceed `WAIT_MAX_S`."""
         if per_second > 0:
             await self._pace(1 / per_second)
         elif concurrent > 0:

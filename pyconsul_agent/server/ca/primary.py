@@ -13,7 +13,7 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 
 
 class PrimaryCA:
-    """`token` gives the replication token. Methods raise RPCError."""
+    """A client for the primary datacenter's CA. `token` returns the replication token. Methods raise RPCError."""
 
     def __init__(self, remote: Remote, datacenter: str, token: Callable[[], str]) -> None:
         self._remote = remote
@@ -21,7 +21,7 @@ class PrimaryCA:
         self._token = token
 
     async def roots(self, index: int = 0, wait_s: float = 0.0) -> IndexedCARoots:
-        """Its roots, of which one is active; with `index` a blocking query."""
+        """Fetch the primary's roots, one of which is active. With `index`, this is a blocking query."""
         asked = DCSpecificRequest(datacenter=self._datacenter, min_query_index=index, max_query_time=duration(wait_s))
         try:
             found = await self._remote(CONNECT_CA_ROOTS, asked)
@@ -32,7 +32,7 @@ class PrimaryCA:
         return found
 
     async def sign(self, csr: str) -> str:
-        """An intermediate certificate."""
+        """Have the primary sign an intermediate CSR, and return the certificate."""
         request = CASignRequest(datacenter=self._datacenter, token=self._token(), csr=csr)
         try:
             return await self._remote(CONNECT_CA_SIGN_INTERMEDIATE, request)

@@ -14,7 +14,7 @@ SignCSR = Callable[[str], Awaitable[str]]
 
 
 class KeyPair(Record):
-    """The certificate of a CA. The key is empty unless the replicated state is to hold it."""
+    """A CA certificate and its private key. The key is empty unless it is to be stored in the replicated state."""
 
     certificate: str
     private_key: str = field(default="", repr=False)
@@ -23,29 +23,29 @@ class KeyPair(Record):
 
 
 class Provider(Protocol):
-    """Made for one configuration. Methods raise ValueError or RPCError."""
+    """A CA provider for one configuration. Methods raise ValueError or RPCError."""
 
     settings: CASettings
     root_signs_leaves: bool
-    """If not, the primary datacenter has an intermediate too."""
+    """Whether the root signs leaves directly. If not, the primary datacenter also uses an intermediate."""
 
     async def root(self, trust_domain: str) -> KeyPair:
-        """The root that the configuration names, else a new one."""
+        """Return the root that the configuration specifies, or else generate one."""
 
     async def new_intermediate(self, trust_domain: str, sign: SignCSR) -> KeyPair:
-        """A new key, and the certificate that `sign` makes for it."""
+        """Generate a key, and have `sign` issue an intermediate certificate for it."""
 
     async def can_sign(self, root: CARoot) -> bool:
-        """Whether it has the key that this row names for leaves."""
+        """Return whether the provider has the signing key that this root row names."""
 
     async def sign_leaf(self, root: CARoot, request: SigningRequest) -> str:
-        """A leaf certificate, without intermediates."""
+        """Sign a leaf certificate, and return it without intermediates."""
 
     async def sign_intermediate(self, root: CARoot, trust_domain: str, csr: str) -> str:
-        """A CA below the root that may sign leaves only."""
+        """Sign an intermediate CA certificate that may issue only leaves."""
 
     async def cross_sign(self, root: CARoot, successor: str) -> str:
-        """The next root as an intermediate of this one, for peers that know only this one."""
+        """Sign the next root as an intermediate of this one, for peers that trust only this one."""
 
     async def refresh(self) -> float:
-        """Keep credentials valid; the seconds until that is due again."""
+        """Renew the provider's credentials, and return the seconds until the next renewal is due."""

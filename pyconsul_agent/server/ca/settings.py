@@ -22,7 +22,7 @@ from pyconsul_agent.wire.go.gotypes import format_duration, quote
 HOUR = duration(3600)
 YEAR = Duration(8760 * HOUR)
 KEY_BITS = {"ec": (256, 224, 384, 521), "rsa": (2048, 4096)}
-"""The first is the default."""
+"""The allowed key sizes by key type. The first size is the default."""
 STORED_NAMES = (
     "LeafCertTTL",
     "IntermediateCertTTL",
@@ -61,7 +61,7 @@ VAULT_VARIABLES = {
     "key_file": "VAULT_CLIENT_KEY",
     "tls_server_name": "VAULT_TLS_SERVER_NAME",
 }
-"""Those of Vault's own client. Not VAULT_TOKEN: the API chooses the address that it would be sent to."""
+"""The variables that Vault's own client reads, except VAULT_TOKEN: an API caller could have it sent to any address."""
 
 
 class CASettings(GoStruct):
@@ -91,17 +91,17 @@ class CASettings(GoStruct):
 
     @property
     def key_kind(self) -> tuple[str, int]:
-        """Type and size of a key that is generated."""
+        """The type and size of generated keys."""
         return self.key_type, self.key_bits or KEY_BITS[self.key_type][0]
 
     def provider_id(self, *, is_primary: bool) -> str:
-        """The row in which a Consul leader looks for the key."""
+        """Return the ID of the row in which a Consul leader looks for the key."""
         text = f"{self.private_key},{self.root_cert},{str(is_primary).lower()}"
         return hashlib.sha256(text.encode("utf-8", "surrogateescape")).digest().hex(":")
 
 
 def initial_configuration(provider: str, block: Mapping[str, Any], files: Files) -> CAConfiguration:
-    """`connect.ca_provider` and `connect.ca_config` as they are stored. Raises ValueError for a bad file."""
+    """Convert `connect.ca_provider` and `connect.ca_config` to their stored form. Raises ValueError for a bad file."""
     names = {name.lower(): name for name in STORED_NAMES}
     config = dict(DEFAULT_CONFIG)
     for key, value in block.items():
@@ -124,9 +124,9 @@ def _cluster_id(block: Mapping[str, Any]) -> str:
 
 
 def vault_settings(settings: CASettings, own_block: Mapping[str, Any], environ: Mapping[str, str]) -> CASettings:
-    """`settings` on this server, whose variables fill what is not set. Raises ValueError.
+    """Return `settings` with unset values filled in from this server's environment. Raises ValueError.
 
-    `own_block` is its `connect.ca_config`, which permits the files of an auth method.
+    `own_block` is this server's `connect.ca_config`, which determines the files that an auth method may read.
     """
     if method := auth_method(settings.auth_method):
         own = auth_method(next((value for key, value in own_block.items() if _folded(key) == "authmethod"), None))
@@ -144,7 +144,7 @@ def vault_settings(settings: CASettings, own_block: Mapping[str, Any], environ: 
 
 
 def configuration_warnings(provider: str, block: Mapping[str, Any]) -> list[str]:
-    """What is wrong with `connect.ca_provider` and `connect.ca_config`, as far as that shows without their files."""
+    """Return the problems in `connect.ca_provider` and `connect.ca_config` that can be found without reading files."""
     known = {*map(_folded, STORED_NAMES), *FROM_FILES, *NOT_FOR_VAULT, "clusterid"}
     lines = [f"connect.ca_config.{key} is unknown, and ignored" for key in block if _folded(key) not in known]
     names = {_folded(name): name for name in STORED_NAMES} | FROM_FILES
@@ -158,12 +158,12 @@ def configuration_warnings(provider: str, block: Mapping[str, Any]) -> list[str]
 
 
 def decoded(config: CAConfiguration) -> CASettings:
-    """Without the rules, which a configuration that Consul stored may break. Raises ValueError."""
+    """Decode the settings without validation, which a configuration stored by Consul may fail. Raises ValueError."""
     return mapstructure.decode(CASettings, dict(config.config or {}))[0]
 
 
 def settings_of(config: CAConfiguration) -> CASettings:
-    """Raises RPCError for another provider and for values that are not allowed."""
+    """Decode and validate the settings. Raises RPCError for an unsupported provider or invalid values."""
     if config.provider == "aws-pca":
         raise RPCError(Unsupported.CA_PROVIDER.refusal(quote(config.provider)))
     if config.provider not in CA_PROVIDERS:

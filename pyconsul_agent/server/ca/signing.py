@@ -19,7 +19,7 @@ from pyconsul_agent.wire.spiffe import SERVER
 
 
 class Signing:
-    """`server_name` gives the name in the certificates of a datacenter's servers. Methods raise RPCError."""
+    """Signs CSRs. `server_name` returns the TLS name of a datacenter's servers. Methods raise RPCError."""
 
     def __init__(
         self, authority: Authority, tables: CATables, config: ServerConfig, server_name: Callable[[str], str]
@@ -33,7 +33,7 @@ class Signing:
         self._pacer = Pacer()
 
     async def leaf(self, csr: str, who: ResolvedToken) -> IssuedCert:
-        """The certificate of a service or an agent."""
+        """Issue a leaf certificate for a service or an agent."""
         await self._pacer.turn()
         config, _, provider = self._authority.active()
         try:
@@ -47,7 +47,7 @@ class Signing:
         return issued(leaf, request.identity, root, index)
 
     async def intermediate(self, csr: str) -> str:
-        """The certificate of another datacenter's CA."""
+        """Issue an intermediate certificate for another datacenter's CA."""
         if not self._is_primary:
             raise RPCError("not the primary datacenter")
         config, root, provider = self._authority.active()
@@ -59,7 +59,7 @@ class Signing:
         return signed
 
     async def _signed(self, request: SigningRequest) -> tuple[CARoot, str]:
-        """Vault has a new key a moment before the tables say so: what fails during a change is done again."""
+        """Sign a leaf, retrying if the CA changed concurrently: Vault switches keys just before the tables do."""
         while True:
             _, root, provider = self._authority.active()
             try:
@@ -70,7 +70,7 @@ class Signing:
                     raise
 
     def _admitted(self, request: SigningRequest, who: ResolvedToken, domain: str) -> SigningRequest:
-        """An agent asks before it can know the trust domain, so its own is replaced."""
+        """Authorize a request. An agent's trust domain is replaced, because the agent cannot know it yet."""
         named, rights = request.identity, who.authorizer
         if named.role:
             if not (rights.acl_write() if named.role == SERVER else rights.mesh_write()):

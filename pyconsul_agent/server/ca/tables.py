@@ -30,33 +30,33 @@ CHANGED = "the CA was modified concurrently, try again"
 
 
 class CATables:
-    """Writes raise RPCError."""
+    """Reads and writes the CA's tables. Writes raise RPCError."""
 
     def __init__(self, store: Store, proposer: Proposer) -> None:
         self._store = store
         self._proposer = proposer
 
     def config(self) -> CAConfiguration | None:
-        """The stored configuration."""
+        """Return the stored configuration, or None."""
         return connect_ca.config(self._store, WatchSet())[1]
 
     def roots(self) -> tuple[int, list[CARoot]]:
-        """Their index, and all of them."""
+        """Return the index of the roots, and all roots."""
         return connect_ca.roots(self._store, WatchSet())
 
     def active_root(self) -> CARoot | None:
-        """None while there is no CA."""
+        """Return the active root, or None if there is no CA yet."""
         return connect_ca.active_root(self._store)
 
     def active(self) -> tuple[CAConfiguration, CARoot]:
-        """Raises RPCError while there is no CA."""
+        """Return the configuration and the active root. Raises RPCError if there is no CA yet."""
         config, root = self.config(), self.active_root()
         if config is None or root is None:
             raise RPCError("CA is uninitialized and unable to sign certificates yet: no root certificate")
         return config, root
 
     def key_of(self, root: CARoot) -> CAConsulProviderState | None:
-        """Found by the certificates: versions of Consul differ in how they name the row."""
+        """Find a root's key row by its certificates, because Consul versions differ in how they name the row."""
         chain = {"", *(text.strip() for text in root.intermediate_certs or ())}
         for row in self._store.tables.ca_provider.scan():
             if row.root_cert.strip() == root.root_cert.strip() and row.intermediate_cert.strip() in chain:
@@ -64,15 +64,15 @@ class CATables:
         return None
 
     def is_sealed(self) -> bool:
-        """Whether an archive was restored with its CA still encrypted."""
+        """Return whether an archive was restored with its CA still encrypted."""
         return any(row.id == SEALED_ID for row in self._store.tables.ca_provider.scan())
 
     async def next_serial(self) -> int:
-        """A serial number that no certificate has."""
+        """Allocate an unused certificate serial number."""
         return int(await self.apply(CARequest(op="increment-provider-serial")))
 
     async def count_leaf(self, datacenter: str) -> int:
-        """The index of a new leaf."""
+        """Increment the leaf index, and return it for a new leaf."""
         request = CALeafRequest(op="increment-index", datacenter=datacenter)
         return int(await propose(self._proposer, CommandType.CONNECT_CA_LEAF, request))
 
@@ -103,7 +103,7 @@ class CATables:
         return result
 
     async def barrier(self) -> None:
-        """Return when the tables have all that earlier leaders committed."""
+        """Wait until the tables contain everything that earlier leaders committed."""
         try:
             await self._proposer.barrier()
         except RaftError as error:

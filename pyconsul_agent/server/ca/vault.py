@@ -109,7 +109,7 @@ class VaultProvider:
         return await self._api.refresh()
 
     async def _issuer_of(self, root: CARoot) -> str:
-        """The path that signs with `root`: after a rotation inside the mount, that is not its default issuer."""
+        """Return the path that signs with `root`, which is not the default issuer after a rotation within the mount."""
         wanted = key_id(root.root_cert)
         if await self._holds(self._root, wanted):
             return f"{self._root}/root"
@@ -120,7 +120,10 @@ class VaultProvider:
         raise ValueError(f"the mount {self._root} no longer holds the active root")
 
     def _leaf_ttl(self, root: CARoot) -> Duration:
-        """Vault refuses a leaf that would outlive the intermediate. If that is unknown or over, Vault decides."""
+        """Return the leaf TTL, capped because Vault rejects a leaf that outlives the intermediate.
+
+        If the intermediate is unknown or expired, Vault decides.
+        """
         left_s = intermediate_validity(root)[1] - self._now() - CLOCK_SKEW_S
         return min(self.settings.leaf_ttl, duration(left_s)) if left_s > 0 else self.settings.leaf_ttl
 
@@ -129,14 +132,17 @@ class VaultProvider:
         return bool(found) and key_id(found) == wanted_key_id
 
     async def _mount(self, mount: str, ttl: Duration) -> str:
-        """Create it if it is missing; its certificate, if it has one."""
+        """Create the mount if it is missing. Return its certificate, or an empty string if it has none."""
         status, found = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
         if status == NO_MOUNT:
             await self._api.write(f"sys/mounts/{mount}", type="pki", config={"max_lease_ttl": _ttl(ttl)})
         return found
 
     async def _write_role(self) -> None:
-        """Backdating stays Vault's default, as for the intermediate: it refuses a leaf that begins before that."""
+        """Write the leaf role.
+
+        It keeps Vault's default backdating, because Vault rejects a leaf that predates the intermediate.
+        """
         # Refused where Vault's operator manages the mount, whose limit then holds.
         tune = f"sys/mounts/{self._intermediate}/tune"
         await self._api.write(tune, absent=(FORBIDDEN,), max_lease_ttl=_ttl(self.settings.intermediate_ttl))

@@ -23,21 +23,21 @@ FORBIDDEN = 403
 REFUSED = (400, 401, FORBIDDEN)
 """Statuses of a login with wrong credentials."""
 LOGIN_PAUSE_S = 5.0
-"""A token younger than this is refused for its policies: another login would not help."""
+"""If a token younger than this is rejected, its policies are the cause, and logging in again would not help."""
 RENEWAL_MIN_S, RENEWAL_MAX_S = 1.0, 60.0
 FAILED_PAUSE_MIN_S, FAILED_PAUSE_MAX_S = 1.0, 15.0
-"""After a login that has failed for another cause than its credentials."""
+"""The bounds of the backoff after a login that failed for a reason other than its credentials."""
 USERS_KEPT_MAX = 16
 
 RefusalsByUser = BoundedCache[tuple[str, ...], Refusals]
-"""By Vault's address, the namespace, the path of the login and the role's ID."""
+"""Rejected logins, keyed by Vault's address, the namespace, the login path and the role ID."""
 
 
 class VaultAPI:
-    """Methods raise RPCError, which never holds the token."""
+    """A client for Vault's HTTP API. Methods raise RPCError, whose text never contains the token."""
 
     def __init__(self, settings: CASettings, http: HTTPCall, env: Env, refusals: RefusalsByUser) -> None:
-        """`refusals` is shared by all configurations: Vault counts a user's failures whichever of them was tried."""
+        """Create the client. All configurations share `refusals`, because Vault counts failures per user."""
         self.settings = settings
         self._http = http
         self._env = env
@@ -50,27 +50,27 @@ class VaultAPI:
         self._failures, self._failure, self._retry_at = 0, "", float("-inf")
 
     async def read(self, path: str, *, absent: tuple[int, ...] = ()) -> tuple[int, str]:
-        """Status and text of a GET; with a status of `absent` the text is empty."""
+        """Send a GET, and return its status and text. The text is empty if the status is in `absent`."""
         return await self._ask("GET", path, b"", absent)
 
     async def data(self, path: str) -> Mapping[str, Any]:
-        """The `data` of the answer to a GET."""
+        """Send a GET, and return the response's `data`."""
         return _part("data", path, (await self.read(path))[1])
 
     async def write(self, path: str, *, absent: tuple[int, ...] = (), **fields: object) -> Mapping[str, Any]:
-        """The `data` of the answer to a POST; with a status of `absent` it is empty."""
+        """Send a POST, and return the response's `data`, which is empty if the status is in `absent`."""
         _, text = await self._ask("POST", path, json.dumps(fields).encode(), absent)
         return _part("data", path, text)
 
     async def pem(self, path: str, field: str, **fields: object) -> str:
-        """One field of what `write` answers."""
+        """Send a POST, and return one PEM field of the response's `data`."""
         found = (await self.write(path, absent=(), **fields)).get(field)
         if not isinstance(found, str) or not found:
             raise RPCError(f"Vault: the response from {path} has no {field}")
         return f"{found.strip()}\n"
 
     async def refresh(self) -> float:
-        """Read the files of TLS again, and renew or replace the token; the seconds until this is due again."""
+        """Reload the TLS files, and renew or replace the token. Return the seconds until the next refresh is due."""
         self._tls = None
         token = await self.data("auth/token/lookup-self")
         left_s, lease_s = _seconds(token, "ttl"), _seconds(token, "creation_ttl")
@@ -95,7 +95,7 @@ class VaultAPI:
         return status, "" if status in absent else self._text(f"{method} {path}", status, answer)
 
     async def _log_in(self, *, instead_of: str) -> None:
-        """One login for all requests that wait for it."""
+        """Log in to replace the token `instead_of`. Concurrent requests share one login."""
         method = self._method
         assert method is not None
         async with self._logging_in:
@@ -110,7 +110,7 @@ class VaultAPI:
             self._token, self._logged_in_at = token, self._env.clock.monotonic()
 
     async def _post_login(self, kind: str, path: str, fields: Mapping[str, Any]) -> str:
-        """A new token, unless a login has just failed, or so many were refused that this one might lock the role."""
+        """Log in and return the token. Raises RPCError without trying if a login just failed or might lock the role."""
         body, now = json.dumps(fields, sort_keys=True).encode(), self._env.clock.monotonic
         user = (self.settings.address.rstrip("/"), self.settings.namespace, path, str(fields.get("role_id", "")))
         refusals = self._refusals.use(user) or self._refusals.put(user, Refusals(kind))
@@ -170,13 +170,13 @@ def _part(name: str, path: str, text: str) -> Mapping[str, Any]:
 
 
 def _seconds(part: Mapping[str, Any], name: str) -> float:
-    """0 stands for a token that never expires."""
+    """Return a duration field in seconds. 0 means that the token never expires."""
     found = part.get(name)
     return found if isinstance(found, int | float) and found > 0 else 0
 
 
 def _errors(answer: bytes) -> str:
-    """Only Vault's own form is quoted: the address may be that of another server."""
+    """Extract the error text. Only Vault's own format is quoted, because the address may belong to another server."""
     try:
         return " ".join("; ".join(json.loads(answer)["errors"]).split())
     except (ValueError, TypeError, KeyError, RecursionError):

@@ -48,12 +48,12 @@ class AuthMethod(Record):
 
     @property
     def stored(self) -> dict[str, Any]:
-        """The form in the replicated configuration."""
+        """The form in which the method is stored in the replicated configuration."""
         return {"Type": self.type, "MountPath": self.mount_path, "Params": dict(self.params)}
 
     @property
     def files(self) -> dict[str, str]:
-        """Field of the login to the path of the file that holds it."""
+        """The paths of the files to read, keyed by the login field that each one fills."""
         named = {"token_path": KUBERNETES_TOKEN} | {key: value for key, value in self.params.items() if value}
         return {
             name: str(named[parameter])
@@ -62,7 +62,10 @@ class AuthMethod(Record):
         }
 
     def login(self, read: Callable[[str], str]) -> tuple[str, dict[str, Any]]:
-        """Path and body of the request. Files are read anew each time: their tokens are short-lived."""
+        """Return the login request's path and body.
+
+        Files are reread each time, because their tokens are short-lived.
+        """
         body = {key: value for key, value in self.params.items() if key not in FILE_PARAMETERS.get(self.type, ())}
         body |= {name: text for name, path in self.files.items() if (text := read(path).strip())}
         user = f"/{quote(str(body['username']), safe='')}" if "username" in REQUIRED[self.type] else ""
@@ -104,7 +107,7 @@ def check_files(method: AuthMethod, permitted: Collection[str]) -> None:
 
 
 def _block(value: object, name: str) -> Mapping[str, Any]:
-    """HCL gives a block as a list of one map."""
+    """Return a block's map, unwrapping the single-item list that HCL produces. Raises ValueError."""
     if isinstance(value, list | tuple) and len(value) == 1:
         value = value[0]
     if not isinstance(value, Mapping):
@@ -113,7 +116,7 @@ def _block(value: object, name: str) -> Mapping[str, Any]:
 
 
 class Refusals:
-    """The logins of one user that Vault has refused in a row, and how long the next one must wait for that."""
+    """Tracks one user's consecutive rejected logins, and how long the next attempt must wait because of them."""
 
     def __init__(self, kind: str) -> None:
         self._locks = kind in LOCKING
@@ -125,7 +128,7 @@ class Refusals:
         self.reason = ""
 
     def wait_s(self, body: bytes, now: float) -> float:
-        """Until a login with these credentials may be tried. Two attempts are kept for credentials that come late."""
+        """Return the seconds until these credentials may be tried. Two attempts are reserved for corrected ones."""
         if body == self._accepted:
             return 0.0
         is_same = body == self._body
@@ -134,12 +137,12 @@ class Refusals:
         return self._last_at + REFUSED_PAUSE_S - now if is_same else 0.0
 
     def add(self, body: bytes, reason: str, now: float) -> None:
-        """One more."""
+        """Record a rejected login."""
         self._count = self._count + 1 if now - self._last_at < FORGOTTEN_S else 1
         self._last_at, self._body, self.reason = now, body, reason
         if body == self._accepted:
             self._accepted = b""
 
     def accept(self, body: bytes) -> None:
-        """A login has succeeded, at which Vault forgets the failures."""
+        """Record a successful login, which resets Vault's failure count."""
         self._count, self._body, self._accepted = 0, b"", body
