@@ -26,7 +26,7 @@ from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import Record, replace
 
 Filter = Callable[[Any, Authorizer], tuple[Any, bool]]
-"""Takes a reply and gives what is visible of it, and whether anything vanished."""
+"""A function that returns the visible part of a reply, and whether anything was removed."""
 
 DENIED = "Permission denied"
 CALL_BYTES_FREE = 4 * 1024
@@ -49,56 +49,56 @@ _WITH_NAME = frozenset((*NAMED, "intention"))
 
 
 class Access(Record, eq=False):
-    """What is asked of a caller."""
+    """The permissions that a method or route requires of its caller."""
 
     says: str
     """The permission in the words of Consul's documentation, for tests and lists."""
     looks_at_token: bool = True
     """Whether an unknown or expired token is refused."""
     allows: Callable[[Authorizer, Any], bool] | None = None
-    """Judges a request; None: any valid token will do."""
+    """The predicate that authorizes a request. None means that any valid token is enough."""
     refusal: str = DENIED
-    """The text for those who may not."""
+    """The error text for denied callers."""
     hides: bool = False
-    """Whether those who may not get an empty reply instead of an error."""
+    """Whether denied callers get an empty reply instead of an error."""
     filter: Filter | None = None
-    """Leaves of the reply what the caller may see."""
+    """The filter that reduces the reply to what the caller may see."""
     judges_itself: str = ""
-    """What the endpoint still has to ask the authorizer, because it must look it up first."""
+    """The permissions that the endpoint checks itself, because it must look something up first."""
     views: bool = False
     """Whether the endpoint reads the caller's view of the state."""
     large_for: tuple[str, ...] = ()
     """Permissions for which a large request is decoded (`large_requests`), where they are not those named above."""
     free_bytes: int = CALL_BYTES_FREE
-    """Of an RPC call that is decoded for anybody."""
+    """The size up to which an RPC call is decoded for any caller."""
 
     @property
     def asks(self) -> str:
-        """What is asked in all, in words."""
+        """A description of the required permissions."""
         return self.judges_itself if self.allows is None and self.judges_itself else self.says
 
     def filtered(self, by: Filter) -> Access:
-        """The same, and of the reply only what the caller may read."""
+        """Return a copy that filters the reply with `by`."""
         return replace(self, filter=by)
 
     def viewing(self, by: Filter | None = None) -> Access:
-        """The same, and the endpoint is told who asks, so that it reads the caller's view. `by` checks its reply."""
+        """Return a copy whose endpoint receives the caller's token and reads its view. `by` filters the reply."""
         return replace(self, views=True, filter=by)
 
     def judged(self, says: str) -> Access:
-        """The same, and the endpoint asks the authorizer for more."""
+        """Return a copy whose endpoint checks the further permissions described by `says`."""
         return replace(self, judges_itself=says)
 
     def large(self, *permissions: str, free_bytes: int = CALL_BYTES_FREE) -> Access:
-        """The same with other terms for large requests."""
+        """Return a copy with different requirements for large requests."""
         return replace(self, large_for=permissions, free_bytes=free_bytes)
 
     def refusing(self, text: str) -> Access:
-        """The same with another text for those who may not."""
+        """Return a copy with a different error text for denied callers."""
         return replace(self, refusal=text)
 
     def hiding(self) -> Access:
-        """The same, but those who may not get an empty reply."""
+        """Return a copy that gives denied callers an empty reply."""
         return replace(self, hides=True)
 
 
@@ -107,7 +107,7 @@ VALID = Access("any valid token")
 
 
 def needs(permission: str, *, on: str = "") -> Access:
-    """One permission, as `service:write`; `on` is the path of the name in the request, as `dir_ent.key`."""
+    """Require one permission, such as `service:write`. `on` is the name's path in the request, like `dir_ent.key`."""
     resource, _, level = permission.partition(":")
     if (resource in _WITH_NAME) != bool(on):
         raise ValueError(f"{permission}: a name is {'missing' if resource in _WITH_NAME else 'too much'}")
@@ -122,7 +122,7 @@ def needs(permission: str, *, on: str = "") -> Access:
 
 
 def needs_what(says: str, allows: Callable[[Authorizer, Any], bool]) -> Access:
-    """A permission that depends on more of the request than one name."""
+    """Require a permission that depends on more of the request than one name."""
     return Access(says, allows=allows)
 
 
@@ -134,12 +134,12 @@ SNAPSHOT = needs("acl:write")
 
 
 def is_allowed(access: Access, authorizer: Authorizer, request: Any) -> bool:
-    """Whether the method may run for this request."""
+    """Return whether the method may run for this request."""
     return access.allows is None or access.allows(authorizer, request)
 
 
 def enforce(access: Access, authorizer: Authorizer, request: Any) -> bool:
-    """True: run the method. False: answer with an empty reply. Raises the error for everybody else."""
+    """Return True to run the method, or False to send an empty reply. Raises RPCError if access is denied."""
     if access.allows is None or access.allows(authorizer, request):
         return True
     if access.hides:
@@ -151,7 +151,7 @@ def enforce(access: Access, authorizer: Authorizer, request: Any) -> bool:
 
 
 def answer(authorizer: Authorizer, resource: str, access: str, segment: str) -> bool:
-    """The bare decision, as `/v1/internal/acl/authorize` asks for it. Raises RPCError for what is no question."""
+    """Decide one access for `/v1/internal/acl/authorize`. Raises RPCError for an invalid resource or level."""
     if resource not in ALLOWED_RESOURCES:
         raise RPCError(f'Invalid ACL resource requested: "{resource}"')
     if access == "read-prefix" and resource in ("key", "service", "intention"):

@@ -41,11 +41,11 @@ class NameRules(Generic[NameT]):
         if not self._prefixes or self._prefixes[0]:  # no rule for the empty prefix: some names have the default
             levels.add(default)
         self.lowest = min(levels)
-        """The least that any name gets: at or above a level, that level is given on everything."""
+        """The lowest level of any name, which is therefore granted on all names."""
         self.highest = max(levels)
 
     def level(self, name: NameT) -> int:
-        """The level of a name."""
+        """Return the access level for a name."""
         found = self._exact.get(name)
         return self.prefix_level(name) if found is None else found
 
@@ -63,15 +63,15 @@ class NameRules(Generic[NameT]):
         return self.default
 
     def lowest_below(self, start: NameT) -> int:
-        """The least of all names that begin so, whether they exist or not."""
+        """Return the lowest level of any name with this prefix, whether it exists or not."""
         return min(self._levels_below(start))
 
     def highest_below(self, start: NameT) -> int:
-        """The most that any name gets that begins so."""
+        """Return the highest level of any name with this prefix."""
         return max(self._levels_below(start))
 
     def names(self) -> list[NameT]:
-        """Those of all rules, exact or prefix."""
+        """Return the names of all exact and prefix rules."""
         return list(self._exact) + self._prefixes
 
     def as_bytes(self: NameRules[str]) -> NameRules[bytes]:
@@ -185,135 +185,135 @@ class Authorizer:
         self.peering = _level(unnamed["peering"]) if "peering" in unnamed else self.operator
 
     def acl_read(self) -> bool:
-        """Tokens without their secrets, policies, roles, auth methods, binding rules."""
+        """Return whether policies, roles, auth methods, binding rules and tokens (without secrets) may be read."""
         return self.acl >= READ
 
     def acl_write(self) -> bool:
-        """Changes of them, secrets, and snapshots."""
+        """Return whether ACL objects may be changed, secrets read, and snapshots saved or restored."""
         return self.acl >= WRITE
 
     def agent_read(self, node: str) -> bool:
-        """What an agent tells of itself."""
+        """Return whether an agent's information about itself may be read."""
         return self.agents.level(node) >= READ
 
     def agent_write(self, node: str) -> bool:
-        """Joining, leaving, reloading, an agent's tokens."""
+        """Return whether an agent may be made to join, leave, reload or change its tokens."""
         return self.agents.level(node) >= WRITE
 
     def event_read(self, name: str) -> bool:
-        """User events."""
+        """Return whether user events with this name may be read."""
         return self.events.level(name) >= READ
 
     def event_write(self, name: str) -> bool:
-        """Firing them."""
+        """Return whether user events with this name may be fired."""
         return self.events.level(name) >= WRITE
 
     def intention_read(self, service: str) -> bool:
-        """Intentions with this service; for `*`, those with any service."""
+        """Return whether this service's intentions may be read. For `*`, access to any service is enough."""
         return (self.intentions.highest if service == ANY else self.intentions.level(service)) >= READ
 
     def intention_write(self, service: str) -> bool:
-        """Changes of intentions whose destination this is; for `*` it takes every service."""
+        """Return whether intentions with this destination may be changed. `*` requires access to every service."""
         return (self.intentions.lowest if service == ANY else self.intentions.level(service)) >= WRITE
 
     def key_read(self, key: bytes) -> bool:
         return self.keys.level(key) >= READ
 
     def key_list(self, prefix: bytes) -> bool:
-        """The keys that begin so; asked only with `acl.enable_key_list_policy`."""
+        """Return whether keys with this prefix may be listed. Checked only with `acl.enable_key_list_policy`."""
         return self.keys.level(prefix) >= LIST
 
     def key_write(self, key: bytes) -> bool:
-        """One key. The `sentinel` code that a rule may carry belongs to Consul Enterprise and is not looked at."""
+        """Return whether a key may be written. A rule's `sentinel` code (Consul Enterprise) is ignored."""
         return self.keys.level(key) >= WRITE
 
     def key_write_prefix(self, prefix: bytes) -> bool:
-        """Every key that begins so, existing or not."""
+        """Return whether every key with this prefix may be written, whether it exists or not."""
         return self.keys.lowest_below(prefix) >= WRITE
 
     def keyring_read(self) -> bool:
-        """The keys of gossip."""
+        """Return whether the gossip keys may be read."""
         return self.keyring >= READ
 
     def keyring_write(self) -> bool:
-        """Changes of them."""
+        """Return whether the gossip keys may be changed."""
         return self.keyring >= WRITE
 
     def mesh_read(self) -> bool:
-        """The configuration of the mesh; without a rule of its own, as the operator."""
+        """Return whether the mesh configuration may be read. Without a `mesh` rule, `operator` applies."""
         return self.mesh >= READ
 
     def mesh_write(self) -> bool:
-        """Changes of it."""
+        """Return whether the mesh configuration may be changed."""
         return self.mesh >= WRITE
 
     def node_read(self, name: str) -> bool:
-        """A node in the catalog, its checks and coordinate."""
+        """Return whether a catalog node, its checks and its coordinate may be read."""
         return self.nodes.level(name) >= READ
 
     def node_read_all(self) -> bool:
-        """Every node, existing or not."""
+        """Return whether every node may be read, whether it exists or not."""
         return self.nodes.lowest >= READ
 
     def node_write(self, name: str) -> bool:
-        """Registration of a node and its checks."""
+        """Return whether a node and its checks may be registered."""
         return self.nodes.level(name) >= WRITE
 
     def operator_read(self) -> bool:
-        """The state of the servers."""
+        """Return whether the servers' operational state may be read."""
         return self.operator >= READ
 
     def operator_write(self) -> bool:
-        """Changes of it."""
+        """Return whether the servers' operational state may be changed."""
         return self.operator >= WRITE
 
     def imports_read(self) -> bool:
-        """The rows of all cluster peers. A rule for a local name says nothing about a peer's row of that name."""
+        """Return whether rows imported from peers may be read. A rule for a local name does not cover a peer's."""
         return self.services.highest >= WRITE or (self.service_read_all() and self.node_read_all())
 
     def peering_read(self) -> bool:
-        """Cluster peerings; without a rule of its own, as the operator."""
+        """Return whether cluster peerings may be read. Without a `peering` rule, `operator` applies."""
         return self.peering >= READ
 
     def peering_write(self) -> bool:
-        """Changes of them."""
+        """Return whether cluster peerings may be changed."""
         return self.peering >= WRITE
 
     def query_read(self, name: str) -> bool:
-        """The definition of a prepared query."""
+        """Return whether a prepared query's definition may be read."""
         return self.queries.level(name) >= READ
 
     def query_write(self, name: str) -> bool:
-        """Changes of it."""
+        """Return whether a prepared query's definition may be changed."""
         return self.queries.level(name) >= WRITE
 
     def service_read(self, name: str) -> bool:
-        """A service, its instances and configuration."""
+        """Return whether a service, its instances and its configuration may be read."""
         return self.services.level(name) >= READ
 
     def service_read_all(self) -> bool:
-        """Every service, existing or not."""
+        """Return whether every service may be read, whether it exists or not."""
         return self.services.lowest >= READ
 
     def service_write(self, name: str) -> bool:
-        """Registration of instances, and certificates."""
+        """Return whether a service's instances may be registered and its certificates requested."""
         return self.services.level(name) >= WRITE
 
     def service_write_all(self) -> bool:
-        """Every service, existing or not."""
+        """Return whether every service may be written, whether it exists or not."""
         return self.services.lowest >= WRITE
 
     def session_read(self, node: str) -> bool:
-        """Sessions of a node."""
+        """Return whether a node's sessions may be read."""
         return self.sessions.level(node) >= READ
 
     def session_write(self, node: str) -> bool:
-        """Creating, renewing and destroying them."""
+        """Return whether a node's sessions may be created, renewed and destroyed."""
         return self.sessions.level(node) >= WRITE
 
 
 def authorizer(policies: Iterable[Rules], *, default_allow: bool) -> Authorizer:
-    """What these policies allow together, with the default policy for everything that they do not mention."""
+    """Build the authorizer for these policies. The default policy covers everything that they do not mention."""
     return Authorizer(merged(policies), default_allow=default_allow)
 
 
@@ -338,7 +338,7 @@ def merged(policies: Iterable[Rules]) -> Rules:
 
 
 def _stronger(one: Rule, other: Rule) -> Rule:
-    """Two rules for the same name as one; access and intentions on their own."""
+    """Merge two rules for the same name. The access and intention levels are merged separately."""
     return Rule(one.name, _first(one.policy, other.policy), _first(one.intentions, other.intentions))
 
 
@@ -383,4 +383,4 @@ def _key(name: str) -> bytes:
 
 
 MANAGE = Authorizer(Rules({}, {}), default_allow=True, acl_default=WRITE)
-"""Everything: what holds while ACLs are off."""
+"""The authorizer that allows everything. It applies while ACLs are disabled."""

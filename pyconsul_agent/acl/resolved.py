@@ -38,18 +38,18 @@ class ResolvedToken(Record, eq=False):
     token: ACLToken | None = None
     fetched: Links | None = None
     down_policy: str = ""
-    """Set when nobody could be asked for the token, and this policy decides in its place."""
+    """The down policy that applies instead of the token, if no server could be reached to resolve it."""
     alias: str = ""
-    """What refusals call a caller without a token."""
+    """The name that denial messages use for a caller without a token."""
 
     @property
     def accessor_id(self) -> str:
-        """What logs may call the caller; empty without a token."""
+        """The caller's identifier for logs, or empty if there is no token."""
         return "" if self.token is None else self.token.accessor_id
 
     @property
     def actor(self) -> str:
-        """What the journal calls the caller; empty if that is not known."""
+        """The caller's name in the journal, or empty if it is unknown."""
         return self.accessor_id or ("agent:token" if self.alias else "")
 
     @property
@@ -59,7 +59,7 @@ class ResolvedToken(Record, eq=False):
 
 
 UNRESTRICTED = ResolvedToken(MANAGE)
-"""Everybody, while ACLs are off."""
+"""The token of every caller while ACLs are disabled."""
 
 
 Holds = Callable[[ResolvedToken], bool]
@@ -77,16 +77,16 @@ class TokenResolver(Protocol):
     """Turns secrets into rights."""
 
     def at_once(self, secret: str) -> ResolvedToken | None:
-        """What `resolve` gives, if nobody has to be asked for it. Raises RPCError."""
+        """Resolve a secret without contacting a server, or return None if that is not possible. Raises RPCError."""
 
     async def resolve(self, secret: str) -> ResolvedToken:
-        """Raises TokenNotFound, or RPCError when it cannot be known."""
+        """Resolve a secret. Raises TokenNotFound, or RPCError if the result cannot be determined."""
 
     async def promptly(self, secret: str) -> ResolvedToken:
         """`resolve` for what must go on in an outage: servers that hang are waited for only if `down_policy` denies."""
 
     def while_holds(self, secret: str, holds: Holds, work: Awaitable[T]) -> Awaitable[T]:
-        """The result of `work`, if the right holds when it is done. Raises RightEnded, and cancels it, when not."""
+        """Return the result of `work`. If `holds` stops being true first, cancel it and raise RightEnded."""
 
     def is_lasting(self, secret: str) -> bool:
         """Whether what a secret allows changes with the tables of this server only, not with time."""
@@ -111,7 +111,7 @@ class Unrestricted:
 
 
 def effective_secret(secret: str) -> str:
-    """The secret whose token counts. Raises RPCError for one that nobody may use."""
+    """Return the secret to resolve, which is the anonymous one if empty. Raises RPCError for a reserved secret."""
     if secret in ROOT_SECRETS:
         raise RPCError("Cannot resolve root ACL")
     return secret or ANONYMOUS

@@ -22,12 +22,12 @@ class RowCache(Generic[ValueT]):
         return len(self._entries)
 
     def get(self, key: str) -> ValueT | None:
-        """The last answer, however old."""
+        """Return the cached value regardless of its age, or None."""
         found = self._entries.get(key)
         return None if found is None else found[0]
 
     def fresh(self, key: str, now: float) -> ValueT | None:
-        """The answer, if it still counts."""
+        """Return the cached value if it has not expired, or None."""
         found = self._entries.get(key)
         if found is None or found[1] <= now:
             return None
@@ -35,11 +35,11 @@ class RowCache(Generic[ValueT]):
         return found[0]
 
     def put(self, key: str, value: ValueT, now: float, ttl_s: float | None = None) -> None:
-        """An answer has come; `ttl_s` if it counts for another time than usual."""
+        """Cache a value. `ttl_s` overrides the default TTL."""
         self._entries.put(key, (value, now + (self._ttl_s if ttl_s is None else ttl_s)))
 
     def forget(self, key: str) -> None:
-        """The row is gone."""
+        """Remove a row from the cache."""
         self._entries.pop(key, None)
 
     def clear(self) -> None:

@@ -26,7 +26,7 @@ PUBLIC_KINDS = tuple(sorted(kind for kind, row in KINDS.items() if row.rights is
 def kept(
     rows: tuple[RowT, ...] | None, authorizer: Authorizer, sees: Callable[[Authorizer, RowT], bool]
 ) -> tuple[RowT, ...] | None:
-    """The rows that are seen; the very same object if all are."""
+    """Return the visible rows. If all are visible, the same tuple object is returned."""
     if not rows:
         return rows
     found = tuple([row for row in rows if sees(authorizer, row)])
@@ -34,27 +34,27 @@ def kept(
 
 
 def sees_node(authorizer: Authorizer, row: Node | Coordinate) -> bool:
-    """A node, or its coordinate."""
+    """Return whether a node or its coordinate is visible."""
     return authorizer.node_read(row.node)
 
 
 def sees_session(authorizer: Authorizer, session: Session) -> bool:
-    """By its node."""
+    """Return whether a session is visible, which depends on its node."""
     return authorizer.session_read(session.node)
 
 
 def sees_key(authorizer: Authorizer, row: DirEntry) -> bool:
-    """An entry of the key-value store."""
+    """Return whether a KV entry is visible."""
     return authorizer.key_read(row.key)
 
 
 def sees_check(authorizer: Authorizer, check: HealthCheck) -> bool:
-    """The node, and for the check of a service also that."""
+    """Return whether a check is visible, which requires read access to its node and to its service, if any."""
     return authorizer.node_read(check.node) and _sees_named(authorizer, check.service_name)
 
 
 def sees_instance(authorizer: Authorizer, instance: CheckServiceNode | ServiceInfo) -> bool:
-    """The node and the service; what a gateway serves may be without an instance."""
+    """Return whether an instance's node and service are visible. A gateway's service may have no instance."""
     node, service = instance.node, instance.service
     if service is not None and service.peer_name:
         return authorizer.imports_read()
@@ -64,12 +64,12 @@ def sees_instance(authorizer: Authorizer, instance: CheckServiceNode | ServiceIn
 
 
 def sees_config_entry(authorizer: Authorizer, entry: ConfigEntry | None) -> bool:
-    """Entries of a service: the service; intentions: its intentions; those for everything: anyone."""
+    """Return whether a config entry is visible."""
     return entry is None or reads_config_entry(authorizer, kind_of(entry), name_of(entry))
 
 
 def reads_config_entry(authorizer: Authorizer, kind: str, name: str) -> bool:
-    """The same by kind and name."""
+    """Return whether the config entry with this kind and name may be read."""
     rights = rights_of(kind)
     if rights is Rights.PUBLIC:
         return True
@@ -81,7 +81,7 @@ def reads_config_entry(authorizer: Authorizer, kind: str, name: str) -> bool:
 
 
 def sees_intention(authorizer: Authorizer, intention: Intention) -> bool:
-    """Either end of it."""
+    """Return whether an intention is visible, which requires read access to its source or destination."""
     ends = (intention.source_name, intention.destination_name)
     return any(end and authorizer.intention_read(end) for end in ends)
 
@@ -91,33 +91,33 @@ def _sees_named(authorizer: Authorizer, name: str) -> bool:
 
 
 def sees_node_service(authorizer: Authorizer, service: NodeService) -> bool:
-    """A service of a node that is seen."""
+    """Return whether a service on a visible node is visible."""
     return authorizer.service_read(service.service)
 
 
 def sees_service_node(authorizer: Authorizer, row: ServiceNode) -> bool:
-    """The node and the service."""
+    """Return whether both the row's node and its service are visible."""
     return authorizer.node_read(row.node) and _sees_named(authorizer, row.service_name)
 
 
 def sees_gateway_service(authorizer: Authorizer, row: GatewayService) -> bool:
-    """The service behind the gateway."""
+    """Return whether the service behind the gateway is visible."""
     return authorizer.service_read(row.service.name)
 
 
 def sees_gateway_instance(authorizer: Authorizer, row: ServiceInfo) -> bool:
-    """The same, and of its instance node and service."""
+    """Return whether the service behind the gateway is visible, and also its instance's node and service."""
     served = row.gateway_service
     return sees_instance(authorizer, row) and (served is None or sees_gateway_service(authorizer, served))
 
 
 def sees_query(authorizer: Authorizer, query: PreparedQuery) -> bool:
-    """Those that have a name, or are a template for all names, by that; others only who may see secrets."""
+    """Return whether a query is visible: by name if it has one or is a template, and always with `acl:write`."""
     return authorizer.acl_write() or (bool(query.name or query.template.type) and authorizer.query_read(query.name))
 
 
 def sees_result(authorizer: Authorizer, result: TxnResult) -> bool:
-    """The results of a transaction's reads and writes."""
+    """Return whether the result of a transaction's read or write is visible."""
     if result.kv is not None:
         return authorizer.key_read(result.kv.key)
     if result.node is not None:
