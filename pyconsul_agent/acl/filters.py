@@ -67,11 +67,14 @@ from pyconsul_agent.structs.topology import IndexedServiceTopology
 
 ReplyT = TypeVar("ReplyT")
 HIDDEN = "<hidden>"
-"""What stands for a secret."""
+"""The placeholder for a redacted secret."""
 
 
 def visible(reply: ReplyT, authorizer: Authorizer) -> tuple[ReplyT, bool]:
-    """The reply as its caller may see it, and whether anything vanished. Raises KeyError for a kind without filter."""
+    """Return the reply as its caller may see it, and whether anything was removed.
+
+    Raises KeyError if it has no filter.
+    """
     return FILTERS[type(reply)](reply, authorizer)
 
 
@@ -79,7 +82,7 @@ def visible(reply: ReplyT, authorizer: Authorizer) -> tuple[ReplyT, bool]:
 
 
 def _rows(field: str, sees: Callable[[Authorizer, Any], bool], *kinds: str) -> Filter:
-    """The filter of a reply with one list. Where all names of `kinds` may be read, nothing has to be looked at."""
+    """Build the filter for a reply with one list. It skips the scan if all names of `kinds` are readable."""
 
     def filter_rows(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
         if kinds and _reads_all(authorizer, kinds):
@@ -100,7 +103,7 @@ def _reads_all(authorizer: Authorizer, kinds: Sequence[str]) -> bool:
 
 
 def _several(*filters: Filter) -> Filter:
-    """One filter after the other."""
+    """Combine filters so that they run in order."""
 
     def filter_all(reply: Any, authorizer: Authorizer) -> tuple[Any, bool]:
         vanished = False
@@ -146,7 +149,7 @@ def _node_service_list(reply: IndexedNodeServiceList, authorizer: Authorizer) ->
 
 
 def _node_dump(reply: IndexedNodeDump, authorizer: Authorizer) -> tuple[IndexedNodeDump, bool]:
-    """Nodes, and on them services and checks."""
+    """Filter the nodes, and the services and checks on each."""
     if _reads_all(authorizer, ("nodes", "services")):
         return reply, False
     vanished = False
@@ -189,7 +192,7 @@ def _topology(reply: IndexedServiceTopology, authorizer: Authorizer) -> tuple[In
 def _mesh_gateways(
     reply: DatacenterIndexedCheckServiceNodes, authorizer: Authorizer
 ) -> tuple[DatacenterIndexedCheckServiceNodes, bool]:
-    """By datacenter; one of which nothing is left vanishes too."""
+    """Filter each datacenter's gateways, and drop datacenters that have none left."""
     before = reply.datacenter_nodes or {}
     after = {name: kept(nodes, authorizer, sees_instance) for name, nodes in before.items()}
     if all(after[name] is nodes for name, nodes in before.items()):
@@ -201,12 +204,12 @@ def _mesh_gateways(
 
 
 def redacted_query(query: PreparedQuery, authorizer: Authorizer) -> PreparedQuery:
-    """A query without the token that it was given, for those who may not see secrets."""
+    """Redact the query's token unless the caller may see secrets."""
     return query if not query.token or authorizer.acl_write() else replace(query, token=HIDDEN)
 
 
 def redacted_queries(reply: IndexedPreparedQueries, authorizer: Authorizer) -> tuple[IndexedPreparedQueries, bool]:
-    """All queries of the reply, without their tokens."""
+    """Redact the tokens of all queries in the reply unless the caller may see secrets."""
     if not any(query.token for query in reply.queries or ()):
         return reply, False
     return replace(reply, queries=tuple([redacted_query(query, authorizer) for query in reply.queries or ()])), False
@@ -223,7 +226,7 @@ TokenT = TypeVar("TokenT", ACLToken, ACLTokenListStub)
 
 
 def redacted_token(token: TokenT, authorizer: Authorizer) -> TokenT:
-    """A token without its secret, for those who may not see secrets."""
+    """Redact the token's secret unless the caller may see secrets."""
     return token if authorizer.acl_write() else replace(token, secret_id=HIDDEN)
 
 

@@ -23,7 +23,7 @@ ROLE_NAME = patterns.pattern(r"[A-Za-z0-9\-_]{1,256}")
 
 
 def is_identity_name(name: str) -> bool:
-    """Whether an identity may have this name."""
+    """Return whether this is a valid name for an identity."""
     return len(name) <= NAME_CHARACTERS_MAX and NAME.fullmatch(name) is not None
 
 
@@ -66,7 +66,7 @@ def service_identities(
 def node_identities(
     given: Iterable[ACLNodeIdentity] | None, owner: str, *, reworded: bool = False
 ) -> tuple[ACLNodeIdentity, ...] | None:
-    """Each node once, sorted. Raises RPCError."""
+    """Validate, deduplicate and sort node identities. Raises RPCError."""
     for each in given or ():
         if not each.node_name:
             raise RPCError(f"Node identity is missing the node name field on this {owner}")
@@ -79,7 +79,7 @@ def node_identities(
 
 
 def checked_template(name: str, variable: str) -> Template:
-    """The template of this name, if the variable suits it. Raises RPCError."""
+    """Return the template with this name, after validating the variable against it. Raises RPCError."""
     template = TEMPLATES.get(name)
     if template is None:
         raise RPCError(f"no such ACL templated policy with Name {quote(name)}")
@@ -90,7 +90,7 @@ def checked_template(name: str, variable: str) -> Template:
 
 
 def templated_policies(given: Iterable[ACLTemplatedPolicy] | None) -> tuple[ACLTemplatedPolicy, ...] | None:
-    """Each once, in the given order. Raises RPCError."""
+    """Validate and deduplicate templated policies, keeping their order. Raises RPCError."""
     found = tuple(dict.fromkeys(given or ()))
     for each in found:
         checked_template(each.template_name, each.variable)

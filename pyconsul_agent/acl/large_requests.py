@@ -16,11 +16,11 @@ from pyconsul_agent.acl.rules import READ, WRITE
 
 JSON_BYTES_FREE = 64 * 1024
 JSON_VALUES_FREE = 1000
-"""Of an HTTP body that is decoded for anybody."""
+"""The limits up to which an HTTP body is decoded for any caller."""
 JSON_VALUES_READ = 4000
-"""With a permission to read. One to write lifts the limit."""
+"""The limit for a caller with a read permission. A write permission lifts it."""
 CALL_BYTES_READ = 256 * 1024
-"""The same for an RPC call; `Access.free_bytes` are decoded for anybody."""
+"""The size limit of an RPC for a caller with a read permission. `Access.free_bytes` are decoded for any caller."""
 
 _RULES = {
     "agent": "agents",
@@ -36,23 +36,23 @@ _ANY_READ = tuple(f"{resource}:read" for resource in (*_RULES, "acl", "keyring",
 
 
 def json_values(body: bytes) -> int:
-    """An upper bound of the values in a JSON text, without parsing it."""
+    """Return an upper bound on the number of values in a JSON text, without parsing it."""
     return 1 + body.count(b",") + body.count(b"[") + body.count(b"{")
 
 
 def is_large_json(body: bytes) -> bool:
-    """Whether the sender of a body must be judged before it is decoded."""
+    """Return whether the sender must be authorized before this body is decoded."""
     return len(body) > JSON_VALUES_FREE and (len(body) > JSON_BYTES_FREE or json_values(body) > JSON_VALUES_FREE)
 
 
 def may_send_json(access: Access, authorizer: Authorizer, body: bytes) -> bool:
-    """Whether a large body is decoded for this caller."""
+    """Return whether this large body may be decoded for the caller."""
     is_moderate = len(body) <= CALL_BYTES_READ and json_values(body) <= JSON_VALUES_READ
     return _holds_any(authorizer, _permissions(access), reads_count=is_moderate)
 
 
 def may_send_call(access: Access, authorizer: Authorizer, size: int) -> bool:
-    """Whether a large call is decoded for this caller."""
+    """Return whether a large RPC of this size may be decoded for the caller."""
     return _holds_any(authorizer, _permissions(access), reads_count=size <= CALL_BYTES_READ)
 
 
@@ -62,7 +62,9 @@ def _permissions(access: Access) -> Sequence[str]:
 
 @cache
 def _named(declared: str) -> Sequence[str]:
-    """The permissions to write that a declaration names, else those to read; without either, any to read."""
+    """Return the write permissions that a declaration names, or else its read permissions, or else all read
+    permissions.
+    """
     return re.findall(r"[a-z]+:write", declared) or re.findall(r"[a-z]+:read", declared) or _ANY_READ
 
 

@@ -34,16 +34,16 @@ KINDS = tuple(dict.fromkeys(NAMES.values()))
 
 
 class OwnTokens:
-    """What the configuration says, and over it what was set while the agent ran."""
+    """The agent's own secrets: the configured ones, overridden by those set at runtime."""
 
     def __init__(self, configured: Mapping[str, str] | None = None, given: Mapping[str, str] | None = None) -> None:
-        """Both by the names of the table above."""
+        """Store the configured and runtime secrets, both keyed by the names in the module's table."""
         self._configured = dict(configured or {})
         self._given = dict(given or {})
         self._provided: dict[str, str] = {}
         self._generated_recovery = ""
         self._recoveries = self._encoded_recoveries()
-        """Every request is compared with them."""
+        """The encoded recovery secrets, against which every request's secret is compared."""
         self._watchers: list[Callable[[], None]] = []
         self.default = self._secret("default")
         """For requests without a secret; an attribute, since each of them reads it."""
@@ -56,16 +56,16 @@ class OwnTokens:
 
     @property
     def agent(self) -> str:
-        """For what the agent does on its own behalf."""
+        """The secret for requests that the agent makes on its own behalf."""
         return self._secret("agent") or self.default
 
     @property
     def recovery(self) -> str:
-        """What this agent alone knows; empty: there is none."""
+        """The recovery secret, which only this agent knows, or empty if there is none."""
         return self._secret("recovery")
 
     def is_recovery(self, secret: str) -> bool:
-        """Whether a secret is one of the two that this agent alone knows."""
+        """Return whether a secret is one of this agent's two recovery secrets."""
         given = secret.encode("utf-8", "surrogateescape")
         for known in self._recoveries:  # noqa: SIM110  # `any` with a generator takes twice as long
             if compare_digest(given, known):
@@ -73,7 +73,7 @@ class OwnTokens:
         return False
 
     def add_recovery(self, secret: str) -> None:
-        """Accept the secret of `recovery.token` beside the configured one."""
+        """Accept the secret from `recovery.token` in addition to the configured one."""
         self._generated_recovery = secret
         self._recoveries = self._encoded_recoveries()
 
@@ -81,29 +81,29 @@ class OwnTokens:
         return [each.encode("utf-8", "surrogateescape") for each in (self.recovery, self._generated_recovery) if each]
 
     def for_servers(self) -> dict[str, str]:
-        """Those that are set and that servers must know, by their keys below `acl.tokens`."""
+        """Return the secrets that are set and that servers must know, by their keys under `acl.tokens`."""
         keys = {kind: kind for kind in ("agent", "default", "dns", "replication")}
         keys["registration"] = "config_file_service_registration"
         return {key: secret for kind, key in keys.items() if (secret := self._secret(kind))}
 
     @property
     def replication(self) -> str:
-        """For copying from the primary datacenter."""
+        """The secret for replication from the primary datacenter."""
         return self._secret("replication")
 
     @property
     def dns(self) -> str:
-        """For questions over DNS."""
+        """The secret for DNS queries."""
         return self._secret("dns") or self.default
 
     @property
     def registration(self) -> str:
-        """For services and checks of the configuration."""
+        """The secret for registering the services and checks in the configuration."""
         return self._secret("registration") or self.default
 
     @property
     def given(self) -> Mapping[str, str]:
-        """What was set while the agent ran, by the names of the table above; empty ones too."""
+        """The secrets set at runtime, including empty ones, keyed by the names in the module's table."""
         return self._given
 
     def watch(self, changed: Callable[[], None]) -> None:
@@ -111,15 +111,15 @@ class OwnTokens:
         self._watchers.append(changed)
 
     def give(self, kind: str, secret: str) -> None:
-        """Use another secret from now on."""
+        """Override one kind of secret at runtime."""
         self._change(lambda: self._given.update({kind: secret}))
 
     def provide(self, secrets: Mapping[str, str]) -> None:
-        """Those of enrollment, which count where nothing is configured."""
+        """Set the secrets from enrollment, which apply where none is configured."""
         self._change(lambda: self._provided.update(secrets))
 
     def configure(self, configured: Mapping[str, str], *, keep_given: bool) -> None:
-        """What the configuration says has been read again; with `keep_given` it counts for what was not given."""
+        """Apply reloaded configuration. With `keep_given`, non-empty secrets set at runtime still take precedence."""
 
         def change() -> None:
             self._configured = dict(configured)

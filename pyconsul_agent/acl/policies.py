@@ -16,10 +16,10 @@ from pyconsul_agent.structs.base import unix_ns
 from pyconsul_agent.structs.slices import SLICE, Steps, whole
 
 POLICIES_MAX = 2048
-"""Parsed policies that are kept, the least recently used go first."""
+"""The size of the LRU cache of parsed policies."""
 
 AUTHORIZERS_MAX = 2048
-"""The same for authorizers, one for each set of policies that tokens have."""
+"""The size of the LRU cache of authorizers, which has one entry for each distinct set of policies."""
 
 MANAGEMENT = "management"
 """The type of a token of before 1.4 that may do everything."""
@@ -33,7 +33,7 @@ class PolicyText(NamedTuple):
 
 
 class Authorizers:
-    """Authorizers by the texts behind them: equal content is parsed and merged once."""
+    """Caches authorizers by their policy texts, so that equal content is parsed and merged only once."""
 
     def __init__(self, *, default_allow: bool) -> None:
         self.default_allow = default_allow
@@ -41,11 +41,11 @@ class Authorizers:
         self._made = BoundedCache[tuple[PolicyText, ...], Authorizer](AUTHORIZERS_MAX)
 
     def of(self, policies: Iterable[PolicyText]) -> Authorizer:
-        """What these policies allow together. Raises RPCError if one does not parse."""
+        """Return the authorizer for these policies. Raises RPCError if one cannot be parsed."""
         return whole(self.in_steps(policies))
 
     def in_steps(self, policies: Iterable[PolicyText]) -> Steps[Authorizer]:
-        """As `of`."""
+        """Like `of`, but work in slices."""
         texts = tuple(dict.fromkeys(policies))
         if (known := self._made.use(texts)) is not None:
             return known
@@ -68,9 +68,9 @@ def policies_of(
     policy: Callable[[str], ACLPolicy | None],
     datacenter: str,
 ) -> list[PolicyText]:
-    """The policies that count for a token in this datacenter: its own, those of its roles, those of all identities.
+    """Return the policies that apply to a token in this datacenter: its own, its roles', and those of all identities.
 
-    `role` and `policy` look one up by ID; links to what is gone count for nothing.
+    `role` and `policy` look rows up by ID. Links to deleted rows are ignored.
     """
     found: list[PolicyText] = []
     if token.type == MANAGEMENT:
@@ -104,7 +104,7 @@ def policies_of(
 
 
 def recovery_authorizer(node: str) -> Authorizer:
-    """What the secret allows that only one agent knows. It gives nothing else, whatever the default policy is."""
+    """Return the authorizer for an agent's recovery token. It denies everything else, whatever the default policy."""
     return authorizer([parse_rules(agent_recovery(node))], default_allow=False)
 
 
@@ -113,7 +113,7 @@ NEVER_NS = 2**63
 
 
 def expires_ns(token: ACLToken) -> int:
-    """When a token's time is over, in nanoseconds since 1970: from then on it is unknown."""
+    """Return a token's expiration time in nanoseconds since 1970, from which on it is treated as unknown."""
     ends = token.expiration_time
     if ends is None or ends.is_zero:
         return NEVER_NS

@@ -16,13 +16,13 @@ IMPLICIT = ". The anonymous token is used implicitly when a request does not spe
 
 
 def allow(is_allowed: bool, permission: str = "", on: str | bytes = "") -> None:
-    """Raises PermissionDenied unless it is. `on` is shown to the caller, so it must be no name that is hidden."""
+    """Raise PermissionDenied unless `is_allowed`. `on` is shown to the caller, so it must not be a hidden name."""
     if not is_allowed:
         raise PermissionDenied(lacks=permission, on=on)
 
 
 def explained(error: ErrorT, who: ResolvedToken | None) -> ErrorT | PermissionDenied:
-    """The refusal with the token and the permission in its text; other errors as they are."""
+    """Add the token and the missing permission to a denial's text. Other errors are returned unchanged."""
     if not isinstance(error, PermissionDenied) or not error.lacks or who is None:
         return error
     name = error.on if isinstance(error.on, str) else error.on.decode("utf-8", "surrogateescape")
@@ -33,7 +33,7 @@ def explained(error: ErrorT, who: ResolvedToken | None) -> ErrorT | PermissionDe
 
 
 def missing(allows: Callable[[Authorizer, Any], bool], authorizer: Authorizer, request: Any) -> tuple[str, str | bytes]:
-    """The last permission that a refused request was asked for in vain, with its name; empty if there is none."""
+    """Return the last permission that a denied request lacked, with its resource name, or empty strings if none."""
     questions = _DenialRecorder(authorizer)
     allows(cast(Authorizer, questions), request)
     return questions.refused

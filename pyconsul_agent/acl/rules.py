@@ -25,11 +25,11 @@ from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.hcl import DEPTH_MAX, Block, Item, parse, position
 
 CHARACTERS_MAX = 512 * 1024
-"""Longest text of one policy, as much as a request's body may have."""
+"""The maximum length of a policy's text, which matches the limit on request bodies."""
 
 DENY, READ, LIST, WRITE = range(1, 5)
 LEVELS = {"deny": DENY, "read": READ, "list": LIST, "write": WRITE}
-"""What a rule can say; a higher one includes the lower ones."""
+"""The access levels of rules. A higher level includes the lower ones."""
 
 NAMED = ("agent", "key", "node", "service", "session", "event", "query")
 """Kinds whose rules name something, in the order in which they are checked. Each has a twin ending in `_prefix`."""
@@ -54,7 +54,7 @@ class Rules(Record, eq=False):
 
 
 class ParseWarnings(MutableRecord):
-    """What was forgiven in a text, for `review`. Rules are named by kind and name."""
+    """The irregularities that the parser tolerated, for `review`. Rules are identified by kind and name."""
 
     known_kinds: Sequence[str] = ()
     unknown_kinds: list[str] = field(default_factory=list)
@@ -66,7 +66,7 @@ class ParseWarnings(MutableRecord):
 
 
 def parse_rules(text: str, *, legacy: bool = False, odd: ParseWarnings | None = None) -> Rules:
-    """The rules of a policy's text. `legacy`: as tokens of before 1.4 have them, where every kind means a prefix.
+    """Parse a policy's rules. With `legacy` (tokens from before 1.4), every rule matches by prefix.
 
     Raises RPCError with Consul's text.
     """
@@ -162,7 +162,7 @@ class _Reader:
         return DecodeError(f"At {position(self.source, item.value_offset) if self.source else '-'}: {reason}")
 
     def rules(self, kind: str, items: Iterable[Item]) -> list[Rule]:
-        """The rules of one kind: `kind "name" { ... }`, and what is in `kind { "name" { ... } }`."""
+        """Read the rules of one kind, written as `kind "name" { ... }` or `kind { "name" { ... } }`."""
         labelled: list[Item] = []
         inside: list[Item] = []
         for item in items:
@@ -197,7 +197,7 @@ class _Reader:
         return Rule(name, *(self.text(f"{path}.{each.title()}", given[each], (kind, name, each)) for each in wanted))
 
     def text(self, path: str, items: Iterable[Item], of: tuple[str, str | None, str]) -> str:
-        """The last of several assignments; empty if there is none."""
+        """Return the value of the last assignment, or an empty string if there is none."""
         result = ""
         for item in items:
             found = item.value
@@ -240,7 +240,7 @@ def _pairs(members: list[tuple[str, Any]]) -> Block:
 
 
 def _flat(block: Block, depth: int) -> Block:
-    """The block with members that hold only objects taken apart, as Consul's reader does."""
+    """Flatten the members that contain only objects, as Consul's parser does."""
     if depth > DEPTH_MAX:
         raise DecodeError("nested too deeply")
     return Block(

@@ -1,4 +1,4 @@
-"""The `acl` block of the configuration, as servers and clients want it."""
+"""The `acl` block of the configuration, in the form that servers and clients use."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from pyconsul_agent.record import Record, field
 
 
 class ACLSettings(Record, kw_only=True):
-    """How access is judged. Without these, ACLs are off."""
+    """The settings for authorization. ACLs are disabled if there are none."""
 
     default_policy: str = "allow"
-    """What holds where no rule says anything: `allow` or `deny`."""
+    """The policy that applies when no rule matches: `allow` or `deny`."""
     down_policy: str = "extend-cache"
-    """What holds while those who know tokens cannot be asked."""
+    """The policy that applies while the servers that resolve tokens are unreachable."""
     token_ttl_s: float = 30.0
     policy_ttl_s: float = 30.0
     role_ttl_s: float = 30.0
-    """How long answers of others are kept."""
+    """How long tokens, policies and roles fetched from servers are cached."""
     key_list_policy: bool = False
     """Whether listing keys takes a permission of its own."""
     token_replication: bool = False
