@@ -1,4 +1,4 @@
-"""Config entries of cluster peering. They are stored for servers of Consul; nothing is exported from here."""
+"""Config entries of cluster peering."""
 
 from __future__ import annotations
 
