@@ -127,6 +127,21 @@ def _calls_a_denied_destination(found: Difference, steps: Steps) -> bool:
     return is_extra and found.ours in EMPTY
 
 
+def _lacks_an_allowed_destination(found: Difference, steps: Steps) -> bool:
+    """Consul misses the intention that allows a service with a `Destination`, and applies the denial for `*`."""
+    external = re.findall(r'"service-defaults", "Name": "(\w+)"', _bodies(steps, r'"Destination": \{"Addresses"'))
+    allowed = _bodies(steps, r'service-intentions.*"allow"')
+    is_extra = any(f'"{name}.default.' in json.dumps(found.ours) and f'"{name}"' in allowed for name in external)
+    return bool(is_extra and found.real in EMPTY and _bodies(steps, r'service-intentions", "Name": "\*".*"deny"'))
+
+
+def _keeps_an_unlinked_gateway(found: Difference, steps: Steps) -> bool:
+    """Consul's index for a destination's gateways falls when the last link is removed, so its cache misses that."""
+    entries = [step for step in steps if "terminating-gateway" in str(step) and "/v1/config" in step.path]
+    is_gateway = found.ours in EMPTY and [each["Address"] for each in found.real] == ["<self>:80"]
+    return is_gateway and len(entries) > 1 and bool(_bodies(steps, r'"Destination": \{"Addresses"'))
+
+
 def _dials_beside_a_redirect(found: Difference, steps: Steps) -> bool:
     """Ours has an instance for direct dialing, and a chain has two targets, of which Consul keeps the last one read."""
     is_direct = re.search(r"passthrough~(api|db)\.", str(found.ours)) and found.real in EMPTY
@@ -461,6 +476,11 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
+        "A sidecar stops using a terminating gateway that no longer lists its destination.",
+        Case(r"^answer: ENVOY:\{p\} \.Clusters\.\*\.Endpoints rows$", holds=_keeps_an_unlinked_gateway),
+    ),
+    Documented(
+        PAGE,
         "A listed upstream that intentions deny cannot be dialed directly.",
         Case(r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Dialed\.\*)?)$", holds=_dials_a_denied_upstream),
     ),
@@ -484,6 +504,9 @@ EXCEPTIONS = [
         "The same intention decides in `match`, in `check` and in Envoy",
         Case(r"^answer: ENVOY:\{p\} \.Listeners\.\*\.Chains\.Denied$", holds=_follows_a_lower_intention),
         Case(r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Dialed\.\*)?)$", holds=_calls_a_denied_destination),
+        Case(
+            r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Dialed\.\*)?)$", holds=_lacks_an_allowed_destination
+        ),
         Case(r"^answer: connect/intentions/match \.\*$", holds=lambda found, _: (found.ours, found.real) == ([], None)),
         Case(
             r"^answer: connect/intentions/(match \.\*( rows)?|check \.Allowed)$",
