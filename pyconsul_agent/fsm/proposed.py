@@ -12,8 +12,8 @@ BODY_BYTES_MAX = 16 * 1024
 class ProposedRequests:
     """Maps the body of a command to the request that it decodes to.
 
-    The key is the bytes themselves, so a remembered request is right for any entry with these bytes, whoever proposed
-    it. A request whose proposal failed stays until the table is full. One that is missing is decoded.
+    The key is the bytes themselves, so a remembered request is right for any entry with these bytes, even if another
+    server proposed it. A request whose proposal failed stays until the table is full. One that is missing is decoded.
     """
 
     def __init__(self) -> None:

@@ -31,7 +31,7 @@ from pyconsul_agent.structs.enrollment import (
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of
 
 FINGERPRINT = patterns.pattern(r"[0-9a-f]{64}")
-NEW_TOKEN = "create a new one with `cluster token`"  # noqa: S105  (a cure)
+NEW_TOKEN = "create a new one with `cluster token`"  # noqa: S105  (advice in an error message)
 RETURN_AFTER_RESTORE_S = 7 * 86400
 """How long after a restore or a takeover the ephemeral machines of the earlier cluster need no join token."""
 REMOVED = GrantReply(
