@@ -31,6 +31,8 @@ TOGETHER = re.compile(
 )
 CONTAINERS = re.compile(r"conformance/containers/|_in_containers$|test_py_consul_suite.py")
 """The tests marked `docker`. They share the engine's names and networks, so one worker runs them all."""
+SYSTEMD = re.compile(r"integration/test_(install|machine_changes)\.py")
+"""The tests under a real systemd. They build on each other and share machine names, so one worker runs them all."""
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
@@ -65,6 +67,8 @@ class Scheduling(LoadScopeScheduling):
     def _split_scope(self, nodeid: str) -> str:
         if CONTAINERS.search(nodeid):
             return "containers"
+        if SYSTEMD.search(nodeid):
+            return "systemd"
         return found[0] if (found := TOGETHER.search(nodeid)) else nodeid
 
     def remove_node(self, node: Any) -> str | None:
