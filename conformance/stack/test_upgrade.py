@@ -1,4 +1,4 @@
-"""A secured cluster of the last release is upgraded as the manual says, while an application uses it."""
+"""A secured cluster that runs an earlier release is upgraded as the manual says, while an application uses it."""
 
 import itertools
 import re
@@ -18,8 +18,8 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
-RELEASED = "ae7287f"
-"""0.2.0"""
+RELEASES = {"0.2.0": "ae7287f", "0.3.0": "5589e9d"}
+"""The commit of each release."""
 AS_OPERATOR = {"/var/lib/pyconsul/admin.token": "management.token"}
 END = "the end"
 WRITE_EVERY_S = 0.2
@@ -27,10 +27,15 @@ WAKE_S = 30
 """Shorter than a blocking query of the client, so a watcher that sleeps through a change is noticed."""
 
 
+@pytest.fixture(params=RELEASES)
+def release(request):
+    return request.param
+
+
 @pytest.fixture
-def released(tmp_path):
-    """The folder with the released package. Raises Missing in a clone without that commit."""
-    programs.call("git", "archive", "-o", tmp_path / "released.tar", RELEASED, "pyconsul_agent", cwd=ROOT)
+def released(release, tmp_path):
+    """The directory with the released package. Raises Missing in a clone without that commit."""
+    programs.call("git", "archive", "-o", tmp_path / "released.tar", RELEASES[release], "pyconsul_agent", cwd=ROOT)
     with tarfile.open(tmp_path / "released.tar") as tar:
         tar.extractall(tmp_path / "released", **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
     return tmp_path / "released"
@@ -101,7 +106,7 @@ class Application:
         wait_for(lambda: self.watched[-1:] == [step], f"the watcher sees {step}", timeout_s=WAKE_S)
 
 
-def test_an_upgrade_from_the_last_release_loses_no_write_lock_or_change(lan, released):
+def test_an_upgrade_from_an_earlier_release_loses_no_write_lock_or_change(lan, released):
     *servers, client = machines = cluster_of(lan, released)
     first, restart = servers[0], Recipe("rolling-restart")
     admin = first.path("management.token").read_text().strip()
@@ -183,7 +188,7 @@ def test_an_upgrade_from_the_last_release_loses_no_write_lock_or_change(lan, rel
         assert re.search(rf"^pyconsul {VERSION}: c1, s1, s2, s3$", page.run("troubleshoot", first), re.MULTILINE)
 
 
-def test_the_last_release_goes_on_with_the_log_and_the_snapshots_of_this_one(lan, released):
+def test_an_earlier_release_reads_the_log_and_the_snapshots_of_this_one(lan, release, released):
     *servers, client = cluster_of(lan, ROOT)
     admin = client.path("management.token").read_text().strip()
     assert client.call("PUT /v1/kv/in-snapshot", b"1", token=admin).status == 200
@@ -193,7 +198,9 @@ def test_the_last_release_goes_on_with_the_log_and_the_snapshots_of_this_one(lan
     assert client.call("PUT /v1/kv/in-log", b"1", token=admin).status == 200
     for server in servers:
         server.install(released)
-        server.run("systemctl stop pyconsul; rm -r /var/lib/pyconsul/raft/history")
+        server.run("systemctl stop pyconsul")
+        if release == "0.2.0":
+            server.run("rm -r /var/lib/pyconsul/raft/history")
         server.run("systemctl start pyconsul")
         wait_for(lambda server=server: server.call(f"PUT /v1/kv/{server}", b"1", token=admin).status == 200, "a write")
     client.install(released)
@@ -206,4 +213,5 @@ def test_the_last_release_goes_on_with_the_log_and_the_snapshots_of_this_one(lan
             ),
             f"{machine} has every key",
         )
-        assert "Release" not in machine.call("GET /v1/status/diagnosis", token=admin).json(), f"{machine} runs 0.2.0"
+        diagnosis = machine.call("GET /v1/status/diagnosis", token=admin).json()
+        assert diagnosis.get("Release", "0.2.0") == release  # 0.2.0 does not report its release
