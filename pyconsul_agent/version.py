@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, fields, replace
 from functools import lru_cache
 from typing import Any, Protocol
 
-VERSION = "0.3.0"
+VERSION = "0.4.0"
 """This project's release."""
 
 CONSUL_VERSION = "1.10.11"
