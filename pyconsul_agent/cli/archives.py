@@ -19,7 +19,10 @@ from pyconsul_agent.wire.snapshot import ArchiveReader
 
 PIECE_BYTES = 64 * 1024
 BACKUP_KEY_FILE = Flag(
-    "backup-key-file", "string", f"The {backup.KEY_FILE} that opens an enrolled cluster's backups.", shown="path"
+    "backup-key-file",
+    "string",
+    f"The {backup.KEY_FILE} file that decrypts an enrolled cluster's backups.",
+    shown="path",
 )
 
 

@@ -88,7 +88,9 @@ def change(arguments: Sequence[str], environ: Mapping[str, str], program: str, o
         err.write("Error: HOME is not set\n")
         return 1
     if program.endswith("__main__.py") or not os.path.isabs(program):
-        err.write("Error: the shell needs the path of an installed program, not of a module\n")
+        err.write(
+            "Error: shell completion requires an installed program, and does not work when running as a Python module\n"
+        )
         return 1
     install = arguments[0].lstrip("-") == INSTALL.lstrip("-")
     changes = _Changes()
@@ -99,7 +101,7 @@ def change(arguments: Sequence[str], environ: Mapping[str, str], program: str, o
     for made in changes.made:
         out.write(f"{made}\n")
     if changes.made and install:
-        out.write("Commands and flags will be completed in new shells.\n")
+        out.write("Tab completion for commands and flags will be available in new shells.\n")
     for problem in changes.problems:
         err.write(f"Error: {problem}\n")
     return 1 if changes.problems else 0
@@ -155,7 +157,7 @@ def _uninstall(home: Path, environ: Mapping[str, str], program: str, changes: _C
         kept = [line for line in text if line.rstrip("\r\n") not in ours]
         if len(kept) != len(text):
             _write(path, "".join(kept))
-            changes.made.append(f"Taken out of {path}: {len(text) - len(kept)} lines")
+            changes.made.append(f"Removed from {path}: {len(text) - len(kept)} lines")
     for _, path in _fish_files(home, environ):
         if path.exists():
             path.unlink()

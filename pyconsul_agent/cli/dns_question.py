@@ -13,7 +13,7 @@ def trouble_with(host: str, port: int, name: str) -> str:
         question = DNSRecord.question(name)
         answer = DNSRecord.parse(question.send(host, port, timeout=ANSWER_S, ipv6=":" in host))
     except TimeoutError:
-        return "no answer"
+        return "no response"
     except DNSError as error:
         return f"an invalid DNS response: {error}"
     except UnicodeError:

@@ -17,7 +17,7 @@ def names_in(text: str, flag: str) -> list[str]:
     """Return the names of a comma-separated flag. Raises Failure if one is empty."""
     names = [name.strip() for name in text.split(",")] if text else []
     if not all(names):
-        raise Failure(f"-{flag} has an empty name")
+        raise Failure(f"-{flag} contains an empty name")
     return names
 
 

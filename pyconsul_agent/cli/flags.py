@@ -167,7 +167,7 @@ def after_mistake(command: str, flags: Sequence[Flag], name: str) -> str:
     told = f"\n{_flag_text(known)}\n" if known else f"\n  {command} [options]\n"
     similar = () if known else get_close_matches(name, [flag.name for flag in flags if not flag.hidden])
     hint = f" Did you mean {' or '.join(f'-{each}' for each in similar)}?" if similar else ""
-    wrong = f"This is how -{name} is used." if known else f"There is no flag -{name}.{hint}"
+    wrong = f"The usage of -{name} is shown above." if known else f"There is no flag -{name}.{hint}"
     return f"Usage:\n{told}\n{wrong} All flags: {command} -help\n"
 
 

@@ -35,7 +35,7 @@ from pyconsul_agent.wire.go.gotypes import parse_bool
 P = ParamSpec("P")
 
 ERROR_BODY_BYTES_MAX = 64 * 1024
-REDIRECTED = 'redirect not followed; an agent redirects a name that has "//", or "." or ".." between slashes'
+REDIRECTED = 'redirect not followed; an agent redirects any name that contains "//", or has "." or ".." between slashes'
 UNVERIFIED = "tls: failed to verify certificate: "
 PATH_SAFE = "/:@!$&'()*+,;=~-._"
 _TRUE = {"keys": "", "recurse": "", "stale": "", "global": "", "wan": "1", "prune": "1", "passing": "1"}
@@ -108,7 +108,7 @@ class API:
                     timeout_s -= self.limited_s
             return transport.send("GET", target, timeout=timeout_s)
         except errors.RequestTimeout:
-            raise APIError(f'Get "{self.url(call)}": no answer in {self.timeout_s:g} s') from None
+            raise APIError(f'Get "{self.url(call)}": no response in {self.timeout_s:g} s') from None
         except errors.NoAnswer as error:
             raise APIError(self.explain(error)) from None
 

@@ -41,7 +41,7 @@ def denial_advice(api: API, status: int, needed: str) -> str:
     """Return a line to append to an error with this status, or an empty text if ACLs did not cause it."""
     if status != HTTPStatus.FORBIDDEN:
         return ""
-    return f"\nThis needs a valid token with {needed}." if api.connection.token else f"\n{ANONYMOUS_ADVICE}"
+    return f"\nThis command requires a valid token with {needed}." if api.connection.token else f"\n{ANONYMOUS_ADVICE}"
 
 
 @contextmanager

@@ -46,7 +46,9 @@ class Entry:
 _SUB = "<subcommand> [options] [args]"
 
 COMMANDS: dict[str, Entry] = {
-    "acl": Entry("Manages access control", group_usage=_SUB, help="Tokens, policies, roles and auth methods."),
+    "acl": Entry(
+        "Manages access control", group_usage=_SUB, help="Manages ACL tokens, policies, roles and auth methods."
+    ),
     "acl auth-method": Entry("Manages auth methods", group_usage=_SUB, help="Auth methods verify logins."),
     "acl auth-method create": Entry("Creates an auth method", "acl.auth_methods:CREATE"),
     "acl auth-method delete": Entry("Deletes an auth method", "acl.auth_methods:DELETE"),
@@ -61,7 +63,7 @@ COMMANDS: dict[str, Entry] = {
     "acl binding-rule list": Entry("Lists binding rules", "acl.binding_rules:LIST"),
     "acl binding-rule read": Entry("Shows a binding rule", "acl.binding_rules:READ"),
     "acl binding-rule update": Entry("Updates a binding rule", "acl.binding_rules:UPDATE"),
-    "acl bootstrap": Entry("Creates the first token", "acl.tokens:BOOTSTRAP"),
+    "acl bootstrap": Entry("Creates the initial management token", "acl.tokens:BOOTSTRAP"),
     "acl policy": Entry("Manages policies", group_usage=_SUB, help="A policy is a named set of rules."),
     "acl policy create": Entry("Creates a policy", "acl.policies:CREATE"),
     "acl policy delete": Entry("Deletes a policy", "acl.policies:DELETE"),
@@ -75,7 +77,9 @@ COMMANDS: dict[str, Entry] = {
     "acl role read": Entry("Shows a role", "acl.roles:READ"),
     "acl role update": Entry("Updates a role", "acl.roles:UPDATE"),
     "acl set-agent-token": Entry("Sets a token for the agent's own use", "acl.agent_token:SET"),
-    "acl templated-policy": Entry("Shows templated policies", group_usage=_SUB, help="Built-in rules for common uses."),
+    "acl templated-policy": Entry(
+        "Shows templated policies", group_usage=_SUB, help="Templated policies are built-in rules for common use cases."
+    ),
     "acl templated-policy list": Entry("Lists templated policies", "acl.templated_policies:LIST"),
     "acl templated-policy preview": Entry("Shows the rules of a templated policy", "acl.templated_policies:PREVIEW"),
     "acl templated-policy read": Entry("Shows a templated policy", "acl.templated_policies:READ"),
@@ -95,16 +99,20 @@ COMMANDS: dict[str, Entry] = {
     "catalog datacenters": Entry("Lists all known datacenters", "catalog:DATACENTERS"),
     "catalog nodes": Entry("Lists all nodes in the given datacenter", "catalog:NODES"),
     "catalog services": Entry("Lists all registered services in a datacenter", "catalog:SERVICES"),
-    "cluster": Entry("Manages an enrolled cluster", group_usage=_SUB, help="For a cluster founded with `agent -init`."),
-    "cluster prepare": Entry("Creates the files that let all machines start at once", "cluster_prepare:PREPARE"),
+    "cluster": Entry(
+        "Manages an enrolled cluster",
+        group_usage=_SUB,
+        help="These commands manage a cluster that was created with `agent -init`.",
+    ),
+    "cluster prepare": Entry("Creates the files to start all machines in parallel", "cluster_prepare:PREPARE"),
     "cluster credentials": Entry(
         "Writes credentials for programs that cannot enroll", "cluster_credentials:CREDENTIALS"
     ),
-    "cluster machines": Entry("Lists the enrolled machines, including absent ones", "cluster_machines:MACHINES"),
+    "cluster machines": Entry("Lists the enrolled machines, including offline ones", "cluster_machines:MACHINES"),
     "cluster remove": Entry("Removes a stolen machine and replaces its secrets", "cluster:REMOVE"),
     "cluster retire": Entry("Retires machines that are gone, and frees their names", "cluster_machines:RETIRE"),
     "cluster rotate": Entry(
-        "Replaces a secret of the cluster", group_usage=_SUB, help="Requests keep working during a rotation."
+        "Rotates a cluster secret", group_usage=_SUB, help="Requests keep working during a rotation."
     ),
     "cluster rotate admin": Entry("Replaces admin.token", "cluster:ROTATE_ADMIN"),
     "cluster rotate backup": Entry("Replaces the backup key", "cluster_backup_key:ROTATE_BACKUP"),
@@ -112,9 +120,11 @@ COMMANDS: dict[str, Entry] = {
     "cluster rotate gossip": Entry("Replaces the gossip key", "cluster:ROTATE_GOSSIP"),
     "cluster takeover": Entry("Lets a restored cluster take over the surviving machines", "cluster_takeover:TAKEOVER"),
     "cluster token": Entry("Creates, lists and revokes join tokens", "cluster:TOKEN"),
-    "config": Entry("Interact with central configurations", group_usage=_SUB, help="Central configuration entries."),
+    "config": Entry(
+        "Interact with central configurations", group_usage=_SUB, help="Manages central configuration entries."
+    ),
     "config delete": Entry("Deletes a central configuration entry", "config_entries:DELETE"),
-    "config explain": Entry("Describes a key of the agent's configuration files", "config_explain:EXPLAIN"),
+    "config explain": Entry("Describes an agent configuration key", "config_explain:EXPLAIN"),
     "config history": Entry("Shows the versions of a central configuration entry", "history:CONFIG_HISTORY"),
     "config list": Entry("Lists central configuration entries of a kind", "config_entries:LIST"),
     "config read": Entry("Shows a central configuration entry", "config_entries:READ"),
@@ -124,10 +134,12 @@ COMMANDS: dict[str, Entry] = {
     "connect": Entry(
         "Interact with Connect",
         group_usage=_SUB,
-        help="Certificates and proxies for services.",
+        help="Manages certificates and proxies for the service mesh.",
     ),
     "connect ca": Entry(
-        "Configures the certificate authority", group_usage=_SUB, help="Needs connect.enabled on the servers."
+        "Configures the certificate authority",
+        group_usage=_SUB,
+        help="Manages the Connect CA. Requires connect.enabled on the servers.",
     ),
     "connect ca get-config": Entry("Shows the configuration of the CA", "connect_ca:GET_CONFIG"),
     "connect ca set-config": Entry("Replaces the configuration of the CA", "connect_ca:SET_CONFIG"),
@@ -149,7 +161,7 @@ COMMANDS: dict[str, Entry] = {
     "intention": Entry(
         "Interact with Connect service intentions",
         group_usage=_SUB,
-        help="Which services may connect to each other. Needs connect.enabled on servers.",
+        help="Intentions control which services may connect to each other. Requires connect.enabled on the servers.",
     ),
     "intention check": Entry("Checks whether a connection would be allowed", "intentions:CHECK"),
     "intention create": Entry("Creates intentions for service connections", "intentions:CREATE"),
@@ -173,7 +185,7 @@ COMMANDS: dict[str, Entry] = {
     "leave": Entry("Gracefully leaves the Consul cluster and shuts down", "membership:LEAVE"),
     "lock": Entry("Runs a command while holding a lock", "lock:LOCK"),
     "login": Entry("Exchanges a credential for a token", "acl.login:LOGIN"),
-    "logout": Entry("Deletes the token of a login", "acl.login:LOGOUT"),
+    "logout": Entry("Deletes a token created by login", "acl.login:LOGOUT"),
     "maint": Entry("Controls maintenance mode for a node or service", "maint:MAINT"),
     "members": Entry("Lists the members of a Consul cluster", "members:MEMBERS"),
     "migrate": Entry(
@@ -191,7 +203,7 @@ COMMANDS: dict[str, Entry] = {
     "operator autopilot": Entry(
         "Shows and changes autopilot's settings",
         group_usage=_SUB,
-        help="Autopilot's settings and its view of server health.",
+        help="Manages autopilot's settings and shows its view of server health.",
     ),
     "operator autopilot get-config": Entry("Display the current Autopilot configuration", "autopilot:GET"),
     "operator autopilot set-config": Entry("Changes the Autopilot configuration", "autopilot:SET"),
@@ -206,17 +218,19 @@ COMMANDS: dict[str, Entry] = {
     "operator raft remove-peer": Entry("Remove a Consul server from the Raft configuration", "operator:REMOVE_PEER"),
     "operator raft transfer-leader": Entry("Transfers leadership to another server", "operator:TRANSFER_LEADER"),
     "operator recover": Entry("Recovers from lost quorum with the surviving servers", "recover:RECOVER"),
-    "operator usage": Entry("Counts what is registered", group_usage=_SUB, help="The size of the catalog."),
+    "operator usage": Entry("Shows catalog usage", group_usage=_SUB, help="Reports the size of the catalog."),
     "operator usage instances": Entry("Counts nodes, services and their instances", "usage:INSTANCES"),
     "peering": Entry("Connects this cluster with others", group_usage=_SUB, help="Peers share exported services."),
     "peering delete": Entry("Deletes a peering", "peering:DELETE"),
-    "peering establish": Entry("Peers with the cluster that has generated a token", "peering:ESTABLISH"),
-    "peering generate-token": Entry("Prints a token for another cluster", "peering:GENERATE_TOKEN"),
+    "peering establish": Entry("Peers with the cluster that generated a token", "peering:ESTABLISH"),
+    "peering generate-token": Entry("Prints a peering token for another cluster", "peering:GENERATE_TOKEN"),
     "peering list": Entry("Lists the peerings with their state", "peering:LIST"),
     "peering read": Entry("Shows a peering", "peering:READ"),
     "reload": Entry("Triggers the agent to reload configuration files", "membership:RELOAD"),
-    "rtt": Entry("Estimates the round trip between nodes", "rtt:RTT"),
-    "services": Entry("Interact with services", group_usage=_SUB, help="Services of the local agent."),
+    "rtt": Entry("Estimates the round-trip time between nodes", "rtt:RTT"),
+    "services": Entry(
+        "Interact with services", group_usage=_SUB, help="Manages the services registered with the local agent."
+    ),
     "services deregister": Entry("Deregisters services from the local agent", "services:DEREGISTER"),
     "services export": Entry("Exports a service to cluster peers", "peering:EXPORT"),
     "services exported-services": Entry("Lists the exported services", "peering:EXPORTS"),
@@ -234,18 +248,18 @@ COMMANDS: dict[str, Entry] = {
     "snapshot save": Entry("Saves snapshot of Consul server state", "snapshot:SAVE"),
     "status": Entry("Shows the leader, the findings and the failing instances", "status:STATUS"),
     "tls": Entry(
-        "Certificates for agents",
+        "Creates TLS files for agents",
         group_usage="<subcommand> <subcommand> [options]",
         help="Creates a CA and certificates for agents. Does not need an agent.",
     ),
     "tls ca": Entry(
-        "A certificate authority for agents",
+        "Manages the certificate authority for agents",
         group_usage="<subcommand> [options] filename-prefix",
         help="Creates a certificate authority for agents.",
     ),
     "tls ca create": Entry("Creates a certificate authority", "tls:CA_CREATE"),
     "tls cert": Entry(
-        "Agents' certificates",
+        "Manages agent certificates",
         group_usage="<subcommand> [options] [filename-prefix]",
         help="Creates certificates for agents and the command line.",
     ),
@@ -254,7 +268,7 @@ COMMANDS: dict[str, Entry] = {
     "troubleshoot": Entry("Diagnoses problems with the agent and its cluster", "troubleshoot:TROUBLESHOOT"),
     "troubleshoot ports": Entry("Checks which TCP ports of a host are open", "ports:PORTS"),
     "troubleshoot proxy": Entry("Checks an Envoy's path to one of its upstreams", "troubleshoot_proxy:PROXY"),
-    "troubleshoot upstreams": Entry("Lists the upstreams of an Envoy", "troubleshoot_proxy:UPSTREAMS"),
+    "troubleshoot upstreams": Entry("Lists an Envoy proxy's upstreams", "troubleshoot_proxy:UPSTREAMS"),
     "ui": Entry("Prints a login URL for the web interface", "ui:UI"),
     "upgrade": Entry("Upgrades or rolls back this machine's service", "upgrade:UPGRADE"),
     "validate": Entry("Validate config files/directories", "validate:VALIDATE"),
@@ -410,7 +424,9 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
     known = {flag.name for flag in flags}
     misplaced = [word for word in unparsed if word.startswith("-") and word.lstrip("-").partition("=")[0] in known]
     if code and misplaced and not command.flags_follow:
-        context.complain(f"Flags must come before arguments: move {misplaced[0].partition('=')[0]} forward.")
+        context.complain(
+            f"Flags must come before arguments: move {misplaced[0].partition('=')[0]} before the first argument."
+        )
     return code
 
 

@@ -13,7 +13,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import decoded, expect_ok
 from pyconsul_agent.cli.listings import needing
 
-NODE = Flag("node", "string", "Act on the agent of this node, instead of the one that this command talks to.")
+NODE = Flag("node", "string", "Act on the agent on this node, instead of the agent that the command connects to.")
 
 
 def target_node(context: Context) -> str:
@@ -31,7 +31,9 @@ def give_order(context: Context, failed: str, order: Call[Document]) -> None:
     ):
         reply = api.reply(order)
         if reply.status == HTTPStatus.NOT_FOUND:
-            raise Failure(f"{failed}: this agent does not support -node. Run the command on that machine, without it.")
+            raise Failure(
+                f"{failed}: this agent does not support -node. Run the command on that machine instead, without -node."
+            )
         if reply.status == HTTPStatus.CONFLICT:
             raise Failure(f"{failed}: {printable(reply.body.decode('utf-8', 'replace'))}")
         note = decoded(expect_ok(reply).body)["Note"]

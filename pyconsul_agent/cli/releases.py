@@ -70,7 +70,7 @@ def build(requirements: Sequence[str], active: Path | None, environ: Mapping[str
         if DISTRIBUTION not in _distributions(release):
             raise Failure(f"Error: {requirements[0]} is not a release of pyconsul")
         if added := _added_packages(active, release):
-            _run([*pip, *added], environ, f"pip cannot install {', '.join(added)} again; name a source with -with")
+            _run([*pip, *added], environ, f"pip cannot reinstall {', '.join(added)}; specify a source with -with")
         os.sync()  # a unit must never name files that a power cut can take away
     except BaseException:
         discard(release)

@@ -74,7 +74,7 @@ def _plan(context: Context, directory: Directory) -> Plan:
     """Compare the directory with the cluster. Raises Failure."""
     plan, prune = Plan(errors=list(directory.errors), notes=list(directory.notes)), context.on("prune")
     if not plan.errors and not any((directory.root / section).is_dir() for section in SECTIONS):
-        raise Failure(f"Error! {directory.root} has none of the directories {', '.join(SECTIONS)}")
+        raise Failure(f"Error! {directory.root} contains none of the directories {', '.join(SECTIONS)}")
     if prune and directory.is_incomplete:
         plan.errors.append(f"Cannot prune: {directory.root / INCOMPLETE} marks the directory as an incomplete export")
     entry_files = entries.read_files(directory, plan.errors)
@@ -169,8 +169,8 @@ APPLY = Command(
         Flag(
             "prune",
             "bool",
-            "Also delete settings that have no file. This applies only under the top-level key prefixes, and to the "
-            "kinds, that DIR contains.",
+            "Also delete settings that have no file. This applies only to the top-level key prefixes and the kinds of "
+            "settings that DIR contains.",
         ),
     ),
     shared_flags=(CONNECTION,),

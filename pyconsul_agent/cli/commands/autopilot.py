@@ -44,7 +44,7 @@ def _duration(text: str) -> str:
 
 SETTINGS: dict[str, tuple[str, Callable[[str], Any], str]] = {
     "cleanup-dead-servers": ("CleanupDeadServers", parse_bool, "Remove dead servers when a new one joins."),
-    "disable-upgrade-migration": ("DisableUpgradeMigration", parse_bool, "Consul Enterprise."),
+    "disable-upgrade-migration": ("DisableUpgradeMigration", parse_bool, "Consul Enterprise only."),
     "last-contact-threshold": (
         "LastContactThreshold",
         _duration,
@@ -58,15 +58,15 @@ SETTINGS: dict[str, tuple[str, Callable[[str], Any], str]] = {
     "min-quorum": (
         "MinQuorum",
         parse_uint,
-        "Minimum number of servers. Autopilot removes no server below this number.",
+        "Minimum number of servers. Autopilot never shrinks the cluster below this size.",
     ),
-    "redundancy-zone-tag": ("RedundancyZoneTag", str, "Consul Enterprise."),
+    "redundancy-zone-tag": ("RedundancyZoneTag", str, "Consul Enterprise only."),
     "server-stabilization-time": (
         "ServerStabilizationTime",
         _duration,
-        "How long a new server must be healthy before it votes.",
+        "How long a new server must be healthy before it becomes a voter.",
     ),
-    "upgrade-version-tag": ("UpgradeVersionTag", str, "Consul Enterprise."),
+    "upgrade-version-tag": ("UpgradeVersionTag", str, "Consul Enterprise only."),
 }
 """The key, parser and help of each flag. The types are Go's, so that invalid values get Go's error messages."""
 

@@ -15,7 +15,7 @@ from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.tables import columnize, tab_stops
 
 SHORT_ID = 8
-NODE_META = Flag("node-meta", "pairs", "Only nodes with this metadata pair. May be given several times.")
+NODE_META = Flag("node-meta", "pairs", "List only nodes with this metadata pair. May be given several times.")
 
 
 def run_datacenters(context: Context, arguments: Sequence[str]) -> int:
@@ -115,7 +115,7 @@ NODES = Command(
         FORMAT,
         Flag("near", "string", "Sort by round-trip time from this node; `_agent` means the agent's own node."),
         NODE_META,
-        Flag("service", "string", "Only nodes with an instance of this service."),
+        Flag("service", "string", "List only nodes with an instance of this service."),
     ),
     shared_flags=(CONNECTION, SERVERS),
 )
@@ -125,9 +125,9 @@ SERVICES = Command(
     run_services,
     (
         FORMAT,
-        Flag("node", "string", "Only services of this node, by name or ID."),
+        Flag("node", "string", "List only the services on this node, specified by name or ID."),
         NODE_META,
-        Flag("tags", "bool", "Show tags too."),
+        Flag("tags", "bool", "Also show each service's tags."),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

@@ -68,11 +68,11 @@ def ask(context: Context, method: str, name: str, body: Mapping[str, object] | N
         return decoded(answer.body)
     cause = answer.body.decode(errors="replace").replace("rpc error making call: ", "").strip()
     if answer.status == 403:
-        cause = "; ".join([cause, *problems, "run this on a server with -data-dir, or give a token with acl:write"])
+        cause = "; ".join([cause, *problems, "run this on a server with -data-dir, or provide a token with acl:write"])
     elif answer.status == 404 and name in LATER_ROUTES:
-        cause = f"either {OLDER_RELEASE}, or the cluster was not founded with `agent -init`"
+        cause = f"either {OLDER_RELEASE}, or the cluster was not created with `agent -init`"
     elif answer.status == 404:
-        cause = "this agent is not enrolled: its cluster was not founded with `agent -init`"
+        cause = "this agent is not enrolled: its cluster was not created with `agent -init`"
     elif NO_LEADER in cause:
         cause += "; run `troubleshoot` to see why, and try again when there is a leader"
     elif LEADERSHIP_LOST in cause:
@@ -83,7 +83,9 @@ def ask(context: Context, method: str, name: str, body: Mapping[str, object] | N
 @contextmanager
 def _noting_delay(context: Context, *, changes: bool) -> Iterator[None]:
     """Print a notice if the block takes long, as it does while a server's disk hangs."""
-    notice = f"No response after {SLOW_S:g}s, still waiting. `troubleshoot` shows whether a server's disk hangs."
+    notice = (
+        f"No response after {SLOW_S:g}s, still waiting. `troubleshoot` shows whether a server's disk is unresponsive."
+    )
     if changes:
         notice += " The change may take effect later, even if you interrupt this command."
     timer = threading.Timer(SLOW_S, context.err.write, [f"{notice}\n"])
@@ -109,7 +111,9 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
             context.say(_table(ask(context, "GET", "tokens")["Tokens"]))
         elif "revoke" in context.given:
             revoked = ask(context, "DELETE", "tokens", {"Subject": _id_of(context.text("revoke"))})
-            context.say(f"Revoked {revoked['ID']}. Machines that enrolled with it stay members: {revoked['Uses']}")
+            context.say(
+                f"Revoked {revoked['ID']}. Machines that enrolled with it remain in the cluster: {revoked['Uses']}"
+            )
         else:
             role, ttl_s = "server" if context.on("server") else "client", seconds(parse_duration(context.text("ttl")))
             wanted = {"Subject": role, "TTL": int(ttl_s), "Uses": context.number("uses")}
@@ -180,7 +184,9 @@ def _id_of(text: str) -> str:
     try:
         return digest_of(parse_join_token(text).secret)[:ID_CHARACTERS]
     except DecodeError as error:
-        raise Failure(f"-revoke takes an ID from -list or a join token; as a token, {error.reason}") from None
+        raise Failure(
+            f"-revoke takes an ID from -list or a join token. The value is not a valid join token: {error.reason}"
+        ) from None
 
 
 def utc(unix_seconds: int) -> str:
@@ -230,21 +236,30 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
         )
         context.say("\n".join(f"  {accessor}  {description}" for accessor, description in exposed.items()))
     if peerings := ", ".join(begun.get("ExposedPeerings") or ()):
-        context.say(f"It knew the secrets of these peerings. Generate and establish a new token for each: {peerings}")
+        context.say(
+            "The removed server had the secrets for these peerings. Generate and establish a new token for each: "
+            f"{peerings}"
+        )
     if revoked := ", ".join(begun.get("RevokedTokens") or ()):
-        context.say(f"Join tokens that it knew are revoked: {revoked}. New machines need one from `cluster token`.")
+        context.say(
+            f"Join tokens known to the removed machine were revoked: {revoked}. New machines need a new token from "
+            "`cluster token`."
+        )
     try:
         _follow(context, begun)
     except TokenReplaced:
         context.say(
             f"The removal has replaced the token that this command used: copy the new {ADMIN_FILE} from a server."
         )
-        context.say("The servers finish the rotation within a minute.")
+        context.say("The servers will finish the rotation within a minute.")
     context.say(f"Removed {arguments[0]}")
     if begun.get("ReplacesBackupKey"):
-        context.say("It had the backup key, which is now replaced: copy backup.key again, because new backups need it")
+        context.say(
+            "The removed server had the backup key, so the key was replaced: copy backup.key again, because new "
+            "backups need it"
+        )
     elif begun.get("KnewBackupKey"):
-        context.say("Your copy of backup.key stays valid. If the server was stolen, run `cluster rotate backup`")
+        context.say("Your copy of backup.key is still valid. If the server was stolen, run `cluster rotate backup`")
     return 0
 
 
@@ -255,7 +270,7 @@ def _removal_plan(context: Context, name: str) -> str:
         return f"The removal of {name} is under way."
     effects = ["invalidate its key and its certificate"]
     if plan["Alive"]:
-        effects.append("stop its agent, which is running")
+        effects.append("stop its running agent")
     if plan["Role"] == "server":
         effects.append(f"replace the CA, the gossip key, {ADMIN_FILE} and the agents' tokens")
     elif plan["Role"] != "https":
@@ -265,7 +280,10 @@ def _removal_plan(context: Context, name: str) -> str:
     if ended := plan["EndedCredentials"]:
         effects.append(f"invalidate the credentials issued by `cluster credentials` for: {', '.join(ended)}")
     lines = [f"Removing {plan['Name']} ({plan['Role']}) will:", *(f"  - {each}" for each in effects)]
-    lines.append(f"If it is gone and was not stolen, `cluster retire {plan['Name']}` frees its name without all this.")
+    lines.append(
+        f"If the machine is gone and was not stolen, `cluster retire {plan['Name']}` frees its name without these "
+        "steps."
+    )
     return "\n".join(lines)
 
 
@@ -276,7 +294,7 @@ def _is_confirmed(context: Context, name: str) -> bool:
     except APIError as error:
         if error.status != 404 and "older release" not in str(error):
             raise
-        plan = f"Removing {name} revokes its join token and replaces the secrets that it knew."
+        plan = f"Removing {name} revokes its join token and replaces the secrets that it had access to."
     context.err.write(f"{plan}\nRemove {name}? [y/N] ")
     context.err.flush()
     return context.stdin.readline().strip().lower() in (b"y", b"yes")
@@ -321,7 +339,7 @@ def run_rotate_admin(context: Context, arguments: Sequence[str]) -> int:
             if all(each["Current"] for each in progress["Machines"] if each["Role"] == "server" and each["Alive"]):
                 break
     context.say(f"Replaced {ADMIN_FILE}. The old token no longer works.")
-    context.say("The new one is in the data directory of each server. Update your own copies.")
+    context.say("The new token is in the data directory of each server. Update your own copies.")
     return 0
 
 
@@ -329,7 +347,7 @@ def _follow(context: Context, progress: Any) -> None:
     """Show each stage and the machines that reach it, until there is none. Raises Failure."""
     if ended := [each["Name"] for each in progress["Machines"] if each.get("Ends") and not each["Current"]]:
         context.say(
-            "These holders are not updated by a rotation, and need new files from `cluster credentials`: "
+            "Rotation does not update these credential holders, so they need new files from `cluster credentials`: "
             f"{', '.join(ended)}"
         )
     try:
@@ -387,8 +405,8 @@ REMOVE = Command(
     "consul cluster remove [options] NODE",
     "Removes a stolen machine: invalidates its certificate and tokens, revokes the join token that it enrolled with, "
     f"and replaces the gossip key. For a server it also replaces the CA, {ADMIN_FILE} and the agents' tokens, and "
-    "revokes all join tokens. For a machine that is just gone, use `cluster retire`. "
-    "On a terminal it asks for confirmation. " + _GOES_ON,
+    "revokes all join tokens. For a machine that was simply decommissioned, use `cluster retire`. On a terminal, the "
+    "command asks for confirmation. " + _GOES_ON,
     run_remove,
     (
         DATA_DIR,
@@ -400,7 +418,7 @@ REMOVE = Command(
 )
 ROTATE_ADMIN = Command(
     "consul cluster rotate admin [options]",
-    f"Replaces {ADMIN_FILE} on all servers. The old token stops working at once. No other token changes.",
+    f"Replaces {ADMIN_FILE} on all servers. The old token stops working immediately. Other tokens are not affected.",
     run_rotate_admin,
     (DATA_DIR,),
     shared_flags=(CONNECTION,),
@@ -432,7 +450,9 @@ TOKEN = Command(
         ),
         FORMAT,
         Flag("list", "bool", "List the join tokens that have not expired."),
-        Flag("retire-after", "duration", "With -ephemeral: how long a machine may be gone before it is retired.", "1h"),
+        Flag(
+            "retire-after", "duration", "With -ephemeral: how long a machine can be offline before it is retired.", "1h"
+        ),
         Flag("revoke", "string", "Revoke a join token, specified by its ID or by the full token.", shown="id"),
         Flag("server", "bool", "Create a token for servers instead of clients."),
         Flag("ttl", "duration", "How long the token is valid for enrolling machines.", "24h"),

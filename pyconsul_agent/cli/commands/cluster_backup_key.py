@@ -39,7 +39,7 @@ def run_rotate_backup(context: Context, arguments: Sequence[str]) -> int:
             f"Error: {error}. The servers may already use the key in {path}: "
             f"run the command again with -backup-key-file {path} and another -out"
         ) from None
-    context.say(f"Wrote {path}. The servers do not have this key, and new backups cannot be opened without it")
+    context.say(f"Wrote {path}. The servers do not have this key, and new backups cannot be decrypted without it")
     if current["PublicKey"] not in (backup.public_key_of(key).hex() for key in keys):
         context.say("Keep the previous key file too: earlier backups need it")
     return 0
@@ -50,6 +50,10 @@ ROTATE_BACKUP = Command(
     "Replaces the backup key. The new private key is written only to the -out file, together with the earlier keys "
     "that the servers or -backup-key-file have. The servers receive only the public key.",
     run_rotate_backup,
-    (BACKUP_KEY_FILE, DATA_DIR, Flag("out", "string", "The new key file. It must not exist.", shown="path")),
+    (
+        BACKUP_KEY_FILE,
+        DATA_DIR,
+        Flag("out", "string", "Path of the new key file. The file must not already exist.", shown="path"),
+    ),
     shared_flags=(CONNECTION,),
 )

@@ -43,11 +43,11 @@ def run_credentials(context: Context, arguments: Sequence[str]) -> int:
     if role == CONSUL:
         files[CONFIGURATION] = _configuration(name, issued, place)
         use = f"Start the agent with -config-dir {shlex.quote(str(place))} and a data directory."
-        cut = "`cluster rotate` and the removal of any agent"
+        cut = "`cluster rotate` or the removal of any agent"
     else:
         files[VARIABLES] = _variables(issued, place)
         use = f"Load {VARIABLES}, and set CONSUL_HTTP_ADDR to a server's HTTPS port and CONSUL_HTTP_TOKEN to a token."
-        cut = "`cluster rotate ca` and the removal of a server"
+        cut = "`cluster rotate ca` or the removal of a server"
     for file, text in files.items():
         save_new(context, str(folder / file), text.encode(), 0o600)
     context.say(f"{use}\nThe credentials expire at {utc(issued['Ends'])}, or earlier after {cut}.")
@@ -138,7 +138,7 @@ CREDENTIALS = Command(
         Flag(
             "installed",
             "string",
-            "Directory where the files will be installed on the holder's machine. Default: the value of -out.",
+            "Directory where the files will be installed on the target machine. Default: the value of -out.",
             shown="path",
         ),
         Flag("list", "bool", "List the holders of credentials, and when the credentials expire."),

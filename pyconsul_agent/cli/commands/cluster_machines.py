@@ -81,23 +81,24 @@ def _retire(context: Context, name: str) -> Any:
             if UNDECIDED not in str(error) or time.monotonic() > deadline:
                 raise
         if not has_said:
-            context.err.write(f"{name} does not respond. Waiting until gossip reports it as failed.\n")
+            context.err.write(f"{name} is not responding. Waiting until gossip reports it as failed.\n")
             has_said = True
         time.sleep(RETRY_S)
 
 
 MACHINES = Command(
     "consul cluster machines [options]",
-    "Lists every enrolled machine, including absent ones and the holders of `cluster credentials`.",
+    "Lists every enrolled machine, including offline machines and holders of credentials issued by `cluster "
+    "credentials`.",
     run_machines,
     (DATA_DIR, FORMAT),
     shared_flags=(CONNECTION,),
 )
 RETIRE = Command(
     "consul cluster retire [options] NAME...",
-    "Retires machines that are gone, and whose disks you trust to be gone too. Their keys and tokens stop working, and "
-    "their names are free. No join token is revoked, and the CA and admin.token stay. A machine that is alive is "
-    "refused. For a stolen machine, use `cluster remove`.",
+    "Retires machines that are permanently gone and whose disks are known to be gone too. Their keys and tokens stop "
+    "working, and their names can be reused. Join tokens, the CA and admin.token are not affected. A running machine "
+    "cannot be retired. For a stolen machine, use `cluster remove`.",
     run_retire,
     (DATA_DIR,),
     shared_flags=(CONNECTION,),

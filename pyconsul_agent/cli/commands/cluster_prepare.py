@@ -63,13 +63,13 @@ def _completed(folder: Path, datacenter: str, domain: str) -> Prepared:
     """Read the directory's prepared secret, and write any missing token files. Raises Failure, OSError."""
     cure = "this command never overwrites files, so choose another directory"
     if not (folder / SECRET_FILE).exists():
-        raise Failure(f"{folder} has a token but no {SECRET_FILE}: {cure}")
+        raise Failure(f"{folder} contains a join token but no {SECRET_FILE}: {cure}")
     try:
         prepared = read_prepared((folder / SECRET_FILE).read_bytes())
     except DecodeError as error:
         raise Failure(f"{folder / SECRET_FILE} {error.reason}: {cure}") from None
     if (prepared.datacenter, prepared.domain) != (datacenter, domain):
-        raise Failure(f"{folder} is prepared for -datacenter {prepared.datacenter} -domain {prepared.domain}: {cure}")
+        raise Failure(f"{folder} was prepared for -datacenter {prepared.datacenter} -domain {prepared.domain}: {cure}")
     for name, token in zip(TOKEN_FILES, prepared.tokens, strict=True):
         if not os.path.lexists(folder / name):
             _create(folder / name, f"{token}\n".encode())
@@ -90,8 +90,8 @@ def _create(path: Path, data: bytes) -> None:
 PREPARE = Command(
     "consul cluster prepare [options]",
     f"Writes {SECRET_FILE} for `agent -init -init-file`, and {' and '.join(TOKEN_FILES)} for `agent "
-    "-join-token-file`, so that all machines of a new cluster can start at once. It needs no agent. "
-    "Running it again does not overwrite any file.",
+    "-join-token-file`, so that all machines of a new cluster can start at the same time. It does not need a running "
+    "agent. Running it again does not overwrite any file.",
     run,
     (
         Flag("datacenter", "string", "Datacenter of the cluster.", "dc1"),

@@ -51,9 +51,9 @@ def _absent(progress: Any, role: str) -> list[str]:
 TAKEOVER = Command(
     "consul cluster takeover [options]",
     "Declares the servers from before `-restore` or `operator recover` lost, so that the surviving machines join this "
-    "cluster. Run it only when you know that those servers are down, and not just unreachable. A machine that has a "
-    "leader stays where it is.",
+    "cluster. Run it only when you know that those servers are down, and not just unreachable. A machine that still "
+    "has a leader stays in its current cluster.",
     run,
-    (DATA_DIR, Flag("wait", "duration", "How long to wait for the clients to return.", "1m")),
+    (DATA_DIR, Flag("wait", "duration", "How long to wait for the clients to rejoin.", "1m")),
     shared_flags=(CONNECTION,),
 )

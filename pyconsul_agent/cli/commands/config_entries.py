@@ -152,8 +152,8 @@ def _required(context: Context, flag: str) -> str:
     return context.text(flag)
 
 
-KIND = Flag("kind", "string", "Kind of the entry.")
-NAME = Flag("name", "string", "Name of the entry.")
+KIND = Flag("kind", "string", "Kind of the config entry.")
+NAME = Flag("name", "string", "Name of the config entry.")
 WRITE = Command(
     "consul config write [options] <configuration>",
     "Creates or replaces a central configuration entry. The argument is a file in HCL or JSON, or - for standard "
@@ -165,7 +165,7 @@ WRITE = Command(
             "bool",
             "Write only if the entry's index is still -modify-index. With 0, write only if the entry does not exist.",
         ),
-        Flag("modify-index", "uint", "The index for -cas.", 0),
+        Flag("modify-index", "uint", "Modify index that -cas compares against.", 0),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

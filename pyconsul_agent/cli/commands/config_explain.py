@@ -45,7 +45,7 @@ def entry_of(name: str) -> str:
 
 def _explained(key: Key) -> str:
     default = f"default {key.default}" if key.default else "not set by default"
-    change = "a reload applies a change" if key.reloads else "a change needs a restart"
+    change = "changes apply on reload" if key.reloads else "changes require a restart"
     text = textwrap.fill(descriptions()[entry_of(key.name)][1], WIDTH, initial_indent="  ", subsequent_indent="  ")
     return f"{key.name} ({key.type}; {default}; {change})\n{text}"
 
@@ -64,10 +64,10 @@ def _as_document(key: Key) -> dict[str, object]:
 def _of_consul(name: str) -> str:
     """Explain how this agent treats a Consul key that it does not use. Return "" for any other name."""
     if name in build.REFUSED:
-        return f"{name} stops the agent if it is set: {build.REFUSED[name]}."
+        return f"{name} prevents the agent from starting if it is set: {build.REFUSED[name]}."
     unused = build.ENTERPRISE | build.GONE | build.WITHOUT_EFFECT | build.SILENT
     if name.startswith(build.CIRCONUS) or any(f"{name}.".startswith(f"{each}.") for each in unused):
-        return f"{name} is accepted and has no effect in this agent."
+        return f"{name} is accepted but has no effect in this agent."
     return ""
 
 
@@ -81,7 +81,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         if as_json:
             context.say_json([_as_document(key) for key in found])
             return 0
-        note = [f"{asked} is read as {name}."] if name != asked else []
+        note = [f"{asked} is an alias for {name}."] if name != asked else []
         context.say("\n\n".join([*note, *map(_explained, found)]))
         return 0
     if fate := _of_consul(name):
@@ -97,7 +97,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 EXPLAIN = Command(
     "consul config explain [options] KEY",
-    "Describes a key of the agent's configuration files, or every key of a block. Needs no agent.",
+    "Describes an agent configuration key, or every key in a block. Does not need a running agent.",
     run,
     (FORMAT,),
 )

@@ -58,17 +58,17 @@ def _spelling(name: str, keys: Iterable[str]) -> str:
 
 GET_CONFIG = Command(
     "consul connect ca get-config [options]",
-    "Shows the configuration of Connect's CA.",
+    "Shows the configuration of the Connect CA.",
     run_get,
     (FORMAT,),
     shared_flags=(CONNECTION, SERVERS),
 )
 SET_CONFIG = Command(
     "consul connect ca set-config [options]",
-    "Replaces the configuration of Connect's CA. Changing the key or the key type rotates the root.",
+    "Replaces the configuration of the Connect CA. Changing the key or the key type rotates the root.",
     run_set,
     (
-        Flag("config-file", "string", "JSON file with Provider and Config."),
+        Flag("config-file", "string", "JSON file that contains the Provider and Config fields."),
         Flag(
             "force-without-cross-signing",
             "bool",

@@ -32,7 +32,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     api = context.api()
     try:
         if context.text("node-name"):
-            raise ValueError("-node-name is not supported: a proxy must be registered at the agent that serves it")
+            raise ValueError("-node-name is not supported: a proxy must be registered with the agent that serves it")
         text = json.dumps(_bootstrap(context, api, _proxy_id(context, api)), indent=2)
     except (ConfigError, ValueError) as error:
         return context.complain(str(error))
@@ -145,52 +145,78 @@ def _execute(context: Context, bootstrap: str, arguments: Sequence[str]) -> int:
 
 ENVOY = Command(
     "consul connect envoy [options] [-- Envoy's options]",
-    "Runs Envoy as a sidecar or gateway that is registered at the agent, which needs ports.grpc or ports.grpc_tls.",
+    "Runs Envoy as a sidecar or gateway that is registered with the agent. The agent must have ports.grpc or "
+    "ports.grpc_tls enabled.",
     run,
     (
         Flag(
             "sidecar-for", "string", "ID of the service whose sidecar to run. Can also be set with CONNECT_SIDECAR_FOR."
         ),
         Flag("proxy-id", "string", "Service ID of the proxy itself. Can also be set with CONNECT_PROXY_ID."),
-        Flag("bootstrap", "bool", "Print Envoy's bootstrap configuration, token included, and do not run it."),
+        Flag(
+            "bootstrap", "bool", "Print Envoy's bootstrap configuration, including the token, instead of running Envoy."
+        ),
         Flag("envoy-binary", "string", "Path of the Envoy executable. Defaults to envoy in PATH."),
-        Flag("envoy-version", "string", "Written to the node's metadata.", default="1.20.2"),
+        Flag(
+            "envoy-version",
+            "string",
+            "Envoy version to record in the node metadata of the bootstrap configuration.",
+            default="1.20.2",
+        ),
         Flag(
             "admin-bind",
             "string",
             "Address of Envoy's admin interface. Each Envoy on a host needs its own.",
             default="localhost:19000",
         ),
-        Flag("admin-access-log-path", "string", "Access log of the admin interface.", default="/dev/null"),
+        Flag(
+            "admin-access-log-path",
+            "string",
+            "Path of the access log for Envoy's admin interface.",
+            default="/dev/null",
+        ),
         Flag(
             "grpc-addr",
             "string",
             "The agent's gRPC address: host:port, with https:// for TLS, or unix:// and a path. "
             "Can also be set with CONSUL_GRPC_ADDR. By default, it is read from the agent.",
         ),
-        Flag("grpc-ca-file", "string", "Replaces -ca-file for gRPC. Can also be set with CONSUL_GRPC_CACERT."),
-        Flag("grpc-ca-path", "string", "Replaces -ca-path for gRPC. Can also be set with CONSUL_GRPC_CAPATH."),
+        Flag("grpc-ca-file", "string", "Overrides -ca-file for gRPC. Can also be set with CONSUL_GRPC_CACERT."),
+        Flag("grpc-ca-path", "string", "Overrides -ca-path for gRPC. Can also be set with CONSUL_GRPC_CAPATH."),
         Flag("no-central-config", "bool", "Ignore the envoy_* keys of the proxy's config."),
-        Flag("omit-deprecated-tags", "bool", "Leave out the metric tags that consul.destination.* has replaced."),
-        Flag("prometheus-scrape-path", "string", "Path that envoy_prometheus_bind_addr serves.", default="/metrics"),
+        Flag(
+            "omit-deprecated-tags",
+            "bool",
+            "Omit the deprecated metric tags that were replaced by consul.destination.*.",
+        ),
+        Flag(
+            "prometheus-scrape-path",
+            "string",
+            "URL path at which metrics are served on envoy_prometheus_bind_addr.",
+            default="/metrics",
+        ),
         Flag("prometheus-backend-port", "string", "Local port that serves Prometheus scrapes instead of Envoy."),
         Flag("prometheus-cert-file", "string", "Certificate that Envoy uses to serve Prometheus scrapes over TLS."),
-        Flag("prometheus-key-file", "string", "Key of that certificate."),
+        Flag("prometheus-key-file", "string", "Private key for -prometheus-cert-file."),
         Flag("prometheus-ca-file", "string", "CA file for verifying the certificates of Prometheus scrapers."),
         Flag("prometheus-ca-path", "string", "Directory of CA files for verifying Prometheus scrapers."),
         Flag("envoy-ready-bind-address", "string", "IP address at which Envoy serves /ready."),
         Flag("envoy-ready-bind-port", "int", "Port at which Envoy serves /ready.", default=0),
         Flag("gateway", "string", "Run a gateway: api, ingress, mesh or terminating."),
-        Flag("register", "bool", "Register the gateway at the agent first."),
+        Flag("register", "bool", "Register the gateway with the agent before starting Envoy."),
         Flag("service", "string", "Name of the gateway. Defaults to its kind, such as mesh-gateway."),
         Flag(
             "address",
             "string",
-            "The gateway's address, as host:port or a template; the port is 8443 if left out. "
-            "An ingress gateway serves /ready there. A sidecar ignores it.",
+            "The gateway's address, as host:port or a template; the port defaults to 8443. An ingress gateway serves "
+            "/ready there. A sidecar ignores it.",
         ),
         Flag("wan-address", "string", "The gateway's address for other datacenters and for cluster peers."),
-        Flag("bind-address", "strings", "name=ip:port, where the gateway listens instead. May be repeated."),
+        Flag(
+            "bind-address",
+            "strings",
+            "Address for the gateway to listen on instead of the default, as name=ip:port. May be repeated.",
+        ),
         Flag(
             "deregister-after-critical",
             "string",

@@ -76,8 +76,8 @@ def _allow(context: Context, api: API, gateway: str, service: str) -> int:
 
 EXPOSE = Command(
     "consul connect expose [options]",
-    "Adds a service to a listener in the config entry of an ingress gateway, and an intention that allows the gateway "
-    "to call it, unless there is one between the two.",
+    "Adds a service to a listener in the config entry of an ingress gateway, and creates an intention that allows the "
+    "gateway to call the service, unless an intention between them already exists.",
     run,
     (
         Flag(KIND, "string", "Name of the gateway's service. Required."),

@@ -49,7 +49,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     )
     log = logs.logger("proxy")
     if context.text("pprof-addr"):
-        log.warn("-pprof-addr has no effect: it serves Go's profiler")
+        log.warn("-pprof-addr has no effect: it is specific to Go's profiler")
     with failing("==> Failed running proxy", ConsulError):
         process.run(api.connection, options, log)
     banner("==> Consul Connect proxy shutdown")
@@ -93,8 +93,8 @@ def _options(context: Context, api: API, banner: Callable[[str], None]) -> Optio
 
 PROXY = Command(
     "consul connect proxy [options]",
-    "Runs a TCP proxy that gives a service mutual TLS: it lets in the callers that intentions allow, and offers other "
-    "services on local ports. The token needs service:write for the service.\n\n"
+    "Runs a TCP proxy that provides mutual TLS for a service. It accepts the connections that intentions allow, and "
+    "exposes upstream services on local ports. The token needs service:write for the service.\n\n"
     "    $ consul connect proxy -sidecar-for web\n"
     "    $ consul connect proxy -service web -upstream db:9191\n"
     "    $ consul connect proxy -service db -listen :8443 -service-addr :5432",
@@ -111,17 +111,25 @@ PROXY = Command(
         Flag(
             "upstream",
             "strings",
-            "name:port or name:host:port at which to offer a service; name.query for a "
-            "prepared query. May be repeated.",
+            "Upstream service to expose locally, as name:port or name:host:port. Use name.query for a prepared query. "
+            "May be repeated.",
             shown="value",
         ),
-        Flag("listen", "string", "host:port of the public listener. Needs -service-addr."),
+        Flag("listen", "string", "Address of the public listener, as host:port. Requires -service-addr."),
         Flag("service-addr", "string", "host:port of the application behind the public listener."),
         Flag("register", "bool", "Register the public listener as <service>-proxy while the proxy runs."),
-        Flag("register-id", "string", "Suffix of the registered ID, for several proxies of a service on one agent."),
-        Flag("log-level", "string", "TRACE, DEBUG, INFO, WARN or ERR.", default="INFO"),
+        Flag(
+            "register-id",
+            "string",
+            "Suffix for the registered ID. Use it to run several proxies for the same service on one agent.",
+        ),
+        Flag("log-level", "string", "Log level: TRACE, DEBUG, INFO, WARN or ERR.", default="INFO"),
         Flag("log-json", "bool", "Log as JSON."),
-        Flag("pprof-addr", "string", "Accepted without effect: it serves Go's profiler."),
+        Flag(
+            "pprof-addr",
+            "string",
+            "Accepted for compatibility, but has no effect because it is specific to Go's profiler.",
+        ),
     ),
     shared_flags=(CONNECTION, SERVERS),
 )

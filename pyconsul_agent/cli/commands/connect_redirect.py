@@ -25,7 +25,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         raise Failure("Should have no non-flag arguments.")
     wanted = _wanted(context)
     has_replaced = Firewall(context.text("netns"), context.environ.get("PATH", "")).apply(wanted)
-    note = ", which replace the earlier ones" if has_replaced else ""
+    note = ", replacing the previous rules" if has_replaced else ""
     context.say(f"    Successfully applied traffic redirection rules{note}")
     return 0
 
@@ -38,7 +38,10 @@ def _wanted(context: Context) -> Redirection:
     if not proxy_id and not inbound:
         raise Failure("either -proxy-id or -proxy-inbound-port are required")
     if proxy_id and (inbound or outbound != OUTBOUND_PORT):
-        raise Failure("-proxy-inbound-port and -proxy-outbound-port cannot be used with -proxy-id, which reads both")
+        raise Failure(
+            "-proxy-inbound-port and -proxy-outbound-port cannot be used with -proxy-id, which reads both ports from "
+            "the proxy's registration"
+        )
     if context.text("node-name") and not proxy_id:
         raise Failure("-node-name needs -proxy-id")
     users = [_user("-proxy-uid", context.text("proxy-uid"))]
@@ -126,7 +129,7 @@ def _registration(api: API, proxy_id: str, node: str) -> Any:
     else:
         service = api.json(call(LocalAgent.service, proxy_id), absent=404)
     if service is None:
-        where = f"on node {node}" if node else "at this agent"
+        where = f"on node {node}" if node else "with this agent"
         raise Failure(f"No service with the ID {proxy_id} is registered {where}, or the token may not read it")
     if service.get("Kind") != "connect-proxy":
         raise Failure(f"{proxy_id} is not a sidecar proxy. The ID of a service's sidecar is {proxy_id}-sidecar-proxy")
@@ -148,21 +151,41 @@ def _exposed_ports(api: API, proxy: Any, *, with_checks: bool) -> Iterator[str]:
 REDIRECT_TRAFFIC = Command(
     "consul connect redirect-traffic [options]",
     "Redirects all inbound and outbound IPv4 TCP connections of a network namespace to a transparent sidecar, with "
-    "iptables. It needs root. Run it in the service's own namespace: on a host, it redirects SSH too. "
-    "Running it again replaces its rules.",
+    "iptables. It requires root. Run it in the service's own namespace: on a host, it redirects SSH too. Running it "
+    "again replaces its rules.",
     run,
     (
-        Flag("proxy-uid", "string", "User that runs Envoy, whose connections are not redirected. Required."),
-        Flag("proxy-id", "string", "Service ID of the sidecar, from whose registration the ports are read."),
+        Flag("proxy-uid", "string", "User that Envoy runs as. This user's connections are not redirected. Required."),
+        Flag("proxy-id", "string", "Service ID of the sidecar. The ports are read from its registration."),
         Flag("node-name", "string", "Read -proxy-id from this node in the catalog, instead of from the agent."),
         Flag("proxy-inbound-port", "int", "Port of the sidecar's public listener. Required without -proxy-id."),
         Flag("proxy-outbound-port", "int", "Port of the sidecar's outbound listener.", default=OUTBOUND_PORT),
-        Flag("exclude-inbound-port", "strings", "Inbound port to leave alone. May be repeated.", shown="value"),
-        Flag("exclude-outbound-port", "strings", "Outbound port to leave alone. May be repeated.", shown="value"),
-        Flag("exclude-outbound-cidr", "strings", "Outbound network to leave alone. May be repeated.", shown="value"),
-        Flag("exclude-uid", "strings", "User whose connections are left alone. May be repeated.", shown="value"),
+        Flag(
+            "exclude-inbound-port",
+            "strings",
+            "Inbound port to exclude from redirection. May be repeated.",
+            shown="value",
+        ),
+        Flag(
+            "exclude-outbound-port",
+            "strings",
+            "Outbound port to exclude from redirection. May be repeated.",
+            shown="value",
+        ),
+        Flag(
+            "exclude-outbound-cidr",
+            "strings",
+            "Outbound network to exclude from redirection. May be repeated.",
+            shown="value",
+        ),
+        Flag(
+            "exclude-uid",
+            "strings",
+            "User whose connections are excluded from redirection. May be repeated.",
+            shown="value",
+        ),
         Flag("consul-dns-ip", "string", "Redirect DNS queries to this IP address."),
-        Flag("consul-dns-port", "int", "Redirect DNS queries for -consul-dns-ip, or else 127.0.0.1, to this port."),
+        Flag("consul-dns-port", "int", "Redirect DNS queries for -consul-dns-ip (127.0.0.1 by default) to this port."),
         Flag(
             "netns",
             "string",

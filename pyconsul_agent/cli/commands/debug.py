@@ -253,7 +253,7 @@ DEBUG = Command(
             "capture", "strings", f"What to record: {', '.join(TARGETS)}. May be given several times. Defaults to all."
         ),
         Flag("duration", "duration", "How long to record.", "2m0s"),
-        Flag("interval", "duration", "Interval between samples of changing data.", "30s"),
+        Flag("interval", "duration", "Interval between samples of dynamic data, such as metrics.", "30s"),
         Flag(
             "output", "string", "Name of the output directory and archive. Defaults to consul-debug- and a timestamp."
         ),

@@ -46,9 +46,9 @@ EVENT = Command(
     run,
     (
         Flag("name", "string", "Name of the event."),
-        Flag("node", "string", "Regular expression: only nodes whose names match."),
-        Flag("service", "string", "Regular expression: only nodes with an instance of a matching service."),
-        Flag("tag", "string", "Regular expression: only services with a matching tag. Needs -service."),
+        Flag("node", "string", "Target only nodes whose names match this regular expression."),
+        Flag("service", "string", "Target only nodes that run a service matching this regular expression."),
+        Flag("tag", "string", "Target only services with a tag matching this regular expression. Requires -service."),
     ),
     shared_flags=(CONNECTION,),
 )

@@ -257,11 +257,11 @@ EXEC = Command(
     "script is read from standard input.",
     run,
     (
-        Flag("node", "string", "Regular expression: only nodes whose names match."),
+        Flag("node", "string", "Target only nodes whose names match this regular expression."),
         Flag("prefix", "string", "Prefix in the key-value store under which the job is stored.", "_rexec"),
-        Flag("service", "string", "Regular expression: only nodes with an instance of a matching service."),
+        Flag("service", "string", "Target only nodes that run a service matching this regular expression."),
         Flag("shell", "bool", "Run the command in a shell.", True),
-        Flag("tag", "string", "Regular expression: only services with a matching tag. Needs -service."),
+        Flag("tag", "string", "Target only services with a tag matching this regular expression. Requires -service."),
         Flag("verbose", "bool", "Print verbose output."),
         Flag("wait", "duration", "How long to wait for further responses before the job is considered finished.", "2s"),
         Flag(

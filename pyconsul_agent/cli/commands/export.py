@@ -52,7 +52,7 @@ class Export:
         problems = unwritable(files)
         self.files |= {f"{section}/{name}": data for name, data in files.items() if name not in problems}
         for name, problem in sorted(problems.items()):
-            self.skip(f"{kind} {name}", f"it cannot be a file name, because {problem}")
+            self.skip(f"{kind} {name}", f"it cannot be used as a file name, because {problem}")
 
     def skip(self, what: str, reason: str) -> None:
         """Note that a setting is not exported."""
@@ -77,7 +77,7 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
         hidden = _hidden(api)
         gaps = [f"The token may not read all {what}" for what in hidden]
         if hidden and not context.on("partial"):
-            advice = "Use another token, or -partial to export what this one may read"
+            advice = "Use another token, or pass -partial to export only the settings that this token can read"
             return refuse(context, [*gaps, advice if api.connection.token else NO_TOKEN])
         _add_keys(api, export)
         _add_entries(api, entry_files, export)
@@ -201,8 +201,12 @@ EXPORT = Command(
     run_export,
     (
         SERVER_FLAGS[0],
-        Flag("force", "bool", "Export even if that removes every file in the four directories."),
-        Flag("partial", "bool", "Export what the token may read, instead of failing if it may not read everything."),
+        Flag("force", "bool", "Export even if that removes every file in kv/, config/, policies/ and roles/."),
+        Flag(
+            "partial",
+            "bool",
+            "Export only the settings that the token can read, instead of failing if some are unreadable.",
+        ),
     ),
     shared_flags=(CONNECTION,),
     flags_follow=True,

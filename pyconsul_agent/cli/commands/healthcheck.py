@@ -42,7 +42,7 @@ def first_line(address: str, timeout_s: float) -> str:
         stream.sendall(REQUEST)
         start = stream.recv(64)
     if not start.startswith(b"HTTP/1."):
-        raise ValueError("no HTTP answer")
+        raise ValueError("the response is not HTTP")
     return start.split(b"\r\n")[0].decode("latin-1")
 
 

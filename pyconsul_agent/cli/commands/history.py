@@ -36,8 +36,8 @@ ALL_KINDS = ("kv", *CATALOG, "config", "acl")
 HEAD = ("Index", "Time", "Kind", "Node", "Name", "Change")
 NAMES_SHOWN = 20
 TEXT_CHARACTERS = 100
-UNATTRIBUTED = "Not complete: there are changes whose actor is not known. -actor=unknown shows them\n"
-OUTCOME_UNKNOWN = "\nIt may have been applied anyway"
+UNATTRIBUTED = "The list is incomplete, because some changes have no known actor. Use -actor=unknown to show them\n"
+OUTCOME_UNKNOWN = "\nThe change may have been applied anyway"
 _KEY_WORDS = {"lock": "locked", "release": "released", "delete": "deleted"}
 _WORDS = {
     "create": "created",
@@ -100,7 +100,7 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
     elif found:
         context.say(columnize(rows))
     elif not context.on("follow"):
-        context.err.write(f"No changes since {_when(found.since_time)}, or none that the token may read\n")
+        context.err.write(f"No changes since {_when(found.since_time)}, or none that the token can read\n")
     context.err.writelines(_gaps(found, options))
     if context.on("follow"):
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
@@ -167,7 +167,7 @@ def _gaps(found: Changes, options: ChangeOptions) -> list[str]:
     if found.more:
         lines.append(f"Only the last {len(found)} changes are shown; see -limit\n")
     elif found and found.since_index and (since is None or since < found.since_time):
-        lines.append(f"The journal reaches back only to {_when(found.since_time)}\n")
+        lines.append(f"The journal only goes back to {_when(found.since_time)}\n")
     return lines
 
 
@@ -304,7 +304,7 @@ def roll_back(context: Context, arguments: Sequence[str], consul: BlockingClient
         return context.complain("Error! -dry-run requires -recurse; `kv history -diff` shows the versions of one key")
     if not consul.kv.rollback(key, index, cas=cas):
         return context.complain(f"Error! Did not roll back {key}: it was modified concurrently")
-    context.say(f"Success! Rolled back {key} to its version {index}")
+    context.say(f"Success! Rolled back {key} to version {index}")
     return 0
 
 
@@ -316,7 +316,7 @@ def _show_plan(context: Context, prefix: str, plan: Rollback) -> int:
     rows: list[tuple[str, ...]] = [
         (step.action, printable(step.key), "" if step.value is None else preview(step.value)) for step in plan.steps
     ]
-    rows += [("spare", printable(key), "(a session holds it)") for key in plan.locked]
+    rows += [("spare", printable(key), "(locked by a session)") for key in plan.locked]
     if rows:
         context.say(columnize(rows))
     counts = f"{len(plan.steps)} keys under {prefix or '/'}" + (f", {len(plan.locked)} spared" if plan.locked else "")
@@ -333,11 +333,14 @@ def forget(context: Context, arguments: Sequence[str], consul: BlockingClient) -
     if pending := consul.kv.forget(key, recurse=context.on("recurse")):
         context.err.write(
             f"Not confirmed by: {', '.join(pending)}. A server that is down, has left or has a full disk erases the "
-            "values when it works again; if a server runs an older release, run this again after you upgrade it\n"
+            "values when it recovers. If a server runs an older release, run this again after you upgrade it\n"
         )
         return 2
     what = f"keys under {key or '/'}" if context.on("recurse") else key
-    context.say(f"Success! No journal has earlier values of {what}. The raft log and snapshots may: see the manual")
+    context.say(
+        f"Success! Erased the earlier values of {what} from all journals. The Raft log and snapshots may still "
+        "contain them: see the manual"
+    )
     return 0
 
 
@@ -376,11 +379,11 @@ def roll_back_entry(context: Context, arguments: Sequence[str], consul: Blocking
     (kind, name), index = _entry_name(context), _index(arguments[0], "config history")
     if not consul.config.rollback(kind, name, index):
         return context.complain(f"Error! Did not roll back {kind}/{name}: it was modified concurrently")
-    context.say(f"Success! Rolled back {kind}/{name} to its version {index}")
+    context.say(f"Success! Rolled back {kind}/{name} to version {index}")
     return 0
 
 
-_ENTRY = (Flag("kind", "string", "The kind of the entry."), Flag("name", "string", "Its name."))
+_ENTRY = (Flag("kind", "string", "Kind of the config entry."), Flag("name", "string", "Name of the config entry."))
 _FORMAT = Flag("format", "string", "Output format: pretty, or json with one object per line.", "pretty")
 
 HISTORY = Command(
@@ -392,7 +395,7 @@ HISTORY = Command(
         Flag(
             "actor",
             "string",
-            "Only changes by the token with this description or AccessorID, by a leader task, or unknown.",
+            "Show only changes made by this actor: a token's description or AccessorID, a leader task, or unknown.",
         ),
         Flag("actors", "bool", "Show the actor column even if no change was made with a token."),
         Flag("follow", "bool", "Keep running, and show new changes as they happen."),
@@ -400,17 +403,23 @@ HISTORY = Command(
         Flag(
             "kind",
             "strings",
-            "Only changes of this kind: node, service, check, kv, config, acl, restore or forget. Repeatable.",
+            "Show only changes of this kind: node, service, check, kv, config, acl, restore or forget. Repeatable.",
         ),
         Flag("limit", "uint", "Maximum number of changes to show, up to 10000.", 50),
-        Flag("name", "string", "Only config entries and ACL objects with this name or ID."),
-        Flag("node", "string", "Only this node, its services and its checks."),
-        Flag("op", "string", "Only this operation: set or delete."),
+        Flag("name", "string", "Show only changes to config entries and ACL objects with this name or ID."),
+        Flag("node", "string", "Show only changes to this node, its services and its checks."),
+        Flag("op", "string", "Show only changes with this operation: set or delete."),
         Flag("prefix", "string", "Show changes to the keys with this prefix instead."),
-        Flag("service", "string", "Only the instances of this service, their checks and those of their nodes."),
-        Flag("since", "string", "Only changes since this local time (03:10, 2026-01-31T03:10) or this long ago (2h)."),
-        Flag("type", "string", "Only config entries of this kind, or ACL objects of this type."),
-        Flag("until", "string", "Only before this time."),
+        Flag(
+            "service", "string", "Show only changes to this service's instances, their checks, and their nodes' checks."
+        ),
+        Flag(
+            "since",
+            "string",
+            "Show only changes since this local time (03:10, 2026-01-31T03:10) or this long ago (2h).",
+        ),
+        Flag("type", "string", "Show only changes to config entries of this kind, or ACL objects of this type."),
+        Flag("until", "string", "Show only changes made before this time."),
     ),
     shared_flags=(CONNECTION, SERVERS),
 )
@@ -436,11 +445,11 @@ KV_ROLLBACK = Command(
         Flag(
             "modify-index",
             "uint",
-            "Roll back only if the key's index is still this one; 0 means that the key must not exist. "
-            "With -recurse, roll back only if no key was written after this index.",
+            "Roll back only if the key's index still has this value; 0 means that the key must not exist. With "
+            "-recurse, roll back only if no key was written after this index.",
             0,
         ),
-        Flag("recurse", "bool", "KEY is a prefix."),
+        Flag("recurse", "bool", "Treat KEY as a prefix."),
     ),
     shared_flags=(CONNECTION, SERVERS),
 )
@@ -449,7 +458,7 @@ KV_FORGET = Command(
     "Erases the earlier values of a key from the journals of all servers. Overwrite or delete the key first. "
     "Exits with 2 if a server has not confirmed it.",
     _asking(forget, "KEY"),
-    (Flag("recurse", "bool", "KEY is a prefix."),),
+    (Flag("recurse", "bool", "Treat KEY as a prefix."),),
     shared_flags=(CONNECTION, SERVERS),
 )
 CONFIG_HISTORY = Command(

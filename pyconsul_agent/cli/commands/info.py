@@ -13,7 +13,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Print groups and keys in order."""
     if address := context.rpc_address():
         if context.wants_json():
-            return context.complain("-format=json needs the HTTP API")
+            return context.complain("-format=json requires the HTTP API")
         from pyconsul_agent.cli import legacy
 
         return legacy.info(context, address)

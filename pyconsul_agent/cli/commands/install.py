@@ -73,7 +73,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return _remove(context, is_installed=bool(earlier))
     options = _options(context, given)
     if "AssertPathExists=" in earlier and not options.enrolled:
-        raise Failure(f"Error: {DATA} has lost its enrollment: give a new join token, or run `install -remove` first")
+        raise Failure(
+            f"Error: {DATA} has lost its enrollment: provide a new join token, or run `install -remove` first"
+        )
     unit = systemd.Unit(
         program=tuple(_program()),
         flags=(f"-config-dir={CONFIG}", f"-data-dir={DATA}", *_lasting_words(given)),
@@ -113,12 +115,12 @@ def _options(context: Context, given: Mapping[str, Value]) -> Options:
     with failing("Error", ConfigError):
         options = agent.options_of(sources, context.make_env())
     if Path(options.data_dir) != DATA:
-        raise Failure(f"Error: the service keeps its data in {DATA}: leave -data-dir out, and mount its disk there")
+        raise Failure(
+            f"Error: the service keeps its data in {DATA}: omit -data-dir, and mount the data disk there instead"
+        )
     is_offered = environ or given.keys() & {"join-token", "join-token-file"}
     if is_offered and is_enrolled and options.enrolled and not _needed_token(options):
-        context.err.write(
-            f"The join token is not used: {DATA} already belongs to an enrolled {options.enrolled.role}\n"
-        )
+        context.err.write(f"The join token is ignored: {DATA} already belongs to an enrolled {options.enrolled.role}\n")
     return options
 
 
@@ -344,7 +346,7 @@ def _awaited(context: Context, options: Options, replaced: str | None) -> Outcom
         is_restarting = now.invocation == replaced and now.is_wanted
         if not is_restarting and (now.has_ended or invocation not in ("", now.invocation)):
             cause = systemd.last_complaint(invocation or now.invocation)
-            raise Failure(f"Error: {cause or f'the agent has ended: `journalctl -u {NAME}` says why'}")
+            raise Failure(f"Error: {cause or f'the agent has exited: see `journalctl -u {NAME}` for the reason'}")
         if now.pid and not is_restarting:
             invocation = now.invocation
         outcome = examined(context, options) if now.is_running and not is_restarting else None
@@ -401,11 +403,11 @@ def _remove(context: Context, *, is_installed: bool) -> int:
 
 
 INSTALL = Command(
-    "consul install [options] [options of agent]",
+    "consul install [options] [agent options]",
     "Installs the agent as a systemd service, starts it, and waits until `troubleshoot` reports no problems. It "
     "accepts the flags of `agent`, such as -init, or -retry-join with -join-token. The service runs as the user "
-    f"{NAME}, stores its data in {DATA}, and reads its configuration from {CONFIG}. It is safe to run again; "
-    "if the flags changed, it restarts the agent. It needs root.",
+    f"{NAME}, stores its data in {DATA}, and reads its configuration from {CONFIG}. It is safe to run again; if the "
+    "flags changed, it restarts the agent. It requires root.",
     run,
     (*OWN_FLAGS, *(replace(flag, hidden=True) for flag in agent.FLAGS)),
 )

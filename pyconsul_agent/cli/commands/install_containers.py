@@ -50,6 +50,6 @@ def _require_token(options: Options, files: Files) -> None:
     if "registration" in persisted or "default" in persisted:
         return
     raise Failure(
-        f"{REFUSAL}: ACLs deny it. Put a token with service:write into /etc/pyconsul.d as "
-        "acl.tokens.config_file_service_registration. For a new cluster, install without this flag first"
+        f"{REFUSAL}: ACLs deny the registrations. In /etc/pyconsul.d, set acl.tokens.config_file_service_registration "
+        "to a token with service:write. For a new cluster, install without this flag first"
     )

@@ -67,7 +67,7 @@ def report(context: Context, options: Options, outcome: Outcome, *, has_founded:
     command = f"sudo pyconsul install {' '.join(_join_flags(options))} -join-token-file /dev/stdin"
     for role, token in tokens.items():
         context.say(f"  a {role}:  echo {token} | {command}")  # sudo logs its arguments, but not its input
-    context.say(f"Keep a copy of {options.data_dir}/backup.key: backups need it.")
+    context.say(f"Keep a copy of {options.data_dir}/backup.key: you need it to restore backups.")
     return 0
 
 

@@ -31,7 +31,7 @@ def switch(context: Context, program: Sequence[str], environ: Mapping[str, str])
     """Make `program` the service's release, and return the exit code. Raises Failure and OSError."""
     earlier = systemd.installed_unit()
     if earlier is None:
-        raise Failure("Error: this machine has no service: run `pyconsul install` to create one")
+        raise Failure("Error: this machine has no pyconsul service: run `pyconsul install` to create one")
     options = _validated(context, earlier.flags)
     install.require_runnable(program)
     unit = dataclasses.replace(earlier, program=tuple(program), pinned_flags=())
@@ -130,7 +130,7 @@ def _prepare_server(context: Context, options: Options) -> None:
         try:
             api.json(call(Operator.transfer_leadership))
         except APIError as error:
-            context.err.write(f"Leadership was not transferred, so the restart causes an election: {error}\n")
+            context.err.write(f"Leadership was not transferred, so the restart will cause an election: {error}\n")
 
 
 def _health(api: API) -> bytes:
@@ -144,7 +144,7 @@ def _health(api: API) -> bytes:
 def quorum_obstacle(servers: Sequence[Mapping[str, Any]] | None, name: str) -> str | None:
     """Return why the server `name` must not be stopped now, or None if it may be."""
     if not servers:
-        return "the leader has not examined the servers yet"
+        return "the leader has not checked the servers' health yet"
     voters = [server for server in servers if server["Voter"]]
     others = [server for server in voters if server["Name"] != name]
     if len(voters) < REDUNDANT_VOTERS_MIN or len(others) == len(voters):
@@ -152,4 +152,6 @@ def quorum_obstacle(servers: Sequence[Mapping[str, Any]] | None, name: str) -> s
     unhealthy = sorted(server["Name"] for server in others if not server["Healthy"])
     if len(others) - len(unhealthy) > len(voters) // 2:
         return None
-    return f"the cluster has no quorum without this server while these are unhealthy: {', '.join(unhealthy)}"
+    return (
+        f"the cluster would lose quorum without this server while these servers are unhealthy: {', '.join(unhealthy)}"
+    )

@@ -282,9 +282,9 @@ MATCH = Command(
     "Shows the intentions that apply to a destination (or source), in evaluation order.",
     run_match,
     (
-        Flag("destination", "bool", "The argument is a destination. The default."),
+        Flag("destination", "bool", "Treat the argument as a destination. This is the default."),
         FORMAT,
-        Flag("source", "bool", "The argument is a source."),
+        Flag("source", "bool", "Treat the argument as a source."),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

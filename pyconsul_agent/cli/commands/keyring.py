@@ -53,7 +53,7 @@ def _legacy(context: Context, address: str, action: str) -> int:
     from pyconsul_agent.cli import legacy
 
     if action == "list-primary" or context.on("local-only"):
-        return context.complain("The legacy RPC has neither -list-primary nor -local-only")
+        return context.complain("The legacy RPC interface does not support -list-primary or -local-only")
     return legacy.keyring(context, address, action, LISTS["list"][1] if action == "list" else CHANGES[action][1])
 
 
@@ -87,7 +87,7 @@ KEYRING = Command(
         Flag("list-primary", "bool", "List the primary keys, and how many members use each."),
         Flag("local-only", "bool", "List only the keys of this datacenter's LAN pool."),
         Flag("relay-factor", "int", "Number of other members that also relay each response, 0 to 5."),
-        Flag("remove", "string", "Remove a key that is not in use from every member."),
+        Flag("remove", "string", "Remove this key from every member. The key must not be in use."),
         Flag("use", "string", "Make this key the primary key. It must be installed on every member."),
     ),
     shared_flags=(CONNECTION, LEGACY),

@@ -91,7 +91,7 @@ def _show_expiries(context: Context, key: str) -> int:
     for row in rows:
         context.say(f"{printable(row['Key'])} expires in {row['Remaining']} (written with {row['ExpireAfter']})")
     if not rows:
-        context.err.write(f"No expiring key that the token may read exists at: {key or '/'}\n")
+        context.err.write(f"No expiring keys are visible to this token at: {key or '/'}\n")
     return 0
 
 
@@ -121,7 +121,7 @@ def _doubt(api: API, prefix: str) -> str:
         if reads_all is None:
             reads_all = all(allowed(api, [("key", prefix, "read"), ("key", f"{prefix}\0", "read")]))
     except APIError as error:
-        return f"the token's rights are unknown: {error}"
+        return f"the token's permissions could not be determined: {error}"
     if reads_all:
         return ""
     keys = f"all keys that begin with {quote(prefix)}" if prefix else "all keys"
@@ -299,14 +299,14 @@ def _print_export(context: Context, pairs: Sequence[Pair]) -> None:
 
 GET = Command(
     "consul kv get [options] [KEY_OR_PREFIX]",
-    "Reads a key, a tree of keys (-recurse), or the names of a tree (-keys).",
+    "Reads a key, all keys under a prefix (-recurse), or only the key names under a prefix (-keys).",
     run_get,
     (
         Flag("base64", "bool", "Show values in base64."),
-        Flag("detailed", "bool", "Show indexes, flags and session too."),
+        Flag("detailed", "bool", "Also show each key's indexes, flags and session."),
         replace(FORMAT, help="Output format: pretty, or json with values in base64."),
         Flag("expiry", "bool", "Show when the key expires, instead of its value."),
-        Flag("keys", "bool", "Show only names."),
+        Flag("keys", "bool", "Show only key names, without values."),
         Flag("recurse", "bool", "Include all keys under the prefix."),
         Flag("separator", "string", "With -keys: truncate names after this separator.", "/"),
     ),
@@ -314,11 +314,11 @@ GET = Command(
 )
 PUT = Command(
     "consul kv put [options] KEY [DATA]",
-    "Writes a key. DATA is literal, @ and a file name, or - for standard input.",
+    "Writes a key. DATA is a literal value, @FILE, or - for standard input.",
     run_put,
     (
         Flag("acquire", "bool", "Acquire the key's lock for -session."),
-        Flag("base64", "bool", "DATA is base64."),
+        Flag("base64", "bool", "Treat DATA as base64-encoded."),
         Flag(
             "cas",
             "bool",
@@ -328,7 +328,7 @@ PUT = Command(
             "expire-after", "duration", "Delete the key after this time, such as 30s. Without it, the key is permanent."
         ),
         Flag("flags", "uint", "An integer to store with the key.", 0),
-        Flag("modify-index", "uint", "The index for -cas.", 0),
+        Flag("modify-index", "uint", "Modify index that -cas compares against.", 0),
         Flag("release", "bool", "Release the key's lock for -session."),
         Flag("session", "string", "Session for -acquire and -release."),
     ),
@@ -340,7 +340,7 @@ DELETE = Command(
     run_delete,
     (
         Flag("cas", "bool", "Delete only if the key's index is still -modify-index."),
-        Flag("modify-index", "uint", "The index for -cas.", 0),
+        Flag("modify-index", "uint", "Modify index that -cas compares against.", 0),
         Flag("recurse", "bool", "Include all keys under the prefix."),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),

@@ -147,7 +147,7 @@ def _entry(item: object, number: int) -> Entry:
         entry = decode(Entry, item, lenient=True)
         names = {name.lower() for name in item} if isinstance(item, dict) else set()
         if "value" not in names and (unknown := names - EXPORTED):  # compat: Consul writes an empty value
-            raise ValueError(f'no "value", but the unknown member "{min(unknown)}"')
+            raise ValueError(f'an entry has no "value" field, but has the unknown field "{min(unknown)}"')
         for name, place in item.items() if isinstance(item, dict) else ():
             if name.lower() in ("namespace", "partition") and place not in (None, "", "default"):
                 raise ValueError(f"the {name.lower()} {json.dumps(place)} is a feature of Consul Enterprise")
@@ -177,12 +177,12 @@ def too_large(api: API, values: Sizes, transactions: Sizes) -> Iterator[tuple[st
     doubt = "" if shown else " by default (reading the agent's setting needs agent:read)"
     for key, size in values:
         if size > most:
-            yield key, f"its value has {size} bytes, and limits.kv_max_value_size is {most}{doubt}"
+            yield key, f"its value is {size} bytes, but limits.kv_max_value_size is {most}{doubt}"
     if shown and _is_strict(shown.get("Version") or ""):
         most = max(most, shown.get("TxnMaxReqLen") or 0)
         for key, size in transactions:
             if size > most:
-                yield key, f"its transaction has {size} bytes, and limits.txn_max_req_len is {most}"
+                yield key, f"its transaction is {size} bytes, but limits.txn_max_req_len is {most}"
 
 
 def _is_strict(version: str) -> bool:
@@ -200,10 +200,10 @@ def _forbidden(api: API, keys: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 IMPORT = Command(
     "consul kv import [DATA]",
-    "Writes a tree that `kv export` printed. DATA is literal, @ and a file name, or - for standard input.",
+    "Imports keys from the output of `kv export`. DATA is the JSON text, @FILE, or - for standard input.",
     run_import,
     (
-        Flag("dry-run", "bool", "Write nothing; show what would change, as a diff, and fail where the import would."),
+        Flag("dry-run", "bool", "Show the changes as a diff without writing anything. Fails if the import would fail."),
         Flag("prefix", "string", "Import the keys under this prefix."),
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),

@@ -14,7 +14,7 @@ from pyconsul_agent.cli.listings import needing
 
 SOURCES = {
     "command": "set by `kv keep`",
-    "default": "the default of an enrolled cluster",
+    "default": "the default for an enrolled cluster",
     "configuration": "from the leader's history.kv_prefixes; each server uses its own",
 }
 
@@ -31,8 +31,8 @@ def run_keep(context: Context, arguments: Sequence[str]) -> int:
         kept = decoded(reply.body if reply.status == 409 else expect_ok(reply).body)
     if kept["WouldErase"]:
         return context.complain(
-            f"Error! Nothing was changed. Values are now kept for {_keys(kept['Prefixes'])}, and the new list would "
-            "erase some of them. Name all prefixes that you want to keep, or confirm with -erase."
+            f"Error! Nothing was changed. Values are currently kept for {_keys(kept['Prefixes'])}, and the new list "
+            "would erase some of them. List all prefixes that you want to keep, or confirm with -erase."
         )
     if as_json:
         context.say_json(kept)
@@ -42,8 +42,8 @@ def run_keep(context: Context, arguments: Sequence[str]) -> int:
         )
     if kept["Pending"]:
         context.err.write(
-            f"Not confirmed by: {', '.join(kept['Pending'])}. A server that is down follows when it returns. "
-            "A server with an older pyconsul uses its own history.kv_prefixes until you upgrade it.\n"
+            f"Not confirmed by: {', '.join(kept['Pending'])}. A server that is down applies the change when it "
+            "returns. A server with an older pyconsul uses its own history.kv_prefixes until you upgrade it.\n"
         )
         return 2
     return 0
@@ -71,13 +71,13 @@ def _keys(prefixes: Sequence[str]) -> str:
 KEEP = Command(
     "consul kv keep [options] [PREFIX...]",
     "Sets the prefixes under which all servers keep earlier values, for `kv history` and `kv rollback`. The list "
-    "replaces the current one, and applies at once. Without arguments, it shows the current list.",
+    "replaces the current one, and takes effect immediately. Without arguments, it shows the current list.",
     run_keep,
     (
-        Flag("all", "bool", "Keep the values of all keys."),
-        Flag("erase", "bool", "Confirm that the kept values outside the new prefixes are erased."),
+        Flag("all", "bool", "Keep the earlier values of all keys."),
+        Flag("erase", "bool", "Confirm that earlier values outside the new prefixes should be erased."),
         FORMAT,
-        Flag("none", "bool", "Keep no values."),
+        Flag("none", "bool", "Do not keep any earlier values."),
         Flag("reset", "bool", "Let each server use its history.kv_prefixes again."),
     ),
     shared_flags=(CONNECTION, SERVERS),

@@ -24,7 +24,7 @@ Holder = dict[str, str]
 def run_holders(context: Context, arguments: Sequence[str]) -> int:
     """Show the holders under a prefix. With -break, destroy their sessions."""
     if len(arguments) != 1:
-        return context.complain("-show and -break take the lock's prefix or key, and no command")
+        return context.complain("-show and -break take the lock's prefix or key, and cannot be combined with a command")
     api, prefix, as_json = context.api(), arguments[0].strip("/"), context.wants_json()
     with needing(api, "key:read on the prefix", "Error reading the lock"):
         holders = _holders(api, prefix)

@@ -26,9 +26,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     wanted = _status_test(context.text("status"))
     if address := context.rpc_address():
         if context.text("filter"):
-            return context.complain("-filter needs the HTTP API: the legacy RPC has no filters")
+            return context.complain("-filter requires the HTTP API: the legacy RPC interface does not support filters")
         if context.wants_json():
-            return context.complain("-format=json needs the HTTP API")
+            return context.complain("-format=json requires the HTTP API")
         from pyconsul_agent.cli import legacy
 
         return legacy.members(context, address, wanted)

@@ -58,7 +58,7 @@ def run_force_leave(context: Context, nodes: Sequence[str]) -> int:
         from pyconsul_agent.cli import legacy
 
         if context.on("wan"):
-            return context.complain("-wan needs the HTTP API")
+            return context.complain("-wan requires the HTTP API")
         return legacy.force_leave(context, address, nodes[0])
     removal = call(LocalAgent.force_leave, nodes[0], prune=context.on("prune"))
     context.api().perform("Error force leaving", removal.with_query({"wan": context.on("wan")}))
@@ -78,7 +78,7 @@ def run_reload(context: Context, arguments: Sequence[str]) -> int:
 
 JOIN = Command(
     "consul join [options] address ...",
-    "Makes a running agent join the cluster of at least one of the addresses.",
+    "Tells a running agent to join a cluster through one or more of the given member addresses.",
     run_join,
     (Flag("wan", "bool", "Join the WAN pool (servers only)."),),
     shared_flags=(CONNECTION, LEGACY, PARTITION),
@@ -96,7 +96,7 @@ FORCE_LEAVE = Command(
     run_force_leave,
     (
         Flag("prune", "bool", "Remove the member from the member list immediately."),
-        Flag("wan", "bool", "Only in the WAN pool, where the name ends with the datacenter."),
+        Flag("wan", "bool", "Act only on the WAN pool, where member names end with the datacenter."),
     ),
     shared_flags=(CONNECTION, LEGACY, PARTITION),
 )

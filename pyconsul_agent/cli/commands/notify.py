@@ -17,7 +17,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     at_most(arguments, 0)
     as_json = context.wants_json()
     api = admin_client(context)
-    with needing(api, "operator:write", "Error testing the notifications"):
+    with needing(api, "operator:write", "Error testing notifications"):
         tested = api.json(command_calls.notification_test())
     results = tested["Results"] or ()
     if as_json:

@@ -44,10 +44,10 @@ def run_remove_peer(context: Context, arguments: Sequence[str]) -> int:
 def run_transfer_leader(context: Context, arguments: Sequence[str]) -> int:
     """Hand leadership to the server with `-id`, or to the one whose log is longest."""
     if arguments:
-        return context.complain("Too many arguments (expected 0): name the server with -id")
+        return context.complain("Too many arguments (expected 0): specify the server with -id")
     reply = context.api().read("Error transferring leadership", call(Operator.transfer_leadership, context.text("id")))
     if not reply["Success"]:
-        return context.complain("Error transferring leadership: the leader reports no success")
+        return context.complain("Error transferring leadership: the leader did not report success")
     context.say("Success")
     return 0
 

@@ -67,9 +67,9 @@ def run_establish(context: Context, arguments: Sequence[str]) -> int:
 def _token(context: Context) -> str:
     token, path = context.text("peering-token"), context.text("peering-token-file")
     if token and path:
-        raise Failure("Give either -peering-token or -peering-token-file")
+        raise Failure("Specify either -peering-token or -peering-token-file")
     if path.startswith(TOKEN_START) and len(path) > FILE_NAME_CHARACTERS_MAX:  # an error would repeat the secret
-        raise Failure("-peering-token-file takes the name of a file. Give the token itself with -peering-token")
+        raise Failure("-peering-token-file takes a file name. To pass the token itself, use -peering-token")
     if path:
         with opening("Error reading the peering token: "), Path(path).open("rb") as file:
             data = file.read(2 * TOKEN_CHARACTERS_MAX + 2)
@@ -86,11 +86,14 @@ def _report(name: str, peering: Row) -> str:
     services = [printable(each) for each in status.get("ImportedServices") or ()]
     if peering.get("State") != "ACTIVE":
         cause = f" ({printable(status['Cause'])})" if status.get("Cause") else ""
-        return f"It is not connected yet{cause}. See `peering list`."
+        return f"The peering is not connected yet{cause}. See `peering list`."
     if not services:
-        return f"{name} exports no service to this cluster yet."
+        return f"{name} does not export any services to this cluster yet."
     more = f" and {len(services) - NAMES_SHOWN} more" if len(services) > NAMES_SHOWN else ""
-    return f"From there: {', '.join(services[:NAMES_SHOWN])}{more}. Try: dig {services[0]}.service.{name}.peer.consul"
+    return (
+        f"Imported services: {', '.join(services[:NAMES_SHOWN])}{more}. Try: dig "
+        f"{services[0]}.service.{name}.peer.consul"
+    )
 
 
 def _export(api: API, services: Sequence[str], peer: str) -> None:
@@ -98,7 +101,9 @@ def _export(api: API, services: Sequence[str], peer: str) -> None:
         try:
             add_exports(api, services, [peer])
         except Failure as failure:
-            raise Failure(f"That succeeded, but nothing was exported. Use `services export`. {failure}") from None
+            raise Failure(
+                f"The peering operation succeeded, but nothing was exported. Use `services export`. {failure}"
+            ) from None
 
 
 def run_list(context: Context, arguments: Sequence[str]) -> int:
@@ -243,14 +248,14 @@ def _name(context: Context, arguments: Sequence[str]) -> str:
     return context.text("name")
 
 
-NAME = Flag("name", "string", "This cluster's name for the other cluster. Required.")
-META = Flag("meta", "pairs", "Metadata pair key=value. May be given several times.")
-EXPORT_FLAG = Flag("export", "string", "Services to export to that cluster, separated by commas, or * for all.")
+NAME = Flag("name", "string", "Local name for the peer cluster. Required.")
+META = Flag("meta", "pairs", "Metadata, as key=value. May be given several times.")
+EXPORT_FLAG = Flag("export", "string", "Services to export to the peer, separated by commas, or * for all.")
 
 GENERATE_TOKEN = Command(
     "consul peering generate-token [options] -name <peer name>",
-    "Prints a token with which another cluster can peer with this one. It is a secret, works once, and expires "
-    "after 24 hours.",
+    "Prints a token that another cluster can use to peer with this one. The token is secret, can be used only once, "
+    "and expires after 24 hours.",
     run_generate,
     (
         ADMIN_DATA_DIR,
@@ -269,7 +274,8 @@ GENERATE_TOKEN = Command(
 )
 ESTABLISH = Command(
     "consul peering establish [options] -name <peer> -peering-token <token>",
-    "Peers with the cluster that has generated the token. If that cannot be reached, nothing is stored.",
+    "Establishes a peering with the cluster that generated the token. If that cluster is unreachable, nothing is "
+    "stored.",
     run_establish,
     (
         ADMIN_DATA_DIR,
@@ -277,14 +283,19 @@ ESTABLISH = Command(
         FORMAT,
         META,
         NAME,
-        Flag("peering-token", "string", "The token. Other users of this machine can see it, so prefer a file."),
-        Flag("peering-token-file", "string", "The file that holds the token.", shown="path"),
+        Flag(
+            "peering-token",
+            "string",
+            "The peering token. Other users of this machine can see command-line arguments, so prefer "
+            "-peering-token-file.",
+        ),
+        Flag("peering-token-file", "string", "File that contains the peering token.", shown="path"),
     ),
     shared_flags=(CONNECTION, PARTITION),
 )
 LIST = Command(
     "consul peering list [options]",
-    "Lists the peerings. For each, it shows the state, for how long the leader has seen it, and its cause.",
+    "Lists each peering with its state, how long the leader has observed that state, and the reason for it.",
     run_list,
     (ADMIN_DATA_DIR, FORMAT),
     shared_flags=(CONNECTION, PARTITION),
@@ -298,20 +309,20 @@ READ = Command(
 )
 DELETE = Command(
     "consul peering delete [options] -name <peer name>",
-    "Deletes a peering. Both clusters then remove what they have imported through it.",
+    "Deletes a peering. Both clusters then remove the data that they imported through it.",
     run_delete,
     (ADMIN_DATA_DIR, NAME),
     shared_flags=(CONNECTION, PARTITION),
 )
 EXPORT = Command(
     "consul services export [options] -name <name> -consumer-peers <peers>",
-    "Exports a service to cluster peers, by adding it to the config entry exported-services.",
+    "Exports a service to cluster peers, by adding it to the exported-services config entry.",
     run_export,
     (
         ADMIN_DATA_DIR,
-        Flag("consumer-partitions", "string", "Refused: partitions belong to Consul Enterprise."),
-        Flag("consumer-peers", "string", "The peers, separated by commas. Required."),
-        Flag("name", "string", "The service, or * for all. Required."),
+        Flag("consumer-partitions", "string", "Not supported: admin partitions are a Consul Enterprise feature."),
+        Flag("consumer-peers", "string", "Comma-separated list of peers to export the service to. Required."),
+        Flag("name", "string", "Name of the service to export, or * for all services. Required."),
     ),
     shared_flags=(CONNECTION, NAMESPACE, PARTITION),
 )

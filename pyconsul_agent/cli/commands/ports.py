@@ -23,11 +23,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.complain("Too many arguments (expected 0)")
     host = _host_of(context.text("host") or context.environ.get("CONSUL_HTTP_ADDR", ""))
     if not host:
-        return context.complain("A host is required: give -host, or a TCP address in CONSUL_HTTP_ADDR")
+        return context.complain("A host is required: pass -host, or set a TCP address in CONSUL_HTTP_ADDR")
     ports = []
     for text in context.text("ports").replace(" ", "").split(","):
         if not (text.isdecimal() and len(text) <= len(str(PORT_MAX)) and 0 < int(text) <= PORT_MAX):
-            return context.complain(f"-ports cannot have {text!r}: a port is a number from 1 to {PORT_MAX}")
+            return context.complain(f"Invalid port {text!r} in -ports: must be a number from 1 to {PORT_MAX}")
         ports.append(int(text))
     as_json = context.wants_json()
     with ThreadPoolExecutor(DIALS_MAX) as threads:
@@ -58,6 +58,6 @@ PORTS = Command(
     (
         FORMAT,
         Flag("host", "string", "Host to check. Defaults to the host of CONSUL_HTTP_ADDR."),
-        Flag("ports", "string", "The ports, separated by commas.", CONSUL_PORTS),
+        Flag("ports", "string", "Comma-separated list of ports to check.", CONSUL_PORTS),
     ),
 )

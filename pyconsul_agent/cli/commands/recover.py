@@ -54,12 +54,14 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         if name not in others and all(name != one.node_id for one in survivors)
     ]
     context.say(
-        f"\nGiven up: {', '.join(lost) or 'nobody'}. Data that only they held is lost; they must never start again"
+        f"\nLost servers: {', '.join(lost) or 'none'}. Data that only they had is lost; they must never start again"
     )
     context.say(
         "with their old data. Afterwards, start the surviving servers in any order. Once all of them are running,"
     )
-    context.say("the one with the most data becomes the leader. To continue without one, run this again and omit it.")
+    context.say(
+        "the one with the most data becomes the leader. To continue without a server, run this again and omit it."
+    )
     if not context.on("yes") and not _agreed(context):
         return context.complain("Nothing was changed")
     servers = {**{one.node_id: one.address for one in survivors}, **others}
@@ -69,10 +71,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
                 request_recovery(env, one.data_dir, servers)
         except OSError as error:
             return context.complain(f"Error writing to {one.data_dir}: {error.strerror}")
-    context.say(f"Written for {len(survivors)} server{'s' if len(survivors) > 1 else ''}")
+    context.say(f"Recovery prepared for {len(survivors)} server{'s' if len(survivors) > 1 else ''}")
     if best.is_enrolled:
         context.say(
-            "When they have a leader, run `cluster takeover`. Then run `cluster retire` for each lost server, "
+            "When the servers have a leader, run `cluster takeover`. Then run `cluster retire` for each lost server, "
             "or `cluster remove` if its disk may still exist."
         )
     return 0

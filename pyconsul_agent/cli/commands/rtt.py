@@ -94,7 +94,7 @@ RTT = Command(
     run,
     (
         FORMAT,
-        Flag("wan", "bool", "Servers of different datacenters, by their WAN coordinates."),
+        Flag("wan", "bool", "Use WAN coordinates, to compare servers in different datacenters."),
     ),
     shared_flags=(CONNECTION,),
 )

@@ -126,8 +126,8 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
             give_order(context, failed, command_calls.node_order("deregister", {"node": node, "service": each}))
         elif not _deregister_here(api, failed, each):
             context.complain(
-                f"Nothing was deregistered: this agent has no service with the ID {quote(each)}. "
-                "For a service of another machine, add -node."
+                f"Nothing was deregistered: this agent has no service with the ID {quote(each)}. For a service on "
+                "another machine, add -node."
             )
             continue
         context.say(f"Deregistered service: {each}")
@@ -144,13 +144,14 @@ def _deregister_here(api: API, failed: str, service_id: str) -> bool:
 
 REGISTER = Command(
     "consul services register [options] [FILE...]",
-    "Registers services with the agent, from configuration files or from flags. They stay until they are deregistered.",
+    "Registers services with the agent, from configuration files or from flags. The services remain registered until "
+    "they are deregistered.",
     run_register,
     (
         Flag("address", "string", "Address of the service."),
         Flag("id", "string", "ID of the service. Defaults to its name."),
         Flag("kind", "string", "Kind of the service."),
-        Flag("meta", "pairs", "Metadata pair key=value. May be given several times."),
+        Flag("meta", "pairs", "Metadata, as key=value. May be given several times."),
         Flag("name", "string", "Name of the service."),
         Flag("port", "int", "Port of the service.", 0),
         Flag("socket", "string", "Path of the service's Unix socket, instead of address and port."),
@@ -161,7 +162,8 @@ REGISTER = Command(
 )
 DEREGISTER = Command(
     "consul services deregister [options] [FILE...]",
-    "Deregisters services from the agent, by -id or those of configuration files.",
+    "Deregisters services from the agent. Specify a service with -id, or pass the configuration files that define the "
+    "services.",
     run_deregister,
     (Flag("id", "string", "ID of the service."), NODE),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),

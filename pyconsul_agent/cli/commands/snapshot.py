@@ -41,11 +41,11 @@ SHARED_KEY_NAME = "consul-ca.key"
 CA_KEY_FILE = Flag(
     "ca-key-file",
     "string",
-    "File with the key that encrypts Connect's CA in archives; saving creates it if it is missing. Default: "
+    "File with the key that encrypts the Connect CA in archives; saving creates it if it is missing. Default: "
     f"{SHARED_KEY_NAME} next to the archive.",
     shown="path",
 )
-CA_IN_CLEAR = Flag("ca-in-clear", "bool", "Leave the private key of Connect's CA unencrypted, as Consul does.")
+CA_IN_CLEAR = Flag("ca-in-clear", "bool", "Leave the private key of the Connect CA unencrypted, as Consul does.")
 CA_FLAGS_CONFLICT = "-ca-in-clear cannot be used with -ca-key-file"
 
 
@@ -113,7 +113,7 @@ def _verified(context: Context, unverified: str, path: str, index: str, *, hints
             _seal(context, unverified, hints=hints)
         except (OSError, ValueError, DecodeError) as error:
             reason = _words(error) if isinstance(error, OSError) else error
-            return context.complain(f"Error encrypting the key of Connect's CA (-ca-in-clear skips that): {reason}")
+            return context.complain(f"Error encrypting the key of the Connect CA (-ca-in-clear skips that): {reason}")
     try:
         os.replace(unverified, path)
         sync_directory_of(path)
@@ -131,7 +131,7 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
             sent = _unsealed(context, file, path, temporary)
         except (OSError, ValueError) as error:
             reason = _words(error) if isinstance(error, OSError) else error
-            return context.complain(f"Error decrypting Connect's CA with {_key_path(context, path)}: {reason}")
+            return context.complain(f"Error decrypting the Connect CA with {_key_path(context, path)}: {reason}")
         with (
             failing("Error restoring snapshot", APIError),
             Progress(context.err, "Sending", os.fstat(sent.fileno()).st_size) as progress,
@@ -221,7 +221,7 @@ def _seal(context: Context, path: str, *, hints: bool) -> None:
             return
         if _create_key(key_path) and hints:
             context.err.write(
-                f"Created {key_path}: Connect's CA cannot be restored without it. Keep a copy elsewhere.\n"
+                f"Created {key_path}: the Connect CA cannot be restored without it. Keep a copy elsewhere.\n"
             )
         os.remove(path)
         with Progress(context.err, "Encrypting", 0) as progress:
@@ -257,7 +257,7 @@ def _unsealed(context: Context, file: IO[bytes], path: str, temporary: ExitStack
             file.writelines(found.opened(read_key(key_path)))
         else:
             context.err.write(
-                f"Warning: {key_path} is missing, so Connect's CA gets a new root (in a secondary datacenter: a new "
+                f"Warning: {key_path} is missing, so the Connect CA gets a new root (in a secondary datacenter: a new "
                 "intermediate). To get the saved one back, restore again with -ca-key-file.\n"
             )
     file.seek(0)
@@ -356,7 +356,11 @@ SAVE = Command(
     "is no leader.",
     run_save,
     (
-        Flag("append-filename", "string", "What to add to the name, separated by commas: version, dc, node, status."),
+        Flag(
+            "append-filename",
+            "string",
+            "Comma-separated list of details to append to the file name: version, dc, node, status.",
+        ),
         CA_IN_CLEAR,
         CA_KEY_FILE,
     ),

@@ -72,7 +72,9 @@ def save(context: Context, folder: str, retain: int, now: float) -> bool:
         context.complain(f"Error reading {folder}: {error.strerror}")
         return False
     if newest > now:  # retention and restore go by the order of the names
-        context.complain(f"The clock is behind {name_at(newest)}: the new archive is named a second later")
+        context.complain(
+            f"The clock is behind {name_at(newest)}, so the new archive is named with a timestamp one second after it"
+        )
         now = newest + 1
     path = os.path.join(folder, name_at(now))
     if save_to(context, path) != 0:
@@ -91,13 +93,15 @@ def restore_if_new(context: Context, folder: str) -> int:
         try:
             index = meta_of(path).index
         except (DecodeError, OSError) as error:
-            context.complain(f"{path} cannot be read, trying the one before: {error}")
+            context.complain(f"{path} cannot be read, trying the previous archive: {error}")
             continue
         if not _is_new(context, index):
-            context.say("The cluster has data: nothing is restored")
+            context.say("The cluster already has data, so nothing is restored")
             return 0
         if not _sees_everything(context):
-            context.complain("Nothing is restored: without global-management a token may not see the cluster's data")
+            context.complain(
+                "Skipping the restore: a token without global-management might not see the cluster's existing data"
+            )
             return 0
         context.say(f"The cluster is new: restoring {path}")
         return run_restore(context, [path])

@@ -85,7 +85,7 @@ def _lines(shown: Row) -> Iterator[str]:
     if shown["Partial"]:
         yield "ACLs hide some nodes or services from this token."
     if shown["Findings"]:
-        yield "\nFindings (`troubleshoot` says what to do):"
+        yield "\nFindings (run `troubleshoot` for suggested fixes):"
     for finding in shown["Findings"]:
         where = finding["Node"] or "the cluster"
         yield printable(f"  {finding['Severity']}: {where}: {finding['Kind']}: {finding['Summary']}")

@@ -68,7 +68,7 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
     context.say(_renewed(folder, ends.date()) if renew and not installed else _summary(folder, installed, ends.date()))
     if ends == authority_ends:
         context.say(
-            "That is when their CA expires: replace it before then (docs/guides/tls.md#replacing-the-authority)."
+            "Their CA expires on the same date: replace it before then (docs/guides/tls.md#replacing-the-authority)."
         )
     return 0
 

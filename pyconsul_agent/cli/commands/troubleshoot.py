@@ -45,7 +45,9 @@ NO_CALLS = ("certificate-refused", "servers-unreachable")
 """The findings under which an agent would block each further request for several seconds."""
 UDP = "udp://"
 CONNECTION_ENDED = ("connection reset by peer", "broken pipe", "EOF")
-ASK_ELSEWHERE = "Its applications are refused too. Run `troubleshoot` on another machine to see this agent's findings"
+ASK_ELSEWHERE = (
+    "Applications at this address are refused too. Run `troubleshoot` on another machine to see this agent's findings"
+)
 ID_CONFLICT = "has conflicting node ID"
 OTHER_PORTS = {"8300": "RPC", "8500": "HTTP", "8501": "HTTPS", "8600": "DNS"}
 ACL_ADVICE = (
@@ -115,7 +117,7 @@ def faults_of(seen: Seen) -> list[str]:
     if seen.is_refused and seen.findings is not None:  # the findings show whether it is registered
         return faults
     if seen.is_refused:
-        return [f"its leader is {seen.leader}, but the servers do not know the token: the catalog was not checked"]
+        return [f"its leader is {seen.leader}, but the servers do not recognize the token: the catalog was not checked"]
     if not seen.catalog and not seen.has_acls and not seen.is_server:
         return [
             "the catalog shows no nodes: check whether ACLs are enabled on the servers. "
@@ -133,15 +135,17 @@ def faults_of(seen: Seen) -> list[str]:
     if missing := [name for name in others if name not in seen.catalog]:
         faults.append(f"the catalog does not have {', '.join(missing)} yet")
     if seen.is_follower and not others and len(seen.catalog) > 1:
-        faults.append("it follows the leader, but gossip shows no other member yet: is port 8301 open?")
+        faults.append("the agent follows the leader, but gossip shows no other member yet: is port 8301 open?")
     return faults
 
 
 def _alone(seen: Seen) -> list[str]:
     """Return the reasons that the agent knows no other member."""
     if not seen.dialled:
-        return ["it knows no other member and has no join address: start it with -retry-join=<address of a member>"]
-    faults = [f"it is configured to join {address}: {wrong}" for address, wrong in seen.dialled.items() if wrong]
+        return [
+            "the agent knows no other member and has no join address: start it with -retry-join=<address of a member>"
+        ]
+    faults = [f"the agent is configured to join {address}: {wrong}" for address, wrong in seen.dialled.items() if wrong]
     if len(faults) < len(seen.dialled):
         answering = ", ".join(address for address, wrong in seen.dialled.items() if not wrong)
         why = (
@@ -150,7 +154,7 @@ def _alone(seen: Seen) -> list[str]:
         )
         faults.append(f"{answering} responds, but does not accept this agent as a member: {why}")
     faults += [
-        f"{address} has the usual port of {use}: members join at 8301 (ports.serf_lan)"
+        f"{address} uses the usual port for {use}, but members join on port 8301 (ports.serf_lan)"
         for address in seen.dialled
         if (use := OTHER_PORTS.get(address.rpartition(":")[2]))
     ]
@@ -260,7 +264,7 @@ def dial_member(address: str, port: int) -> str:
     except socket.gaierror:
         return "no such host"
     except TimeoutError:
-        return f"no answer from port {given}: is the host up, and is a firewall blocking the port?"
+        return f"no response from port {given}: is the host up, and is a firewall blocking the port?"
     except (OSError, ValueError) as error:
         return f"port {given}: {getattr(error, 'strerror', None) or error}".lower()
     return ""
@@ -277,8 +281,12 @@ def dns_fault(seen: Seen) -> str | None:
     host = host.strip("[]").replace("0.0.0.0", "127.0.0.1")  # noqa: S104 - whoever listens everywhere
     wrong = trouble_with("::1" if host == "::" else host, int(port), name)
     refused = seen.has_acls and wrong in ("NXDOMAIN", "SERVFAIL")
-    hint = ". May its token (acl.tokens.dns, else acl.tokens.default) read nodes and services?" if refused else ""
-    return f"but its DNS at {seen.dns} does not know it: {wrong} for {name}{hint}" if wrong else None
+    hint = (
+        ". Check that its token (acl.tokens.dns, or acl.tokens.default if that is unset) can read nodes and services."
+        if refused
+        else ""
+    )
+    return f"but its DNS server at {seen.dns} cannot resolve its name: {wrong} for {name}{hint}" if wrong else None
 
 
 # --- judging and telling ------------------------------------------------------------------------------------------
@@ -318,8 +326,10 @@ def examine(apis: Iterable[API], dial: Callable[[str, int], str]) -> Outcome:
 def _findings_of(seen: Seen) -> Sequence[Mapping[str, str]]:
     if seen.findings is not None:
         return seen.findings
-    summary = "It does not report findings, so certificates, tokens, clocks and disks were not checked."
-    unknown = _finding("agent-unobserved", UNKNOWN, seen.name, summary, "Read its log, or upgrade it to this release.")
+    summary = "The agent does not report findings, so certificates, tokens, clocks and disks were not checked."
+    unknown = _finding(
+        "agent-unobserved", UNKNOWN, seen.name, summary, "Check the agent's log, or upgrade it to this release."
+    )
     return [unknown, *(_finding("divergence", WARNING, "", line) for line in seen.divergence)]
 
 
@@ -389,7 +399,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if ACL_ADVICE in outcome.faults:
         outcome = replace(outcome, faults=[*outcome.faults, *dict.fromkeys(problems)])
     if (seen := outcome.seen) and seen.leader and not outcome.faults and (wrong := dns_fault(seen)):
-        summary = f"It is in the cluster, {wrong}"
+        summary = f"The agent is in the cluster, {wrong}"
         outcome = replace(outcome, findings=[*outcome.findings, _finding("dns-failing", WARNING, seen.name, summary)])
     return (_tell_json if form == "json" else tell)(context, outcome)
 
@@ -397,8 +407,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 def _silent(error: APIError) -> str:
     if error.status == HTTPStatus.TOO_MANY_REQUESTS:
         return (
-            f"the agent runs, but refuses further connections from this address: {error}. {ASK_ELSEWHERE}. "
-            "Find the program that holds the connections, or raise limits.http_max_conns_per_client"
+            f"the agent is running, but refuses further connections from this address: {error}. {ASK_ELSEWHERE}. Find "
+            "the program that holds the connections, or raise limits.http_max_conns_per_client"
         )
     if error.status:
         return f"the agent refused to report its status: {error}"
@@ -414,8 +424,8 @@ def _silent(error: APIError) -> str:
             "Read its log, or run `troubleshoot` on another machine"
         )
     return (
-        f"no agent answers: {error}. Check that the agent is running and listening on that address (client_addr, "
-        "-http-addr). If it exited unexpectedly, look for `fatal error` in its log"
+        f"no agent is responding: {error}. Check that the agent is running and listening on that address "
+        "(client_addr, -http-addr). If it exited unexpectedly, look for `fatal error` in its log"
     )
 
 

@@ -14,7 +14,9 @@ from pyconsul_agent.cli.tables import columnize
 DEFAULT_ADMIN = "localhost:19000"
 ERROR_CHARACTERS_MAX = 400
 STATS = "/stats?format=json&filter=update_rejected|cds.update_success|upstream_cx_connect_fail|connected_state"
-ASK_AGENT = "Run `troubleshoot` on this machine: the agent reports what it cannot serve, and what Envoy rejects now"
+ASK_AGENT = (
+    "Run `troubleshoot` on this machine to see which configuration the agent cannot serve or Envoy currently rejects"
+)
 FAILED_FLAGS = ("failed_outlier_check", "failed_active_health_check")
 
 
@@ -41,11 +43,11 @@ def certificates(listed: Json, config: EnvoyConfig, now: datetime) -> Iterator[R
     for key, what in (("ca_cert", "CA certificate"), ("cert_chain", "Certificate chain")):
         for each in (one for context in contexts for one in context.get(key, ())):
             if "expiration_time" in each and datetime.fromisoformat(each["expiration_time"]) < now:
-                problems.append(f"{what} is expired since {each['expiration_time']}")
+                problems.append(f"{what} expired at {each['expiration_time']}")
             elif "valid_from" in each and datetime.fromisoformat(each["valid_from"]) > now:
                 problems.append(f"{what} is not valid before {each['valid_from']}")
     for problem in dict.fromkeys(problems):
-        yield Result(problem, "Check this machine's clock, and that the agent is running and reaches a leader")
+        yield Result(problem, "Check this machine's clock, and that the agent is running and can reach a leader")
     if not problems:
         yield Result("Certificates are valid")
 
@@ -78,10 +80,10 @@ def statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
     elif total("cluster_manager.cds.update_success") or total("cluster_manager.cds.update_rejected"):
         yield Result("Envoy is connected to its agent")
     else:
-        action = "Check that -grpc-addr names the agent where the proxy is registered, and run `troubleshoot` there"
+        action = "Check that -grpc-addr points to the agent where the proxy is registered, and run `troubleshoot` there"
         yield Result("Envoy is connected to an agent, but has received no configuration", action)
     rejected = total("update_rejected")
-    action = f"This counts since Envoy started. {ASK_AGENT}" if rejected else ""
+    action = f"This is the total since Envoy started. {ASK_AGENT}" if rejected else ""
     yield Result(f"Envoy has {rejected} rejected configurations", action)
     for name, error in config.listener_errors.items():
         reason = " ".join(error.partition("-----BEGIN")[0].split())[:ERROR_CHARACTERS_MAX]
@@ -94,8 +96,8 @@ def upstream(name: str, paths: Sequence[Path], config: EnvoyConfig, statuses: Js
     of_upstream = f'for upstream "{name}"'
     if not paths:
         action = (
-            "`troubleshoot upstreams` lists the upstreams. A transparent proxy has those that intentions allow. "
-            "For an API gateway, read the `Status` of the route"
+            "`troubleshoot upstreams` lists the upstreams. A transparent proxy only has the upstreams that intentions "
+            "allow. For an API gateway, read the `Status` of the route"
         )
         yield Result(f"No listener {of_upstream}", action)
         return
@@ -130,7 +132,10 @@ def _cluster(name: str, of_upstream: str, config: EnvoyConfig, hosts: Mapping[st
     if any(map(_is_healthy, endpoints)):
         yield Result(f"Healthy endpoints for {what} {of_upstream} found")
     elif endpoints:
-        action = "Their checks fail, which `status` lists, or Envoy has ejected them after repeated errors"
+        action = (
+            "Either the endpoints' health checks are failing (see `status`), or Envoy has ejected them after repeated "
+            "errors"
+        )
         yield Result(f"No healthy endpoints for {what} {of_upstream}", action)
     else:
         action = "Check that the service is registered with a sidecar, and that Envoy's token may read it and its nodes"
@@ -157,7 +162,7 @@ def run_proxy(context: Context, arguments: Sequence[str]) -> int:
         identifier, address = context.environ.get("UPSTREAM_ENVOY_ID", ""), context.environ.get("UPSTREAM_IP", "")
     if not identifier and not address:
         context.complain("-upstream-envoy-id OR -upstream-ip is required.")
-        return context.complain(f"`{context.program} troubleshoot upstreams` lists their values.")
+        return context.complain(f"Run `{context.program} troubleshoot upstreams` to list the valid values.")
     as_json, admin = context.wants_json(), _admin(context)
     config = EnvoyConfig(admin.get("/config_dump"))
     if identifier:
@@ -178,7 +183,7 @@ def run_proxy(context: Context, arguments: Sequence[str]) -> int:
     for each in results:
         context.say(f" ! {each.message}\n  -> {each.action}" if each.action else f" ✓ {each.message}")
     if not any(each.action for each in results):
-        context.say("The upstream's sidecar applies the intentions. If calls still fail, run `intention check`.")
+        context.say("The upstream's sidecar enforces intentions. If calls still fail, run `intention check`.")
     return 0
 
 
@@ -219,8 +224,8 @@ ADMIN = Flag(
 )
 PROXY = Command(
     "consul troubleshoot proxy [options]",
-    "Checks an Envoy's certificates, its connection to the agent, and the listener, routes, clusters and endpoints "
-    "of one upstream. The exit code is 1 only if the checks cannot run. It needs no agent.",
+    "Checks an Envoy's certificates, its connection to the agent, and the listener, routes, clusters and endpoints of "
+    "one upstream. The exit code is 1 only if the checks cannot run. The command does not need a running agent.",
     run_proxy,
     (
         ADMIN,
@@ -240,7 +245,7 @@ PROXY = Command(
 )
 UPSTREAMS = Command(
     "consul troubleshoot upstreams [options]",
-    "Lists the upstreams that an Envoy has, by the IDs and addresses that `troubleshoot proxy` takes.",
+    "Lists an Envoy proxy's upstreams, with the IDs and addresses to pass to `troubleshoot proxy`.",
     run_upstreams,
     (ADMIN, FORMAT),
     shared_flags=(CONNECTION, SERVERS),

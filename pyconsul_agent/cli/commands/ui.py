@@ -17,7 +17,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decoded, expect_ok
 from pyconsul_agent.cli.recovery_token import clients
 
-CURE = "run this as root on a server, or give a token with acl:write"
+CURE = "run this as root on a server, or provide a token with acl:write"
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -31,7 +31,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
                 "Error: this agent does not serve the web interface: set ui_config { enabled = true } and reload it"
             )
         if api.connection.unix_path:
-            raise Failure("Error: a browser cannot open a Unix socket: give -http-addr with a host and a port")
+            raise Failure("Error: a browser cannot open a Unix socket: pass -http-addr with a host and a port")
         path = f"/{wanted.get('ContentPath', 'ui').strip('/')}/".replace("//", "/")
         address = api.url(Call("GET", quote(path), bytes, {}))
         answer = api.reply(command_calls.login_code(_person(context)))
@@ -43,7 +43,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             raise Failure(f"Error: the token is not permitted to create a login code: {CURE}")
         made = decoded(expect_ok(answer).body)
     context.say(f"{address}#login={made['Code']}")
-    context.err.write(f"It logs one browser in as an administrator, and is valid for {made['TTL'] // 60} minutes.\n")
+    context.err.write(
+        f"This URL logs in one browser as an administrator, and is valid for {made['TTL'] // 60} minutes.\n"
+    )
     return 0
 
 

@@ -100,7 +100,7 @@ def _activate(context: Context, release: Path, active: Path | None) -> int:
 def _roll_back(context: Context) -> int:
     program = releases.previous()
     if not program or releases.environment_of(program) == _active():
-        raise Failure("Error: there is no upgrade to roll back. To install an older release, name it as the source")
+        raise Failure("Error: there is no upgrade to roll back. To install an older release, specify it as the source")
     return _switch(context, program)
 
 
@@ -114,7 +114,7 @@ UPGRADE = Command(
     "consul upgrade [options] SOURCE",
     f"Installs a checkout, wheel or source archive under {releases.RELEASES}, and restarts the service created by "
     "`install`. The agent does not leave its cluster, and a server waits until the others have a quorum without it. "
-    "If the new release does not start, the previous one is restored. It needs root.",
+    "If the new release does not start, the previous one is restored. It requires root.",
     run,
     (
         Flag(

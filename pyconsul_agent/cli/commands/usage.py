@@ -27,7 +27,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     with failing("Error fetching usage information", APIError):
         answer = context.api().json(counting, absent=404)
     if answer is None:
-        return context.complain(f"The agent needs present_version {first_with('operator_usage')} or later for this")
+        return context.complain(
+            f"This command requires an agent with present_version {first_with('operator_usage')} or later"
+        )
     usage = dict(sorted(answer["Usage"].items()))
     if context.wants_json():
         context.say_json(usage)
@@ -77,9 +79,9 @@ INSTANCES = Command(
     "and servers.",
     run,
     (
-        Flag("all-datacenters", "bool", "Count in every known datacenter."),
-        Flag("billable", "bool", "Leave out the service mesh."),
-        Flag("connect", "bool", "Show only the service mesh."),
+        Flag("all-datacenters", "bool", "Show counts for all known datacenters."),
+        Flag("billable", "bool", "Show only billable services, without the service mesh counts."),
+        Flag("connect", "bool", "Show only the service mesh counts."),
         FORMAT,
     ),
     shared_flags=(CONNECTION, SERVERS),

@@ -72,7 +72,7 @@ def _read_each(files: list[File], parse: Callable[[File, str], Document], into: 
 
 def _policy(file: File, name: str) -> Document:
     if not identities.POLICY_NAME.fullmatch(name):
-        raise ValueError("the name of a policy may only contain letters, digits, -, _ and one slash")
+        raise ValueError("a policy name may only contain letters, digits, -, _ and one slash")
     return {"Name": name, "Rules": file.text()}
 
 
@@ -102,10 +102,10 @@ def _policy_meta(file: File) -> Document:
 
 def _role(file: File, name: str) -> Document:
     if not identities.ROLE_NAME.fullmatch(name):
-        raise ValueError("the name of a role may only contain letters, digits, - and _")
+        raise ValueError("a role name may only contain letters, digits, - and _")
     role = canonical_role({"name": name, **_document(file)})
     if role["Name"] != name:
-        raise ValueError(f'the "Name" of the role must be that of its file, {name}')
+        raise ValueError(f'the role\'s "Name" must match its file name, {name}')
     return role
 
 
@@ -118,7 +118,7 @@ def canonical_role(given: Document) -> Document:
     if unused:
         raise ValueError(f'unknown key "{unused[0]}"')
     if not all(link.name for link in role.policies or ()):
-        raise ValueError('each of the "Policies" needs a name')
+        raise ValueError('each entry in "Policies" must have a name')
     role = replace(
         role,
         service_identities=identities.service_identities(role.service_identities, "role"),
@@ -219,7 +219,7 @@ def _plan_deletions(
     if not (old_roles or old_policies):
         return set()
     token = api.json(call(ACL.own_token))
-    needed = {link["ID"]: "the token of this command" for link in _links(token)}
+    needed = {link["ID"]: "the token used by this command" for link in _links(token)}
     for name, role in roles.items():
         if name not in files.roles and role not in old_roles:
             needed |= {link["ID"]: f"the role {role['Name']}" for link in role.get("Policies") or ()}
@@ -229,7 +229,7 @@ def _plan_deletions(
     for change, stored in changes:
         if count := users[stored["ID"]]:
             plan.notes.append(
-                f"Warning: pruning {change} takes it from {count} of the tokens. Creating it again does not undo that"
+                f"Warning: pruning {change} detaches it from {count} token(s). Recreating it will not reattach it"
             )
         if stored["ID"] in needed:
             plan.errors.append(f"Cannot prune {change}: {needed[stored['ID']]} uses it")

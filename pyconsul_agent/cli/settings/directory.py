@@ -87,7 +87,7 @@ def read_directory(root: Path) -> Directory:
         elif entry.name in SECTIONS:
             found.errors.append(f"{_shown(entry)}: this must be a directory, not a file or a symbolic link")
         elif entry.is_dir() and not entry.name.startswith("."):
-            found.notes.append(f"Ignored {_shown(entry)}: the directories with settings are {', '.join(SECTIONS)}")
+            found.notes.append(f"Ignored {_shown(entry)}: settings are only read from {', '.join(SECTIONS)}")
     return found
 
 
@@ -136,7 +136,9 @@ def _add_key_prefix(found: Directory, entry: os.DirEntry[str], *, has_keys: bool
     """
     names = () if has_keys else [name for _, _, files in os.walk(entry.path) for name in files]
     if names and not KEEP_FILES.intersection(names):
-        found.notes.append(f"Ignored {_shown(entry)}: it has only ignored files. Add .gitkeep to prune this prefix")
+        found.notes.append(
+            f"Ignored {_shown(entry)}: it contains only ignored files. Add .gitkeep to prune this prefix"
+        )
     else:
         found.key_prefixes.append(f"{entry.name}/")
 

@@ -35,11 +35,9 @@ def value_of(pair: Document) -> bytes:
 def plan_keys(api: API, directory: Directory, plan: Plan, *, prune: bool) -> None:
     """Add the steps for keys to the plan. Raises APIError."""
     files = {file.name: file for file in directory.files[KV]}
-    problems = [
-        f"{file.shown}: this cannot be a key: {why}" for file in files.values() if (why := name_problem(file.name))
-    ]
+    problems = [f"{file.shown}: not a valid key: {why}" for file in files.values() if (why := name_problem(file.name))]
     problems += [
-        f"{printable(each)}: this cannot be a key prefix: {why}"
+        f"{printable(each)}: not a valid key prefix: {why}"
         for each in directory.key_prefixes
         if (why := name_problem(each[:-1]))
     ]
@@ -75,7 +73,7 @@ def _write(file: File, stored: Stored, expiring: set[str], plan: Plan) -> Change
         return Change(CREATE, "key", file.name, new=file.data)
     if pair.get("Session"):
         plan.errors.append(f"{file.shown}: the key is locked by session {pair['Session']}")
-    note = "The key becomes permanent" if file.name in expiring else ""
+    note = "The key will no longer expire" if file.name in expiring else ""
     return Change(UPDATE, "key", file.name, value_of(pair), file.data, note)
 
 

@@ -44,9 +44,9 @@ def name_problem(path: str) -> str | None:
         return "it is too long"
     for part in path.split("/"):
         if part in ("", ".", ".."):
-            return 'it has an empty part, "." or ".."'
+            return 'it has a path segment that is empty, "." or ".."'
         if len(part.encode()) > NAME_BYTES_MAX:
-            return "a part of it is too long"
+            return "one of its path segments is too long"
         if is_tool_file(part) or is_backup(part):
             return f'apply ignores files named "{part}"'
         if os.name == "nt" and _NOT_ON_WINDOWS.search(part):

@@ -37,7 +37,7 @@ def _set(context: Context, arguments: Sequence[str]) -> None:
     # compat: Consul takes the newline at the end of a file for a part of the secret.
     secret = filled_data_of(context, source, "Error! ").strip()
     if not secret.isprintable():  # such as the whole output of `acl token create`
-        raise Failure("Error! The token has several lines or control characters; pass only the SecretID")
+        raise Failure("Error! The token contains line breaks or control characters; pass only the SecretID")
     context.api().perform(f"Failed to set ACL token {quote(kind)}", call(LocalAgent.set_token, TYPES[kind], secret))
     context.say(f"ACL token {quote(kind)} set successfully")
 

@@ -118,12 +118,16 @@ _CONTENT = (
     _NAME,
     DESCRIPTION,
     Flag("config", "string", "Configuration of the auth method in JSON: the text, @FILE, or - for standard input."),
-    Flag("display-name", "string", "Name to show in a user interface."),
+    Flag("display-name", "string", "Name to show in user interfaces."),
     Flag("kubernetes-ca-cert", "string", "Certificate authority of the Kubernetes API: PEM, or @FILE."),
     Flag("kubernetes-host", "string", "URL of the Kubernetes API."),
     Flag("kubernetes-service-account-jwt", "string", "JWT that the servers use to call the TokenReview API."),
-    Flag("max-token-ttl", "duration", "How long a login's token is valid. By default, it is valid until logout."),
-    Flag("token-locality", "string", "Whether the token of a login is local (the default) or global."),
+    Flag(
+        "max-token-ttl",
+        "duration",
+        "How long a token created by a login is valid. By default, it is valid until logout.",
+    ),
+    Flag("token-locality", "string", "Whether tokens created by a login are local (the default) or global."),
 )
 CREATE = command(
     "acl auth-method create -name NAME -type TYPE [options]",
@@ -132,7 +136,7 @@ CREATE = command(
     _create,
     *OUTPUT,
     *_CONTENT,
-    Flag("type", "string", "jwt or kubernetes."),
+    Flag("type", "string", "Type of the auth method: jwt or kubernetes."),
 )
 READ = command("acl auth-method read -name NAME [options]", "Shows an auth method.", _read, *OUTPUT, _NAME)
 LIST = command("acl auth-method list [options]", "Lists all auth methods.", _list, *OUTPUT)
@@ -140,5 +144,8 @@ UPDATE = command(
     "acl auth-method update -name NAME [options]", "Updates an auth method.", _update, *OUTPUT, *_CONTENT, NO_MERGE
 )
 DELETE = command(
-    "acl auth-method delete -name NAME [options]", "Deletes an auth method with its rules and tokens.", _delete, _NAME
+    "acl auth-method delete -name NAME [options]",
+    "Deletes an auth method along with its binding rules and tokens.",
+    _delete,
+    _NAME,
 )

@@ -108,7 +108,7 @@ _CONTENT = (
 )
 CREATE = command(
     "acl binding-rule create [options]",
-    "Creates a binding rule, which grants permissions to the matching logins of an auth method.",
+    "Creates a binding rule, which grants permissions to matching logins through an auth method.",
     _create,
     *OUTPUT,
     _METHOD,
@@ -116,11 +116,15 @@ CREATE = command(
 )
 READ = command("acl binding-rule read -id ID [options]", "Shows a binding rule.", _read, *OUTPUT, _ID)
 LIST = command(
-    "acl binding-rule list [options]", "Lists all binding rules, or only those of -method.", _list, *OUTPUT, _METHOD
+    "acl binding-rule list [options]",
+    "Lists all binding rules, or only those of the auth method specified by -method.",
+    _list,
+    *OUTPUT,
+    _METHOD,
 )
 UPDATE = command(
     "acl binding-rule update -id ID [options]",
-    "Updates a binding rule. Always specify -bind-type: as in Consul, the type becomes service without it.",
+    "Updates a binding rule. Always specify -bind-type: as in Consul, omitting it resets the type to service.",
     _update,
     *OUTPUT,
     _ID,

@@ -36,7 +36,7 @@ TEMPLATE_FLAGS = (
 )
 TEMPLATE_UPDATE_FLAGS = (
     Flag("append-templated-policy", "string", "Add this templated policy."),
-    Flag("append-templated-policy-file", "string", "Add the templated policies of this file."),
+    Flag("append-templated-policy-file", "string", "Add the templated policies defined in this file."),
     Flag(
         "replace-templated-policy", "string", "Replace the templated policies with this one.", store="templated-policy"
     ),
@@ -130,7 +130,7 @@ def _template(name: str, values: Row) -> Row:
 def variables(values: Row) -> Row | None:
     """Return a templated policy's variables in the form that the HTTP API expects."""
     if unknown := [key for key in values if key.lower() != "name"]:
-        raise Failure(f"Unknown variable {quote(unknown[0])}: templated policies have only name")
+        raise Failure(f"Unknown variable {quote(unknown[0])}: the only supported variable is name")
     return {key.capitalize(): value for key, value in values.items()} or None
 
 

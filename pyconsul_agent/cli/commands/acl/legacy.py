@@ -49,8 +49,8 @@ def _translate(context: Context, arguments: Sequence[str]) -> None:
 
 TRANSLATE = command(
     "acl translate-rules [options] TRANSLATE",
-    "Prints legacy rules in the syntax of policies. TRANSLATE is the text, @FILE, or - for standard input; with one "
-    "of the flags below it names a legacy token.",
+    "Prints legacy rules in the current policy syntax. TRANSLATE is the text, @FILE, or - for standard input. With "
+    "one of the flags below, it identifies a legacy token.",
     _translate,
     TOKEN_SECRET,
     Flag("token-accessor", "bool", "Identify the legacy token by its AccessorID."),

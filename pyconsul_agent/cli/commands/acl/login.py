@@ -59,11 +59,11 @@ LOGIN = command(
     "Exchanges a JWT for a token and writes its secret to a file that only its owner can read. Use it with "
     "-token-file or CONSUL_HTTP_TOKEN_FILE.",
     _login,
-    Flag("bearer-token-file", "string", "File that holds the JWT."),
+    Flag("bearer-token-file", "string", "File that contains the JWT."),
     Flag("meta", "pairs", "Metadata to record in the token's description. May be given several times."),
     Flag("method", "string", "Name of the auth method."),
-    Flag("token-sink-file", "string", "File to write the secret to."),
-    Flag("type", "string", "Type of the auth method. Not needed: the servers know it."),
+    Flag("token-sink-file", "string", "File to write the token's SecretID to."),
+    Flag("type", "string", "Type of the auth method. Optional, because the servers already know the type."),
 )
 LOGOUT = command(
     "logout [options]",

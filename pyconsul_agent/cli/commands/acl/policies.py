@@ -57,7 +57,7 @@ def _show(context: Context, policy: Row) -> None:
     try:
         warnings = review(policy["Rules"], stored=True)
     except RPCError as error:  # the servers run another implementation, which accepted the rules
-        warnings = [f"the rules were not reviewed: {error}"]
+        warnings = [f"the rules could not be checked for mistakes: {error}"]
     context.err.writelines(f"Warning: {warning}\n" for warning in warnings)
 
 

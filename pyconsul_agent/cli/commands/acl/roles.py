@@ -91,7 +91,7 @@ _NAME = Flag("name", "string", "Name of the role.")
 _WHICH = (ROLE.id_flag(), _NAME)
 CREATE = command(
     "acl role create -name NAME [options]",
-    "Creates a role: policies and identities that tokens share.",
+    "Creates a role, which is a set of policies and identities that tokens can share.",
     _create,
     *OUTPUT,
     _NAME,

@@ -110,7 +110,7 @@ def file_text(path: str, failed: str = "") -> str:
 
 def _text(data: bytes, failed: str) -> str:
     if len(data) > INPUT_BYTES_MAX:
-        raise Failure(f"{failed}more than {INPUT_BYTES_MAX} bytes")
+        raise Failure(f"{failed}the input is more than {INPUT_BYTES_MAX} bytes")
     try:
         return text_of(data)
     except DecodeError as error:

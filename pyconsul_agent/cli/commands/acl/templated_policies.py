@@ -61,7 +61,7 @@ READ = command(
 )
 PREVIEW = command(
     "acl templated-policy preview [options]",
-    "Shows the rules that a templated policy gives with these variables.",
+    "Shows the rules that a templated policy generates for the given variables.",
     _preview,
     FORMAT,
     _NAME,
