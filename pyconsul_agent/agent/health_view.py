@@ -84,7 +84,7 @@ class HealthView:
     def _update(self, update: ServiceHealthUpdate | None) -> None:
         instance = None if update is None else update.check_service_node
         if update is None or instance is None or instance.node is None or instance.service is None:
-            raise DecodeError("event about no instance")
+            raise DecodeError("health event does not contain a service instance")
         key = (instance.node.node.lower(), instance.service.id.lower())
         if update.op == CatalogOp.REGISTER and self._wanted(instance):
             self._rows[key] = instance

@@ -124,7 +124,7 @@ async def join_early(join: Join, addresses: Sequence[str], log: Log) -> None:
         async with timeout(EARLY_JOIN_S):
             await join_once(join, addresses, log, pool="lan")
     except (JoinFailed, TimeoutError) as error:
-        log.debug("First join is left to retry_join", error=str(error) or "i/o timeout")
+        log.debug("Initial join failed; retry_join will keep trying", error=str(error) or "i/o timeout")
 
 
 async def join_until_done(join: Join, addresses: Sequence[str], rules: RetryRules, log: Log, *, pool: str) -> None:

@@ -59,7 +59,7 @@ class OrderTaker:
                 taken = await self._caller.call(ORDER_TAKE, request)
                 await all_of([self._perform(order) for order in taken.orders])
             except ConsulError as error:
-                self._log.warn("failed to exchange an operator's order with the leader", error=str(error))
+                self._log.warn("failed to exchange an operator request with the leader", error=str(error))
                 self._resync()
             await sleep(PAUSE_S)
 
@@ -71,18 +71,20 @@ class OrderTaker:
         except OrderRefused as error:
             report = replace(report, problem=str(error))
         except OSError as error:
-            report = replace(report, problem=f"The agent of {node.name} cannot store the change: {reason_of(error)}")
+            report = replace(report, problem=f"The agent on {node.name} cannot store the change: {reason_of(error)}")
         if report.problem:
             self._resync()  # the leader has already changed the catalog
         else:
-            self._log.info("performed an operator's order", action=order.action, service=order.service_id)
+            self._log.info("performed an operator request", action=order.action, service=order.service_id)
         await self._caller.call(ORDER_FINISH, replace(report, token=self._agent_token()))
 
     def _apply(self, order: Order) -> str:
         """Change the registry, and return a note for the operator. Raises OrderRefused."""
         registry, node = self._registry, self._registry.state.node.name
         if order.action not in (ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DEREGISTER):
-            raise OrderRefused(f"The agent of {node} does not know the order {quote(order.action)}. Upgrade it.")
+            raise OrderRefused(
+                f"The agent on {node} does not support the operation {quote(order.action)}. Upgrade the agent."
+            )
         enable = order.action == ENABLE_MAINTENANCE
         if not order.service_id:
             registry.set_node_maintenance(enable, order.reason, token="")
@@ -91,12 +93,15 @@ class OrderTaker:
         if service is None and order.action == DEREGISTER:
             return ""
         if service is None or service.service != order.service_name:
-            raise OrderRefused(f"The agent of {node} no longer has the service {quote(order.service_id)}.")
+            raise OrderRefused(f"The agent on {node} no longer has the service {quote(order.service_id)}.")
         if order.action != DEREGISTER:
             registry.set_service_maintenance(service.id, enable, order.reason, token="")
             return ""
         is_configured = registry.state.services[service.id].from_config
         registry.remove_service(service.id)
         if is_configured:
-            return f"The configuration of {node} defines this service, so it returns at the next reload or restart."
+            return (
+                f"The configuration of {node} defines this service, so it will be registered again at the next reload "
+                "or restart."
+            )
         return ""

@@ -244,7 +244,7 @@ class Persistence:
             state = TTLState(str(body["CheckID"]), str(body["Status"]), str(body["Output"]), int(body["Expires"]))
             self._require_writable(path)
         except OSError as error:
-            self._log.error("Unreadable check state ignored", path=path, error=str(error))
+            self._log.error("Ignoring unreadable check state", path=path, error=str(error))
             return None
         except (ValueError, KeyError, TypeError, RecursionError) as error:
             self._set_aside(path, error)
@@ -275,7 +275,7 @@ class Persistence:
                 self._require_writable(path)
                 return int(body["Written"]), dict(body["Statuses"])
         except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
-            self._log.warn("Unreadable statuses of checks ignored", path=path, error=str(error))
+            self._log.warn("Ignoring unreadable saved check statuses", path=path, error=str(error))
         return 0, {}
 
     def _require_writable(self, path: str) -> None:
@@ -306,10 +306,10 @@ class Persistence:
                     continue
                 saved = make(body)
                 if not identity(saved):
-                    raise ValueError("no id")
+                    raise ValueError("the definition has no ID")
                 self._rename(file, self._path(folder, identity(saved)))
             except OSError as error:
-                self._log.error("Unreadable definition ignored", path=file, error=str(error))
+                self._log.error("Ignoring unreadable definition file", path=file, error=str(error))
                 continue
             except (ValueError, KeyError, TypeError, AttributeError, RecursionError, DecodeError) as error:
                 self._set_aside(file, error)
@@ -337,28 +337,28 @@ class Persistence:
         if change is not None and change.data is not None:
             text = change.data
         elif self._files.size(file) > FILE_BYTES_MAX:
-            raise ValueError(f"larger than {FILE_BYTES_MAX} bytes")
+            raise ValueError(f"the file is larger than {FILE_BYTES_MAX} bytes")
         else:
             text = self._files.read(file)
         body = json.loads(text)
         if not isinstance(body, dict):
-            raise ValueError("no JSON object")
+            raise ValueError("the file does not contain a JSON object")
         return body
 
     def _rename(self, file: str, wanted: str) -> None:
         """Rename a file from an older release, which is named by an MD5 hash, to its current name."""
         if file != wanted:
-            self._log.info("renaming a definition to its current name", path=file, to=wanted)
+            self._log.info("renaming a definition file to match the current naming scheme", path=file, to=wanted)
             self._files.rename(file, wanted)
 
     def _set_aside(self, file: str, error: Exception) -> None:
         """Rename a corrupt file so that it is ignored, but remains available to the operator."""
         reason = f"no {error}" if isinstance(error, KeyError) else str(error)
-        self._log.error("Corrupt file set aside", path=file, to=file + SET_ASIDE, error=reason)
+        self._log.error("Moved a corrupt file aside", path=file, to=file + SET_ASIDE, error=reason)
         try:
             self._files.rename(file, file + SET_ASIDE)
         except OSError as failure:
-            self._log.error("Corrupt file cannot be set aside", path=file, error=str(failure))
+            self._log.error("Cannot move a corrupt file aside", path=file, error=str(failure))
 
     def _path(self, folder: str, identity: str) -> str:
         return f"{self._dir}/{folder}/{hashlib.sha256(identity.encode('utf-8', 'surrogateescape')).hexdigest()}"

@@ -295,7 +295,7 @@ class ProxyWatch:
     def _upstream(self, upstream: Upstream, trust_domain: str) -> ResolvedUpstream | None:
         if upstream.destination_type == PREPARED_QUERY:
             if upstream.destination_peer:
-                raise ValueError("a prepared query cannot be executed at a peer")
+                raise ValueError("a prepared query cannot be executed on a cluster peer")
             return self._query(upstream, trust_domain)
         if not upstream.mesh_gateway.mode:
             upstream = replace(upstream, mesh_gateway=self._gateway_mode)

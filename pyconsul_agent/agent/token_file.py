@@ -38,7 +38,7 @@ def kept_tokens(files: Files, data_dir: str) -> dict[str, str]:
     try:
         body = json.loads(files.read(path, bytes_max=BYTES_MAX).strip() or b"{}")
         if not isinstance(body, dict) or not all(isinstance(secret, str) for secret in body.values()):
-            raise ValueError("not an object of strings")
+            raise ValueError("expected a JSON object with string values")
     except (OSError, ValueError, RecursionError) as error:
         # Fail now: without its tokens, the agent would report missing rights much later. The message contains no
         # secrets.

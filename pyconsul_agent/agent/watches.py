@@ -72,7 +72,7 @@ def parse_watches(
 ) -> tuple[Definition, ...]:
     """Parse the `watches` of a configuration. Raises ConfigError, naming the invalid watch."""
     if len(blocks) > WATCHES_MAX:
-        raise ConfigError(f"watches: more than {WATCHES_MAX}")
+        raise ConfigError(f"watches: more than {WATCHES_MAX} watches are defined")
     found = []
     for number, block in enumerate(blocks):
         given = {key.lower(): value for key, value in block.items()}

@@ -71,7 +71,7 @@ def ca_file_problem(options: Options, files: Files) -> str | None:
     except OSError as error:
         return f"backup.s3.ca_file: cannot open {reason_of(error)}"
     if b"-----BEGIN CERTIFICATE-----" not in content:
-        return f"backup.s3.ca_file: {path} has no certificate in PEM format and ASCII"
+        return f"backup.s3.ca_file: {path} has no certificate in PEM format, or contains non-ASCII characters"
     return None
 
 

@@ -65,11 +65,11 @@ class CertificateInspector:
             if material and material.settings.cert_file and der != now.issued_certificate:
                 pairs["file"] = material.settings.cert_file
             if left_s <= 0:
-                yield True, "the certificate of this agent has expired", pairs
+                yield True, "this agent's certificate has expired", pairs
             elif certificate.begins > self._wall_ns() / 1e9:
                 yield True, "this agent's certificate is not valid yet: check the clock", pairs
             elif left_s < self._warned_s(certificate):
-                yield False, "the certificate of this agent expires soon", {"days": int(left_s / DAY_S), **pairs}
+                yield False, "this agent's certificate expires soon", {"days": int(left_s / DAY_S), **pairs}
             if material and (names := _forbidden(material)):
                 message = "the CA's name constraints forbid names in this agent's certificate"
                 yield True, message, {"names": ", ".join(names), **pairs}
@@ -94,12 +94,12 @@ class CertificateInspector:
     def _lifetimes(self, now: Contexts) -> Iterator[Lifetime]:
         materials = {each.chain[0]: each for each in (now.https_material, now.rpc_material) if each.chain}
         for own, der in zip(self._certificates(), now.certificates, strict=True):
-            issuer = "of enrollment" if now.issued_lifetime_s else "of auto_encrypt"
+            issuer = "from enrollment" if now.issued_lifetime_s else "from auto_encrypt"
             name = issuer if der == now.issued_certificate else materials[der].settings.cert_file
-            yield Lifetime("certificate", f"Its certificate {name}", own.begins, own.ends, self._warned_s(own))
+            yield Lifetime("certificate", f"The agent's certificate {name}", own.begins, own.ends, self._warned_s(own))
         for material in (now.rpc_material, now.https_material):
             for each in _signers(material):
-                yield Lifetime("ca", f'Its CA "{each.subject}"', each.begins, each.ends, WARNED_DAYS * DAY_S)
+                yield Lifetime("ca", f'The agent\'s CA "{each.subject}"', each.begins, each.ends, WARNED_DAYS * DAY_S)
 
     def _unfit(self, now: Contexts) -> Iterator[str]:
         if now.rpc_material.chain and (names := _forbidden(now.rpc_material)):

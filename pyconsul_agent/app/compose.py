@@ -585,7 +585,7 @@ class Agent:
     def _fatal(self, error: BaseException) -> None:
         """Make the process exit, because the agent cannot continue (for example, a failed disk or a duplicate ID)."""
         if isinstance(error, StartAgain):
-            self._log.warn("starting again", reason=str(error))
+            self._log.warn("restarting the agent", reason=str(error))
             self.exit_code = START_AGAIN
             self.finished.set()
             return

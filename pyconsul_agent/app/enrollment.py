@@ -171,8 +171,8 @@ class Enrollment:
         """Stop this agent permanently, because a running agent has the same identity."""
         data_dir = self._options.data_dir
         advice = (
-            f"On a copy, empty {data_dir} and enroll it under another name. "
-            f"If this is the original, stop the other agent and delete {data_dir}/{STOPPED_FILE}"
+            f"If this machine is a copy, empty {data_dir} and enroll it under another name. If this is the original, "
+            f"stop the other agent and delete {data_dir}/{STOPPED_FILE}"
         )
         recording_stops(self._env.files, data_dir, self._log, fatal)(Removed(f"{cause} {advice}"))
 

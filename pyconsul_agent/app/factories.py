@@ -164,7 +164,7 @@ def make_own_tokens(options: Options, env: Env, log: Log) -> OwnTokens:
         try:
             tokens.add_recovery(recovery_token(env.files, options.data_dir, env.uuid))
         except OSError as error:
-            log.warn("there is no recovery.token: troubleshoot needs another token", error=str(error))
+            log.warn("recovery.token is not available, so `troubleshoot` will need another token", error=str(error))
     return tokens
 
 

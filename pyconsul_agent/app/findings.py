@@ -257,7 +257,7 @@ class Findings:
                 await all_of([call(server) for server in some])
         reason = self._node.diagnosis(brief=True).reason
         if not self._options.server and leaders and not any(leaders.values()):
-            reason = f"{', '.join(sorted(leaders))} responded without one"
+            reason = f"{', '.join(sorted(leaders))} responded but reported no leader"
         if isinstance(node, ClientNode):
             unreachable = [server for server in servers if leaders and server.name in errors]
             node.avoid_servers(unreachable)
@@ -336,4 +336,4 @@ def _is_server(member: Member) -> bool:
 
 
 def _reason(error: Exception) -> str:
-    return without_wrapping(str(error)) or "no answer in time"
+    return without_wrapping(str(error)) or "no response in time"

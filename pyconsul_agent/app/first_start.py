@@ -77,7 +77,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
     elif options.enrolled.restore:
         log.info("Restored the cluster")
     elif token is None:
-        log.info("Founded a cluster with TLS, ACLs and gossip encryption. `cluster token` prints a join token")
+        log.info("Created a cluster with TLS, ACLs and gossip encryption. `cluster token` prints a join token")
     else:
         log.info("Enrolled", role=identity.grant.role)
 
@@ -104,9 +104,9 @@ def _report_unused_token(options: Options, env: Env, log: Log) -> None:
     if options.enrolled is None or options.enrolled.unused_token is None:
         return
     if mismatch := _token_mismatch(options.enrolled.unused_token, env.files, options.data_dir):
-        log.warn(f"The join token is not used: {mismatch}")
+        log.warn(f"The join token is ignored: {mismatch}")
     else:
-        log.info("The join token is not used: this machine is already enrolled")
+        log.info("The join token is ignored: this machine is already enrolled")
 
 
 def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
@@ -122,8 +122,8 @@ def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
     known = [*certificates.authorities_in(trust.succession), *map(certificates.fingerprint_of, trust.authorities)]
     if token.authority not in known:
         return (
-            "it is for another cluster, or older than a restore, and this machine stays in its own cluster. "
-            f"To move it, stop the agent and empty {data_dir}"
+            "it is for another cluster, or older than a restore, and this machine stays in its own cluster. To move "
+            f"the machine, stop the agent and empty {data_dir}"
         )
     if token.role != identity.grant.role:
         return f"it is for a {token.role}, and this machine stays a {identity.grant.role}"
@@ -179,7 +179,7 @@ async def _founded_as_prepared(
     except DecodeError as error:
         raise ConfigError(f"-init-file: {path} {error.reason}: copy it again") from None
     if (prepared.datacenter, prepared.domain) != (options.datacenter, options.domain.strip(".")):
-        raise ConfigError(f"{path} is prepared for -datacenter={prepared.datacenter} -domain={prepared.domain}")
+        raise ConfigError(f"{path} was prepared for -datacenter={prepared.datacenter} -domain={prepared.domain}")
     for server in (await census.take([certificates.fingerprint_of(prepared.authority)], with_seeds=True)).greeted:
         raise ConfigError(founded_already(server, options.node_name))
     await refuse_living_servers(census, options.node_name)
@@ -219,8 +219,8 @@ def _port_advice(options: Options) -> str:
         port = split(text, Ports().serf_lan)[1]
         if not is_cloud(text) and port.isdecimal() and int(port) != Ports().serf_lan:
             return (
-                f". The port in {text} is taken as the gossip port, and enrollment uses port {options.ports.server}: "
-                "if the servers have another -server-port, give this agent that flag too"
+                f". The port in {text} is treated as the gossip port, and enrollment uses port "
+                f"{options.ports.server}: if the servers use a different -server-port, give this agent that flag too"
             )
     return ""
 
@@ -240,7 +240,7 @@ async def _attempt(
                 raise ConfigError(f"cannot enroll: {reply.refusal}")
             if reply.grant.role != token.role:
                 raise ConfigError(
-                    f"cannot enroll as a {token.role}: this machine is already enrolled with the other role"
+                    f"cannot enroll as a {token.role}: this machine is already enrolled with a different role"
                 )
             return Identity(name=name, grant=reply.grant, servers=(endpoint(host, port),))
     return None

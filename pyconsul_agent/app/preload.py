@@ -76,7 +76,7 @@ async def preload(options: Options, log: Log) -> None:
     except Exception as error:  # the edge of a task
         log.error("Cannot load part of the program: restart the agent", error=f"{type(error).__name__}: {error}")
     else:
-        log.debug("The whole program is loaded")
+        log.debug("Finished preloading all modules")
 
 
 def modules_of(options: Options) -> Iterator[str]:

@@ -205,7 +205,7 @@ def _failed(logs: LogStream, error: Exception, *, started: bool) -> int:
 def _warnings(options: Options, log: Any, wall_ns: int) -> None:
     if wall_ns < OLDEST_NS:
         log.warn(
-            "this host's clock is in the past: certificates will not be valid yet", seconds_since_1970=wall_ns // NS
+            "this host's clock is set in the past: certificates will not be valid yet", seconds_since_1970=wall_ns // NS
         )
     if options.server and options.bootstrap:
         log.event("bootstrap_warning")

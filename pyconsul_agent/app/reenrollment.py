@@ -83,7 +83,7 @@ async def enroll_again(
         raise ConfigError(f"cannot save the enrollment: {reason_of(error)}; fix this and restart the agent") from None
     finally:
         unlock()
-    log.info("Promoted to a server" if options.server else "Enrolled again after a retirement")
+    log.info("Promoted to a server" if options.server else "Re-enrolled after this machine was retired")
 
 
 def _token(options: Options, files: Files) -> str:
@@ -96,7 +96,7 @@ def _token(options: Options, files: Files) -> str:
     except FileNotFoundError:
         saved = ""
     if not role_of_token(saved):
-        raise ConfigError(_failure(options, f"{TOKEN_FILE} is missing or damaged: give it -join-token"))
+        raise ConfigError(_failure(options, f"{TOKEN_FILE} is missing or damaged: start the agent with -join-token"))
     return saved
 
 

@@ -91,13 +91,13 @@ async def restored(
         reason = reason_of(error) if isinstance(error, OSError) else error
         raise ConfigError(f"-restore: cannot store the state: {reason}; fix this and start again") from None
     when = format_time(GoTime(saved.saved_ms // 1000))
-    log.warn("Restoring an archive: later writes, removals and rotations are not in it", saved=when)
+    log.warn("Restoring an archive: it does not include later writes, removals or rotations", saved=when)
     if saved.saved_ms > now_ms + CLOCK_TOLERANCE_MS:
         log.warn("The archive is dated in the future: a clock was or is wrong, so it may not be the newest", saved=when)
     if survivors:
-        log.warn("Surviving servers may hold later writes, and will set their data aside", servers=" ".join(survivors))
+        log.warn("Surviving servers may have newer writes, and will set their data aside", servers=" ".join(survivors))
     if saved.lacks_connect_ca:
-        log.warn("Connect's CA is encrypted in the archive: `snapshot restore -ca-key-file` restores it")
+        log.warn("The Connect CA is encrypted in the archive: run `snapshot restore -ca-key-file` to restore it")
     trust = saved.trust_after(name, certificates.fingerprint(public), now, found_down=found_down)
     servers = tuple(each.address for each in saved.meta.configuration.servers or ())
     if asked.is_trial:
@@ -161,8 +161,8 @@ async def _survivors(saved: SavedCluster, census: Census) -> tuple[list[str], bo
     for server, each in found.items():
         if authorities_in(each.succession[-1:])[0] not in saved.authorities:
             raise ConfigError(
-                f"-restore: the CA was replaced after this archive, so no machine would return: restore the newest "
-                f"backup of the server at {server}, and then this one with `snapshot restore` if you need its data"
+                "-restore: the CA was replaced after this archive, so no machine would rejoin: restore the newest "
+                f"backup from the server at {server}, and then this one with `snapshot restore` if you need its data"
             )
     possible = sum(each in found or each in count.unreachable for each in voters)
     return list(found), 2 * possible <= len(voters)

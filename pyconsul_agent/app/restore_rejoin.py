@@ -131,7 +131,7 @@ class RestoreRejoin:
 
     def note_objection(self, name: str) -> None:
         """See `EarlierCluster`."""
-        self._contested(f"as {name} reports")
+        self._contested(f"according to {name}")
 
     async def call(self, hosts: Callable[[], Mapping[str, str]]) -> None:
         """Call the machines until all have returned or the time is over. `hosts` lists them after a recovery."""
@@ -198,14 +198,14 @@ class RestoreRejoin:
             self._log.warn(takeover.UNCONFIRMED)
             return
         self._log.warn(
-            "machines have not returned since the restore: their logs say why. If they are lost, or the CA was "
-            "replaced after the backup, run `cluster remove` for them",
+            "machines have not returned since the restore: check their logs. If they are lost, or the CA was replaced "
+            "after the backup, run `cluster remove` for them",
             nodes=" ".join(self._awaited.names),
         )
 
     def _contested(self, source: str) -> None:
         """Stop permanently, unless machines already depend on this server."""
-        cause = f"the cluster that this server has restored still has a leader, or has had one since, {source}"
+        cause = f"the cluster from before the restore still has a leader, or has had one since the restore ({source})"
         if self.has_followers or self._returned():
             self._contested_by, self._contested_until = source, self._env.clock.monotonic() + CONTESTED_S
             fix = "to keep this cluster, stop the earlier servers, run `cluster takeover`, and start them one at a time"

@@ -170,10 +170,13 @@ class Survivor:
         if verdict is Verdict.WAIT:
             if offer.greeting.has_leader and not offer.greeting.takeover.confirmed:
                 self._waits_for, self._waits_until = server, self._env.clock.monotonic() + WAITING_S
-            message = "not joining a restored cluster while this one may have a quorum; if not, run `cluster takeover`"
+            message = (
+                "not joining a restored cluster while the current cluster may have a quorum; if it does not, run "
+                "`cluster takeover`"
+            )
             self._throttled.say(self._log.warn, message, server=server)
         elif verdict is Verdict.OBJECT:
-            message = "not joining a restored cluster: this one has had a leader since that restore"
+            message = "not joining a restored cluster: the current cluster has had a leader since that restore"
             self._throttled.say(self._log.warn, message, server=server)
             reply = await self._ask(server, offer, replace(self._own.request(), objects=True))
             if reply.is_removed and takeover.is_removal_binding(offer, evidence):
@@ -236,7 +239,7 @@ class Survivor:
         except OSError as error:
             self._log.error("cannot join the restored cluster, trying again", error=reason_of(error))
         else:
-            self._fatal(StartAgain("the cluster was restored or recovered, and this server joins it"))
+            self._fatal(StartAgain("the cluster was restored or recovered, and this server is joining it"))
 
 
 def _rank(trust: Trust | Greeting) -> tuple[int, str]:

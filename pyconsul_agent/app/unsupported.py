@@ -47,7 +47,9 @@ def _services_without_address(options: Options) -> Iterator[str]:
     """Yield a warning for each service with an unusable address. As in Consul, the agent still starts."""
     for service in options.services:
         if any(fault.about == "address" for fault in faults(service)):
-            yield f'service "{service.name}" will not reach the catalog: no client can connect to {service.address}'
+            yield (
+                f'service "{service.name}" will not be added to the catalog: no client can connect to {service.address}'
+            )
 
 
 def ca_warnings(options: Options) -> list[str]:
@@ -56,7 +58,9 @@ def ca_warnings(options: Options) -> list[str]:
     if not given or not connect.enabled:
         return [f"{name} is set, but has no effect without connect.enabled" for name in given]
     if (provider := connect.ca_provider) not in ("consul", "vault"):
-        return [f'connect.ca_provider is "{provider}", but this version has only the providers "consul" and "vault"']
+        return [
+            f'connect.ca_provider is "{provider}", but this version supports only the providers "consul" and "vault"'
+        ]
     from pyconsul_agent.server.ca.settings import configuration_warnings
 
     return configuration_warnings(provider, connect.ca_config)

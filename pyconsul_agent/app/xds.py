@@ -95,7 +95,9 @@ async def open_ports(port: GRPCPort, options: Options, tls: AgentTLS, log: Log) 
             # compat: Consul stops. Nobody has asked for this port, and -dev agents often share a host.
             await port.stop()
             ports = replace(ports, grpc=await listen(options.resolved.grpc, 0, with_tls=with_tls))
-            log.warn("The gRPC port of -dev is not available, using another", port=ports.grpc, error=str(error))
+            log.warn(
+                "The default gRPC port for -dev is not available, using another port", port=ports.grpc, error=str(error)
+            )
     if ports.grpc_tls > 0:
         await listen(options.resolved.grpc_tls, ports.grpc_tls, with_tls=True)
     return replace(options, ports=ports)

@@ -56,7 +56,9 @@ class Streams:
                 return
             except NotOffered as error:
                 self._refused[server] = self._clock.monotonic()
-                self._log.debug("server has no gRPC, falling back to RPC", server=str(server), reason=str(error))
+                self._log.debug(
+                    "server does not support gRPC, falling back to RPC", server=str(server), reason=str(error)
+                )
             except GRPCError as error:
                 if told or error.status != Status.UNAVAILABLE:
                     raise  # the caller comes back with the index that it has reached

@@ -115,7 +115,7 @@ REFUSED = {
     "auto_config.enabled": "this agent cannot fetch its certificates, gossip key and token, and would run without them",
     **dict.fromkeys(
         (f"tls.{port}.tls_ecdh_curves" for port in ("defaults", "internal_rpc", "https", "grpc")),
-        "this agent cannot restrict the key exchange of TLS to these groups",
+        "this agent cannot restrict TLS key exchange to these groups",
     ),
 }
 """Security-related keys that cannot be honored, with the reason. They are accepted only if empty or false."""

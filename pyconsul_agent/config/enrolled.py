@@ -122,7 +122,9 @@ def enrolled(
     is_unfinished = files.exists(f"{data_dir}/{RESTORE_FILE}") and not files.exists(f"{data_dir}/serf")
     if not is_unfinished and any(files.exists(f"{data_dir}/{name}") for name in OTHER_DATA):
         flag = "-init" if init else "-join-token"
-        raise ConfigError(f"{flag}: {data_dir} has data of a cluster without enrollment; use an empty data directory")
+        raise ConfigError(
+            f"{flag}: {data_dir} contains data from a cluster that does not use enrollment; use an empty data directory"
+        )
     text = _token_text(files, environ, token, token_file)
     if init:
         if text is not None:
@@ -183,7 +185,7 @@ def refuse_conflicts(options: Options, role: str) -> None:
         raise ConfigError("backup.retain must be at least 1, and backup.interval at least 10s, or 0 for no backups")
     if options.backup.path and posixpath.normpath(options.backup.path) == posixpath.normpath(options.data_dir):
         raise ConfigError(
-            "backup.path cannot be the data directory, which holds the backup key: choose another directory"
+            "backup.path cannot be the data directory, which contains the backup key: choose another directory"
         )
     rpc = (options, options.tls.defaults, options.tls.internal_rpc)
     taken = {

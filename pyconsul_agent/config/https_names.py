@@ -24,11 +24,13 @@ def check_https_names(names: Sequence[str], datacenter: str, domain: str) -> Non
         is_mistyped_address = name.rpartition(".")[2].isdecimal()
         if len(name) > NAME_LENGTH_MAX or not HOST_NAME.fullmatch(name) or is_mistyped_address:
             raise ConfigError(
-                f"enrollment.https_names: {name!r} is not a DNS name or an IP address; "
-                "write it in ASCII, without a scheme, port or final dot"
+                f"enrollment.https_names: {name!r} is not a DNS name or an IP address; write it in ASCII, without a "
+                "scheme, port or trailing dot"
             )
         if _matches_role(name.lower(), datacenter.lower(), domain.strip(".").lower()):
-            raise ConfigError(f"enrollment.https_names: {name!r} is reserved, since such names prove an agent's role")
+            raise ConfigError(
+                f"enrollment.https_names: {name!r} is reserved, since such names are used to prove an agent's role"
+            )
 
 
 def _is_address(name: str) -> bool:

@@ -56,7 +56,7 @@ def _host_of(url: str) -> str:
     except ValueError:
         raise ValueError("url has an invalid host or port") from None
     if not is_valid or not parts.hostname:
-        raise ValueError("url must start with http:// or https://, name a host, and contain no spaces")
+        raise ValueError("url must start with http:// or https://, include a host, and contain no spaces")
     return parts.hostname
 
 

@@ -131,7 +131,7 @@ def _enrolls(sources: Sources, data_dir: str, files: Files) -> bool:
         ("-backup-key-file", sources.backup_key_file, "-restore", sources.restore),
     ):
         if path is not None and not (is_given and path):
-            raise ConfigError(f"{flag} needs the name of a file, and {needed}")
+            raise ConfigError(f"{flag} requires a file name, and can only be used with {needed}")
     if sources.trial and not (sources.restore or files.exists(f"{data_dir}/{IDENTITY_FILE}")):
         raise ConfigError("-trial needs -init and -restore")
     if sources.init or sources.join_token is not None or sources.join_token_file is not None:

@@ -294,7 +294,7 @@ def _math(addresses: list[Candidate], what: str, change: str) -> list[Candidate]
     try:
         return [Candidate(replace(each.given, ip=str(_base(each, what, steps) + steps))) for each in addresses]
     except ValueError:
-        raise Refused(f"there is no address {change} from there") from None
+        raise Refused(f"applying the offset {change} does not produce a valid address") from None
 
 
 def _base(each: Candidate, what: str, steps: int) -> IPv4Address | IPv6Address:

@@ -9,8 +9,8 @@ from pyconsul_agent.record import replace
 
 LOOPBACK = "127.0.0.1"
 TRIAL_NOTICE = (
-    "This is a trial of a restore: it listens on loopback, contacts and admits no machine, and runs no checks. "
-    "For a real restore, use an empty data directory and omit -trial"
+    "This is a trial restore: the agent listens on loopback, does not contact or admit any other machine, and runs no "
+    "checks. For a real restore, use an empty data directory and omit -trial"
 )
 
 

@@ -197,14 +197,14 @@ class _Expander:
         if found and found[0].startswith("unix://"):
             raise ConfigError(f"{key} cannot be a unix socket")
         if text.strip() and not found:
-            self.warnings.append(f"{key}: {text} finds no address, so {fallback} is used")
+            self.warnings.append(f"{key}: {text} matches no address, so {fallback} is used")
         return found[0] if found else fallback
 
     def bind(self, text: str) -> str:
         """Return the required `bind_addr`. An invalid address is reported as empty, as recorded from Consul."""
         found = [part.strip("[]") for part in self.texts("bind_addr", text)]
         if "{{" in text and not found:
-            raise ConfigError(f"bind_addr cannot be empty: {text} finds no address")
+            raise ConfigError(f"bind_addr cannot be empty: {text} matches no address")
         if len(found) > 1:
             raise ConfigError("bind_addr cannot contain multiple addresses. Use 'addresses.{dns,http,https}' instead.")
         if not found or parse_ip(found[0]) is None:

@@ -76,7 +76,7 @@ def _upstream(row: Mapping[str, Any], datacenter: str) -> Listener | None:
     """Return an upstream's listener, or None if it has no address, as when central configuration adds it."""
     name, is_query = row["DestinationName"], row.get("DestinationType") == "prepared_query"
     if row.get("DestinationPeer"):
-        raise ConfigError(f'upstream "{name}": the built-in proxy does not reach peered clusters')
+        raise ConfigError(f'upstream "{name}": the built-in proxy cannot connect to peered clusters')
     timeout_s = _seconds(row.get("Config") or {}, "connect_timeout_ms", 10_000)
     upstream = Upstream(name, row.get("Datacenter") or datacenter, is_query, timeout_s)
     if port := row.get("LocalBindPort"):
@@ -85,7 +85,7 @@ def _upstream(row: Mapping[str, Any], datacenter: str) -> Listener | None:
         return None
     mode = row.get("LocalBindSocketMode") or ""
     if len(mode) > 4 or mode.strip("01234567"):
-        raise ConfigError(f'local_bind_socket_mode is octal, as 0600, not "{mode}"')
+        raise ConfigError(f'local_bind_socket_mode must be an octal mode such as 0600, not "{mode}"')
     return Listener(row["LocalBindSocketPath"], upstream, int(mode, 8) if mode else None)
 
 
@@ -120,7 +120,7 @@ def host_and_port(name: str, text: str, default_host: str) -> tuple[str, int]:
     """Parse `host:port` or `:port`. Raises ConfigError with a message that starts with `name`."""
     host, colon, port = text.rpartition(":")
     if not colon or "/" in host:
-        raise ConfigError(f'{name} is host:port or :port, not "{text}"')
+        raise ConfigError(f'{name} must be host:port or :port, not "{text}"')
     return host.strip("[]") or default_host, _number(f"{name}: a port", port, PORT_MAX)
 
 
@@ -131,5 +131,5 @@ def _seconds(config: Mapping[str, Any], key: str, default_ms: int) -> float:
 def _number(name: str, value: object, most: int) -> int:
     text = str(value).removesuffix(".0")
     if not (text.isdecimal() and len(text) <= len(str(most)) and 1 <= int(text) <= most):
-        raise ConfigError(f'{name} is a number from 1 to {most}, not "{value}"')
+        raise ConfigError(f'{name} must be a number from 1 to {most}, not "{value}"')
     return int(text)

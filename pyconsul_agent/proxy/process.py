@@ -59,7 +59,7 @@ async def _main(connection: Connection, options: Options, log: Log) -> None:
             await together(_serve(proxy, Caller(consul), options, log), signals.acquire())
             proxy.listeners.remove_all()
             if proxy.listeners.connections:
-                log.info("Waiting for connections to end", count=proxy.listeners.connections, at_most=f"{DRAIN_S:g}s")
+                log.info("Waiting for connections to close", count=proxy.listeners.connections, at_most=f"{DRAIN_S:g}s")
             await together(proxy.listeners.drained(), signals.acquire(), asyncio.sleep(DRAIN_S))
     finally:
         undo()

@@ -315,16 +315,17 @@ _EVENTS: dict[str, Template] = {
     ),
     "raft_foreign_log": _simple(
         ERROR,
-        "Refusing server {address}: it has the log of another cluster",
+        "Refusing server {address}: its Raft log belongs to another cluster",
         _RAFT,
-        "refusing a server that has the log of another cluster; run `troubleshoot` to see how to fix this",
+        "refusing a server whose Raft log belongs to another cluster; run `troubleshoot` to see how to fix this",
         pairs={"id": "peer_id", "address": "address"},
     ),
     "raft_stray": _simple(
         ERROR,
-        "This server has the log of another cluster than the one that {address} leads, and serves no requests",
+        "This server's Raft log belongs to another cluster, not the one that {address} leads, so it is not serving "
+        "requests",
         _RAFT,
-        "this server has the log of another cluster than the one that it has joined, and serves no requests; to "
+        "this server's Raft log belongs to another cluster, not the one it joined, so it is not serving requests; to "
         "make it a member, stop it, remove any bootstrap setting, move the raft directory away and start it",
         pairs={"leader": "address"},
     ),
@@ -377,9 +378,9 @@ _EVENTS: dict[str, Template] = {
     ),
     "raft_restore_undone": _simple(
         WARN,
-        "Restored snapshot was never committed, going back before it (Index: {index})",
+        "Restored snapshot was never committed, reverting to the previous state (Index: {index})",
         _RAFT,
-        "restored snapshot was never committed, going back before it",
+        "restored snapshot was never committed, reverting to the previous state",
         pairs={"index": "index", "last-index": "last_index"},
     ),
     "raft_peer_removed": _simple(

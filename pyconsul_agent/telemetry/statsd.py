@@ -99,14 +99,14 @@ class StatsdSink:
             try:
                 await (self._over_stream() if self._stream else self._over_datagrams())
             except (NetError, OSError, TimeoutError) as error:
-                self._log.warn("metrics are not sent", to=f"{self._host}:{self._port}", error=str(error))
+                self._log.warn("cannot send metrics", to=f"{self._host}:{self._port}", error=str(error))
             await sleep(RECONNECT_S)
 
     async def _address(self) -> str:
         """Return the first address of the sink's host. Raises NetError."""
         addresses = await self._resolver.resolve(self._host)
         if not addresses:
-            raise NetError(f"no address of {self._host}")
+            raise NetError(f"no address found for {self._host}")
         return addresses[0]
 
     async def _over_datagrams(self) -> None:
@@ -131,7 +131,7 @@ class StatsdSink:
                 async with timeout(LOOKUP_TIMEOUT_S):
                     now = await self._address()
             except (NetError, TimeoutError) as error:
-                self._log.debug("metrics: look-up failed", host=self._host, error=str(error))
+                self._log.debug("cannot resolve the address of the metrics sink", host=self._host, error=str(error))
         return now
 
     async def _over_stream(self) -> None:

@@ -139,7 +139,7 @@ class ExternalChecks:
                         agents = await self._group.renew()
                 except (ConsulError, TimeoutError) as error:
                     if loop.time() - failing_since >= self._group.ttl_s:  # not for a start or an election
-                        self._warn("Cannot take part in external checks", error=str(error) or "no answer")
+                        self._warn("Cannot participate in running external checks", error=str(error) or "no response")
                 else:
                     failing_since = began
                     self._take_part(agents, until=began + self._group.ttl_s)
@@ -154,7 +154,7 @@ class ExternalChecks:
             self._expiry.cancel()
         self._expiry = asyncio.get_running_loop().call_at(until, self._expired)
         if agents != self._agents:
-            self._log.info("Sharing external checks", agents=len(agents))
+            self._log.info("Sharing external checks with other agents", agents=len(agents))
             self._agents = agents
             if self._follower is not None:
                 self._follower.cancel()
@@ -183,7 +183,7 @@ class ExternalChecks:
                 async with timeout(CALL_S):
                     await self._group.publish(report)
             except (ConsulError, TimeoutError) as error:
-                self._warn("Cannot report on external checks", error=str(error) or "no answer")
+                self._warn("Cannot report the state of external checks", error=str(error) or "no response")
             else:
                 published, due = report, now + REPORT_AGAIN_S
 
@@ -224,7 +224,7 @@ class ExternalChecks:
                     probed = await self._probed_nodes()
             except (ConsulError, TimeoutError) as error:
                 index = 0
-                self._warn("Cannot list external checks", error=str(error) or "no answer")
+                self._warn("Cannot list external checks", error=str(error) or "no response")
             else:
                 if not (reply.health_checks or probed) and (known or is_first):  # servers do not tell what ACLs hide
                     self._log.info("No external node has checks, or the token may not read them")
@@ -246,7 +246,7 @@ class ExternalChecks:
                 async with timeout(CALL_S):
                     found = (await self._tools.caller.call(CATALOG_NODE_SERVICES, request)).node_services
             except (ConsulError, TimeoutError) as error:
-                self._warn("Cannot list the services of an external node", node=node, error=str(error) or "no answer")
+                self._warn("Cannot list the services of an external node", node=node, error=str(error) or "no response")
                 await sleep(RENEW_S)
             else:
                 services = (found.services if found else None) or {}
@@ -267,7 +267,9 @@ class ExternalChecks:
                 is_known = row.node in known
                 is_own[row.node] = known[row.node] if is_known else owner(row.node, agents) == self._settings.node
             if is_own[row.node] and len(kept) >= CHECKS_MAX:
-                self._warn("Too many external checks for one agent, the others are not run", limit=str(CHECKS_MAX))
+                self._warn(
+                    "Too many external checks for one agent; skipping those over the limit", limit=str(CHECKS_MAX)
+                )
             elif is_own[row.node] and self._keep_running(row, expecting):
                 kept.add((row.node, row.check_id))
             if count % SLICE == 0:
@@ -372,7 +374,7 @@ class ExternalChecks:
                     async with timeout(CALL_S):
                         await self._write(batch)
                 except (ConsulError, TimeoutError) as error:
-                    self._warn("Cannot write results of external checks", error=str(error) or "no answer")
+                    self._warn("Cannot write results of external checks", error=str(error) or "no response")
                     await sleep(RENEW_S)
 
     def _next_batch(self) -> list[tuple[Key, TxnOp]]:
@@ -416,7 +418,7 @@ class ExternalChecks:
                 self._deregistered(gone.node, gone.service.id)
 
     def _deregistered(self, node: str, service_id: str) -> None:
-        self._log.info("External service was critical for too long, deregistered", node=node, service=service_id)
+        self._log.info("Deregistered an external service that was critical for too long", node=node, service=service_id)
         for key in [key for key, each in self._running.items() if key[0] == node and each.row.service_id == service_id]:
             self._stop(key)
 

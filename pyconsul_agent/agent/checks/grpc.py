@@ -130,5 +130,5 @@ def _status(told: dict[str, str], body: bytes) -> int:
 def serving_status(body: bytes) -> int:
     """Decode the status (varint field 1, or 0 if absent) from one uncompressed message. Raises DecodeError."""
     if len(body) < 5 or body[0] != 0 or int.from_bytes(body[1:5], "big") != len(body) - 5:
-        raise DecodeError("not one plain message")
+        raise DecodeError("expected a single uncompressed message")
     return next((value for number, kind, value in reversed(fields_of(body[5:])) if (number, kind) == (1, VARINT)), 0)

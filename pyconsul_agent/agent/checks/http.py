@@ -71,7 +71,7 @@ def _judged(expect: Expectation, answer: Answer, body: Head, *, follows: bool) -
     if not (expect.body or expect.json):
         return PASSING, []
     if answer.problem:
-        return CRITICAL, [f"Expect.{'Body' if expect.body else 'JSON'}: wanted a whole body, got {answer.problem}"]
+        return CRITICAL, [f"Expect.{'Body' if expect.body else 'JSON'}: wanted a complete body, got {answer.problem}"]
     failures = expectations.body_failures(expect, body.data, body.total, answer.headers.get("content-type", ""))
     return CRITICAL if failures else PASSING, failures
 

@@ -38,7 +38,7 @@ def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], t
         if await _answers(tools.net, hosts[:ADDRESSES_MAX], ports):
             return Result(PASSING, f"Node {address} is reachable")
         tried, ports = ", ".join(map(str, ports)), ()
-        return Result(CRITICAL, f"Node {address} is not reachable: no answer at TCP {tried} or UDP {TRACEROUTE_PORT}")
+        return Result(CRITICAL, f"Node {address} is not reachable: no response on TCP {tried} or UDP {TRACEROUTE_PORT}")
 
     return probe
 

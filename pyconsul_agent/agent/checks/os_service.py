@@ -30,7 +30,7 @@ def os_service_probe(check: CheckType, process: Process) -> Probe:
         except OSError as error:
             return Result(CRITICAL, f"systemctl: {(error.strerror or str(error)).lower()}")
         if ended.timed_out:
-            return Result(CRITICAL, f'OS Service "{check.os_service}": systemctl does not answer')
+            return Result(CRITICAL, f'OS Service "{check.os_service}": systemctl is not responding')
         state = ended.output.decode("utf-8", "replace").strip()
         if ended.exit_code == 0:  # also while it reloads
             return Result(PASSING, f'OS Service "{check.os_service}" is healthy')

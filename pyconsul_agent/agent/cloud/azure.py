@@ -65,12 +65,12 @@ class Interfaces:
             try:
                 found += _addresses(page, settings)
             except MALFORMED:
-                raise NetError(f"the response of {API.name} is not a list of network interfaces") from None
+                raise NetError(f"the response from {API.name} is not a list of network interfaces") from None
             if not page.get("nextLink"):
                 return found
             url = str(page["nextLink"])
             if not _is_same_origin(url, first):  # the request would carry the access token
-                raise NetError(f"{API.name} names another host for its next page, which is not followed")
+                raise NetError(f"{API.name} returned a next-page link to a different host, which was not followed")
 
     def _value(self, settings: Settings, key: str) -> str:
         return next(filter(None, (settings.get(key), *map(self._environ.get, VARIABLES[key]))), "")

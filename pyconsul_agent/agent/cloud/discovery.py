@@ -52,11 +52,11 @@ class Discovery:
             async with timeout(LOOKUP_S):
                 found = await self._providers[settings["provider"]](settings)
         except (NetError, TimeoutError) as error:
-            problem = f"discover-{settings['provider']}: {str(error) or f'no answer within {LOOKUP_S:.0f}s'}"
+            problem = f"discover-{settings['provider']}: {str(error) or f'no response within {LOOKUP_S:.0f}s'}"
             self._log.error("Cannot discover address", address=shown, error=problem)
             return [], problem
         self._log.info("Discovered servers", address=shown, servers=" ".join(found))
-        return found, f"{shown} finds none"
+        return found, f"{shown} found no addresses"
 
 
 async def aws_addresses(process: Process, environ: Mapping[str, str], settings: Settings) -> list[str]:
@@ -74,5 +74,5 @@ async def aws_addresses(process: Process, environ: Mapping[str, str], settings: 
         raise NetError(f"{sys.executable}: {error.strerror or error}") from None
     last = result.output.decode(errors="replace").strip().rpartition("\n")[2]  # warnings come before it
     if result.exit_code != 0:
-        raise NetError(last or f"the lookup ended with code {result.exit_code}")
+        raise NetError(last or f"the lookup exited with code {result.exit_code}")
     return list(json.loads(last))

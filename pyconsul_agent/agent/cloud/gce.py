@@ -43,12 +43,12 @@ class Instances:
                 found += _addresses(page, settings)
                 unreachable.update(each.rpartition("/")[2] for each in page.get("unreachables") or ())
             except MALFORMED:
-                raise NetError(f"the response of {API.name} is not a list of instances") from None
+                raise NetError(f"the response from {API.name} is not a list of instances") from None
             if not page.get("nextPageToken"):
                 break
             query = {**QUERY, "pageToken": page["nextPageToken"]}
         if not found and (zones := sorted(filter(zone_matcher(settings), unreachable))):
-            raise NetError(f"{API.name} found no instance, but could not list {hiding(', '.join(zones), ())}")
+            raise NetError(f"{API.name} found no instances, but could not list {hiding(', '.join(zones), ())}")
         return found
 
     async def _own_project(self) -> str:

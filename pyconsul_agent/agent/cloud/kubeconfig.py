@@ -86,7 +86,9 @@ class Credentials:
             if kubeconfig or not (host and port) or any(each.get("current-context") for _, each in documents):
                 return _current(documents)
         if not (host and port):
-            raise ValueError(f"there is no kubeconfig at {usual}, and KUBERNETES_SERVICE_HOST names no cluster")
+            raise ValueError(
+                f"there is no kubeconfig at {usual}, and KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set"
+            )
         server = f"https://{endpoint(host, int(port))}"
         return {"server": server, "certificate-authority": f"{ACCOUNT}/ca.crt", "tokenFile": f"{ACCOUNT}/token"}
 
@@ -100,7 +102,7 @@ class Credentials:
             try:
                 return base64.b64decode("".join(entry[name].split()), validate=True)
             except ValueError:
-                raise ValueError(f"{name} is not base64") from None
+                raise ValueError(f"{name} is not valid base64") from None
 
         trusted = authorities(source("certificate-authority"), read) if source("certificate-authority") else []
         own = source("client-certificate")
@@ -145,7 +147,9 @@ class Credentials:
         if result.exit_code != 0 or not (status := _status(output)):
             said = "" if "{" in output or result.exit_code == 0 else redacted(" ".join(output.split()))
             how = "timed out" if result.timed_out else f"exit code {result.exit_code}"
-            raise ValueError(f"{plugin['command']} gave no ExecCredential ({how}) {said[-REASON_CHARS_MAX:]}".strip())
+            raise ValueError(
+                f"{plugin['command']} returned no ExecCredential ({how}) {said[-REASON_CHARS_MAX:]}".strip()
+            )
         keys = {"client-certificate-data": "clientCertificateData", "client-key-data": "clientKeyData"}
         found = {key: base64.b64encode(status[name].encode()).decode() for key, name in keys.items() if name in status}
         return {**found, "token": status.get("token")}
@@ -173,7 +177,7 @@ def _document(path: str, data: bytes) -> Mapping[str, Any]:
             return next(yaml.safe_load_all(text.replace("\t", " ")), None) or {}
     except (yaml.YAMLError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
-        raise ValueError(f"{path}{f':{mark.line + 1}' if mark else ''} is not YAML") from None
+        raise ValueError(f"{path}{f':{mark.line + 1}' if mark else ''} is not valid YAML") from None
 
 
 def _current(documents: list[tuple[str, Mapping[str, Any]]]) -> Entry:
@@ -193,7 +197,7 @@ def _current(documents: list[tuple[str, Mapping[str, Any]]]) -> Entry:
     context = named("context", current)
     entry = named("cluster", context["cluster"]) | (named("user", context["user"]) if context.get("user") else {})
     if omitted := [key for key, value in entry.items() if value in OMITTED]:
-        raise ValueError(f"{where}: {omitted[0]} was left out: save it by `kubectl config view --raw`")
+        raise ValueError(f"{where}: {omitted[0]} was omitted: export the kubeconfig with `kubectl config view --raw`")
     if unsupported := [key for key in UNSUPPORTED if entry.get(key)]:
         raise ValueError(f"{where}: {unsupported[0]} is not supported")
     return entry

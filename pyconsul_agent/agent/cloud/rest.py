@@ -80,7 +80,7 @@ class Rest:
         while True:
             wait_s = self._not_before.get(service.name, 0.0) - loop.time()
             if wait_s > WAIT_S_MAX:
-                raise NetError(f"{service.name} is throttling, and accepts no request for another {wait_s:.0f}s")
+                raise NetError(f"{service.name} is throttling requests for another {wait_s:.0f}s")
             await sleep(max(wait_s, 0.0))
             answer, body = await self._send(service, call)
             if answer.status == 200:
@@ -103,14 +103,14 @@ class Rest:
         except (ValueError, RecursionError):
             document = None
         if not isinstance(document, dict):
-            raise NetError(f"the response of {service.name} is not a JSON object")
+            raise NetError(f"the response from {service.name} is not a JSON object")
         return document
 
     async def access_token(self, service: Service, call: Call) -> str:
         """Return the token in an OAuth response. Raises NetError."""
         token = (await self.document(service, call)).get("access_token")
         if not isinstance(token, str) or not token:
-            raise NetError(f"the response of {service.name} has no access token")
+            raise NetError(f"the response from {service.name} has no access token")
         return token
 
     async def _send(self, service: Service, call: Call) -> tuple[Answer, bytes]:
@@ -129,9 +129,9 @@ class Rest:
         except NetError as error:
             raise NetError(f"cannot reach {service.name}: {error}") from None
         if body.total > RESPONSE_BYTES_MAX:
-            raise NetError(f"a response of {service.name} is larger than {RESPONSE_BYTES_MAX} bytes")
+            raise NetError(f"a response from {service.name} is larger than {RESPONSE_BYTES_MAX} bytes")
         if answer.status == 200 and answer.problem:
-            raise NetError(f"a response of {service.name} is incomplete: {answer.problem}")
+            raise NetError(f"a response from {service.name} is incomplete: {answer.problem}")
         return answer, body.data
 
 
@@ -149,7 +149,7 @@ class Session:
         """Return one page of a listing. A token that has expired since the last page is replaced. Raises NetError."""
         self._pages += 1
         if self._pages > PAGES_MAX:
-            raise NetError(f"the listing of {self._service.name} has more than {PAGES_MAX} pages")
+            raise NetError(f"the listing from {self._service.name} has more than {PAGES_MAX} pages")
         if self._token:
             try:
                 return await self._get(url)

@@ -59,7 +59,7 @@ def settings_of(text: str) -> Settings:
     settings = parse(text)
     provider = settings.get("provider", "")
     if not provider:
-        raise ValueError("the string has no provider=")
+        raise ValueError("the auto-join string has no provider=")
     if provider not in PUBLIC:
         raise ValueError(f"provider={provider} is not supported: use {', '.join(PUBLIC)}, or exec=COMMAND")
     if provider == "aws":
@@ -88,10 +88,10 @@ def _settings_of_command(command: str) -> Settings:
         raise ValueError("exec= needs a command")
     if "=" in command.split()[0]:
         raise ValueError(
-            "exec= runs no shell, so its first word cannot set a variable: start with env, or use a script"
+            "exec= does not use a shell, so its first word cannot set a variable: start with env, or use a script"
         )
     if "\0" in command:
-        raise ValueError("the command of exec= contains a NUL character")
+        raise ValueError("the exec= command contains a NUL character")
     return {"provider": "exec", "command": command}
 
 
@@ -115,7 +115,7 @@ def zone_matcher(settings: Settings) -> Callable[[str], bool]:
 def require_extra(provider: str) -> None:
     """Raise ValueError if the provider's extra is not installed. Nothing is imported."""
     if find_spec(EXTRAS[provider]) is None:
-        who = "provider=aws" if provider == "aws" else "a kubeconfig of provider=k8s"
+        who = "provider=aws" if provider == "aws" else "using a kubeconfig with provider=k8s"
         raise ValueError(f"{who} needs the extra '{provider}': pip install 'pyconsul-agent[{provider}]'")
 
 
@@ -129,21 +129,21 @@ def ignored_settings(settings: Settings) -> Iterator[str]:
     provider = settings["provider"]
     if provider == "exec":
         if any(character in settings["command"] for character in "\"'|$"):
-            yield "exec= runs no shell, so quotes, pipes and variables are passed as they are: use a script"
+            yield "exec= does not use a shell, so quotes, pipes and variables are passed literally: use a script"
         return
     if provider == "azure" and settings.get("secret_access_key", "").startswith("'"):
-        yield 'the single quotes of secret_access_key are a part of its value: only key="value" quotes'
+        yield 'the single quotes in secret_access_key are part of its value: use double quotes, as in key="value"'
     if provider == "gce" and settings.get("zone_pattern", "").endswith("-*"):
         yield "zone_pattern is a regular expression: end it with -.* to match all zones of a region"
     for key in sorted(settings.keys() - {"provider", *PUBLIC[provider], *SECRET[provider]}):
-        yield f"provider={provider} has no key {key}, it is ignored"
+        yield f"provider={provider} does not support the key {key}; ignoring it"
     for key in PUBLIC[provider]:
         if settings.get(key, "").startswith("'"):
-            yield f'the single quotes of {key} are a part of its value: only key="value" quotes'
+            yield f'the single quotes in {key} are part of its value: use double quotes, as in key="value"'
     if provider == "aws" and "tag_value" not in settings:
         yield "provider=aws has no tag_value, so it finds only tags whose value is empty"
     for key in CHOICES if provider == "aws" else ():
         if settings.get(key) and settings[key] != (used := choice(settings, key)):
             yield f"{key}={settings[key]} is not one of {', '.join(CHOICES[key])}, so {used} is used"
     if provider == "aws" and settings.get("service") == "ecs" and choice(settings, "addr_type") != "private_v4":
-        yield "service=ecs has only addr_type=private_v4, which is used"
+        yield "service=ecs only supports addr_type=private_v4; using that instead"

@@ -80,7 +80,10 @@ def services_of(container: Mapping[str, Any], which: Which, *, node: str, addres
     found = ports_of(container, which, address)
     if not found and any(text for key, text in given.items() if NAME.fullmatch(key)):
         is_mapped = which == "published" and container["HostConfig"].get("NetworkMode") != "host"
-        raise ValueError(f"it has a SERVICE_NAME, but no {'published port' if is_mapped else 'exposed port to reach'}")
+        raise ValueError(
+            "the container has a SERVICE_NAME, but no "
+            f"{'published port' if is_mapped else 'exposed port that can be reached'}"
+        )
     ports = [port for port in found if not _of(given, port, several=False).get("IGNORE")]
     return [_described(container, given, port, node, address, several=len(ports) > 1) for port in ports]
 

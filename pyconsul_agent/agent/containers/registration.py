@@ -225,7 +225,7 @@ class Containers:
                     known[name], self._tokens_used[name] = one, token
                     if one.ignored:
                         self._log.warn(
-                            "labels of a container have no effect", service=name, labels=" ".join(one.ignored)
+                            "ignoring container labels that have no effect", service=name, labels=" ".join(one.ignored)
                         )
             except (ValueError, PermissionDenied) as error:
                 refused[name] = f"{name}: {error}"

@@ -38,28 +38,34 @@ _NEW_CREDENTIALS = Kind(
 )
 _CHECK_CLOCK = Kind("Correct the machine's clock, or wait until the certificate is valid.")
 _REJOIN = Kind(
-    "Stop that server, remove `bootstrap` and `bootstrap_expect = 1` from its configuration, move raft/ out of its "
-    "data directory, and start it. Writes that it accepted on its own are only in that directory."
+    "Stop the affected server, remove `bootstrap` and `bootstrap_expect = 1` from its configuration, move raft/ out "
+    "of its data directory, and start it. Writes that it accepted on its own are only in that directory."
 )
 
 KINDS: Mapping[str, Kind] = {
     "clock-skew": Kind("Synchronize the machine's clock."),
-    "disk-space": Kind("Free space on that disk, or enlarge it."),
-    "disk-stalled": Kind("Check that disk and the kernel's log. If it is a server, stop it until the disk works."),
-    "disk-failing": Kind("Check that the data directory exists and is writable, and read the kernel's log."),
-    "disk-slow": Kind("Reduce the other load on that disk, or move the data directory to a faster one."),
+    "disk-space": Kind("Free up space on the disk, or enlarge it."),
+    "disk-stalled": Kind(
+        "Check the disk and the kernel log. If the agent is a server, stop it until the disk is working again."
+    ),
+    "disk-failing": Kind("Check that the data directory exists and is writable, and read the kernel log."),
+    "disk-slow": Kind("Reduce other load on the disk, or move the data directory to a faster disk."),
     "descriptors-exhausted": Kind(
         "Find the program that holds the connections, or raise the agent's limit (LimitNOFILE=, --ulimit nofile=)."
     ),
-    "event-loop-late": Kind("Give the agent more processor time, and check that its machine does not swap."),
-    "limit-reached": Kind("The agent's log names the client. Fix that program, or raise the limit and reload."),
+    "event-loop-late": Kind("Give the agent more CPU time, and check that its machine is not swapping."),
+    "limit-reached": Kind("Find the client in the agent's log and fix it, or raise the limit and reload the agent."),
     "recursor-failing": Kind(
-        "Check that DNS server, and that it does not forward to this agent. Or change `recursors` and reload."
+        "Check that the recursor is working and does not forward queries back to this agent, or change `recursors` "
+        "and reload the agent."
     ),
     "takeover-contested": Kind(
         "Both clusters accept writes. To keep the restored one, stop the earlier servers, run `cluster takeover`, and "
         "start them one at a time.",
-        public="The cluster from before the restore is running too; `troubleshoot` on the restored server shows where.",
+        public=(
+            "The cluster from before the restore is still running. Run `troubleshoot` on the restored server to see "
+            "where."
+        ),
     ),
     "takeover-unconfirmed": Kind(
         "If the earlier servers are lost, run `cluster takeover` on the restored server. If they may be running, stop "
@@ -82,7 +88,7 @@ KINDS: Mapping[str, Kind] = {
         HANDOVER_S,
     ),
     "server-as-client": Kind(
-        "Set `server = true` and restart it. If it should remain a client, remove that directory."
+        "Set `server = true` and restart the agent. If it should remain a client, remove the unused Raft directory."
     ),
     "packet-loss": Kind(
         "Check the network and the load on both machines. The machine that most agents report is the likely cause."
@@ -103,17 +109,19 @@ KINDS: Mapping[str, Kind] = {
         "If other agents have a leader, fix this agent's connection to it. Otherwise, bring a majority of the "
         "servers back. Use quorum recovery only if the servers are permanently lost."
     ),
-    "commits-stalled": Kind("Check the servers' disks and the network between them. Stop a server whose disk hangs."),
-    "commits-slow": Kind("Check the disks and the load of the servers, and the network between them."),
-    "elections-repeated": Kind("Check the disks and the load of the servers, and the network between them."),
+    "commits-stalled": Kind(
+        "Check the servers' disks and the network between them. Stop any server whose disk is unresponsive."
+    ),
+    "commits-slow": Kind("Check the servers' disks and load, and the network between them."),
+    "elections-repeated": Kind("Check the servers' disks and load, and the network between them."),
     "token-missing": Kind("Create a token with the node's identity, and set it with `acl set-agent-token agent`."),
     "token-unknown": Kind("Create a new token, and set it with `acl set-agent-token` or in the configuration."),
-    "token-too-weak": Kind("Give acl.tokens.agent write access to the node, as its node identity does."),
+    "token-too-weak": Kind("Give acl.tokens.agent write access to the node, for example with a node identity."),
     "acl-mismatch": Kind(
         "Give all servers the same acl.enabled and acl.default_policy, and restart the servers that you changed."
     ),
     "registration-refused": Kind(
-        "Give its token write access to the node or service, or correct the definition.",
+        "Give the registration's token write access to the node or service, or correct the definition.",
         HOLD_S,
         "The servers rejected a registration from this agent. Run `troubleshoot` on its machine for details.",
     ),
@@ -125,24 +133,36 @@ KINDS: Mapping[str, Kind] = {
     ),
     "credentials-expired": _NEW_CREDENTIALS,
     "renewal-failing": Kind(
-        "Check its clock and its connection to port 8300 of the servers. If they refuse it, enroll it again.",
+        "Check the agent's clock and its connection to port 8300 of the servers. If they refuse it, enroll it again.",
         RENEWAL_HOLD_S,
     ),
     "reload-failed": Kind(
         "Fix the configuration or the permissions of its files, and reload the agent before you restart it.",
-        public="Its last reload failed, so its next start may fail too. `troubleshoot` on its machine shows the error.",
+        public=(
+            "The agent's last reload failed, so its next start may fail too. Run `troubleshoot` on its machine to see "
+            "the error."
+        ),
     ),
     "config-invalid": Kind(
         "Fix the configuration or the permissions of its files before you restart the agent.",
-        public="It could not restart with its current configuration files. `troubleshoot` on its machine says why.",
+        public=(
+            "The agent would fail to restart with its current configuration files. Run `troubleshoot` on its machine "
+            "to see why."
+        ),
     ),
-    "journal-unwritable": Kind("Free space on that disk, and check the permissions of raft/history."),
+    "journal-unwritable": Kind("Free up space on the disk, and check the permissions of raft/history."),
     "backup-failing": Kind(
-        "Free space on that disk, check the directory's permissions, or set backup.path to another directory."
+        "Free up space on the disk, check the directory's permissions, or set backup.path to another directory."
     ),
-    "backup-overdue": Kind("Fix that server's connection to the leader. It does not back up state that may be stale."),
-    "backup-copy-failing": Kind("Check backup.s3, the credentials and the store. Local backups are not affected."),
-    "log-set-aside": Kind("Check that disk and the kernel's log. When the server has caught up, delete the directory."),
+    "backup-overdue": Kind(
+        "Fix that server's connection to the leader. A server does not back up state that may be stale."
+    ),
+    "backup-copy-failing": Kind(
+        "Check backup.s3, the credentials and the object store. Local backups are not affected."
+    ),
+    "log-set-aside": Kind(
+        "Check the disk and the kernel log. When the server has caught up, delete the directory with the damaged log."
+    ),
     "notifications-failing": Kind(
         "Check the receiver and its URL, then run `notify test`. Messages are queued and will be sent once it works.",
         HOLD_S,
@@ -151,45 +171,55 @@ KINDS: Mapping[str, Kind] = {
         "Check that the dialing cluster can reach the other cluster's servers. Run `peering list` in both clusters.",
         HOLD_S,
     ),
-    "peering-terminated": Kind("Remove it with `peering delete`. To peer again, generate a new token."),
+    "peering-terminated": Kind("Remove the peering with `peering delete`. To peer again, generate a new token."),
     "peering-port-closed": Kind("Free that port, or set ports.grpc_tls to another one on every server.", HOLD_S),
-    "peer-unknown": Kind("Compare the name with `peering list`. Correct or remove it, or create that peering.", HOLD_S),
+    "peer-unknown": Kind(
+        "Compare the peer name with the output of `peering list`. Correct or remove the reference, or create the "
+        "peering.",
+        HOLD_S,
+    ),
     "data-set-aside": Kind(
-        "Recover any data that you need from it (see the manual's page on restoring), then delete it."
+        "Recover any data that you need from the directory (see the manual's page on restoring), then delete it."
     ),
     "client-not-returned": Kind(
-        "Start it, or read its log. If the earlier servers are lost, run `cluster takeover`. "
-        "If the client is permanently gone, run `cluster retire` for it.",
-        public="Clients have not returned since a restore or recovery; `troubleshoot` on that server names them.",
+        "Start the client, or read its log. If the earlier servers are lost, run `cluster takeover`. If the client is "
+        "permanently gone, run `cluster retire` for it.",
+        public=(
+            "Some clients have not rejoined since a restore or recovery. Run `troubleshoot` on the reporting server "
+            "to list them."
+        ),
     ),
     "trial": Kind("When you have checked the data, stop this agent and delete its data directory."),
     "no-failure-tolerance": Kind("Do not restart any server until at least three voters are healthy.", HOLD_S),
     "divergence": Kind(
-        'See "Mixed servers" in the manual\'s page "Differences from Consul".',
+        'See "Mixed servers" on the "Differences from Consul" page of the manual.',
         public="The servers' data has diverged or may diverge. Run `troubleshoot` on the reporting server for details.",
     ),
     "check-unattended": Kind(
         'Enable `external_checks` on an agent and mark the node with "external-node": "true", or remove the check.',
         HOLD_S,
-        "No agent runs some of the external checks. Run `troubleshoot` on a server to see their nodes.",
+        "Some external checks are not being run by any agent. Run `troubleshoot` on a server to see their nodes.",
     ),
     "proxy-not-served": Kind(
         "Check Envoy's token and version, and that the Connect CA can sign certificates. "
         "The agent's log has the details. A running Envoy keeps its last configuration, including its intentions.",
-        public="A proxy gets no configuration; `troubleshoot` on that machine names it and says why.",
+        public="A proxy is not receiving any configuration. "
+        "Run `troubleshoot` on its machine to see which proxy and why.",
     ),
     "proxy-config-rejected": Kind(
-        "Fix the config entry, registration, file or port that Envoy's error names. The agent retries every 30 s.",
-        public="An Envoy rejects part of its configuration; `troubleshoot` on that machine shows its error.",
+        "Fix the config entry, registration, file or port mentioned in Envoy's error. The agent retries every 30 s.",
+        public=(
+            "An Envoy proxy is rejecting part of its configuration. Run `troubleshoot` on its machine to see the error."
+        ),
     ),
     "proxy-config-incomplete": Kind(
-        "Fix or remove that setting. The manual's page on Envoy lists the limits.",
-        public="Part of a proxy's configuration is not applied; `troubleshoot` on that machine says which.",
+        "Fix or remove the setting. The Envoy page of the manual lists the limitations.",
+        public="Part of a proxy's configuration is not applied. Run `troubleshoot` on its machine for details.",
     ),
     "ca-expiring": _NEW_CA,
     "ca-replacement-due": Kind(
-        "Run `cluster rotate ca` at a time that suits you, then give the new CA to every program that has a copy of "
-        "ca.pem. Enrolled agents and enrollment.ca_copy follow automatically."
+        "Run `cluster rotate ca` at a convenient time, then give the new CA to every program that has a copy of "
+        "ca.pem. Enrolled agents and enrollment.ca_copy are updated automatically."
     ),
     "certificate-expiring": _NEW_CERTIFICATE,
     "connect-ca-expiring": _ROTATE,
@@ -209,7 +239,7 @@ _RENEWS = (
     "servers, and its log. If the certificate comes from a file in its configuration, replace the file and "
     "reload the agent."
 )
-_OR_REMOVE = "If it is permanently gone, run `cluster retire` for it."
+_OR_REMOVE = "If the machine is permanently gone, run `cluster retire` for it."
 ENROLLED_ACTIONS: Mapping[str, str] = {
     "certificate-expired": _RENEWS,
     "certificate-expiring": _RENEWS,

@@ -17,9 +17,11 @@ def peerings(seen: Observations) -> Iterator[Fault]:
     """Yield the faults. They are warnings, because this cluster works, and serves its imports as it last saw them."""
     yield from islice(_of_streams(seen), LISTED_MAX)
     for peer, user in islice(seen.server.unknown_peers.items(), LISTED_MAX):
-        yield Fault("peer-unknown", WARNING, "", f"{user} names the peer {peer}, but no peering has that name.", peer)
+        yield Fault(
+            "peer-unknown", WARNING, "", f"{user} refers to the peer {peer}, but no peering has that name.", peer
+        )
     if problem := seen.server.peering_port_problem:
-        yield Fault("peering-port-closed", WARNING, seen.node, f"It cannot accept cluster peers ({problem}).")
+        yield Fault("peering-port-closed", WARNING, seen.node, f"The server cannot accept cluster peers ({problem}).")
 
 
 def _of_streams(seen: Observations) -> Iterator[Fault]:
@@ -30,5 +32,5 @@ def _of_streams(seen: Observations) -> Iterator[Fault]:
         elif peering.state == PeeringState.ACTIVE and cause:
             yield Fault("peering-failing", WARNING, "", f"Exporting to the peer {name} is failing ({cause}).", name)
         elif peering.state in (PeeringState.FAILING, PeeringState.ESTABLISHING):
-            summary = f"The peering with {name} fails ({cause}). Its services may be outdated."
+            summary = f"The peering with {name} is failing ({cause}). Its services may be outdated."
             yield Fault("peering-failing", WARNING, "", summary, name)

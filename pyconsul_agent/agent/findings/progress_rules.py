@@ -13,8 +13,8 @@ ELECTIONS_WARNED = 4
 CONNECTION_LIMITS = ("limits.http_max_conns_per_client", "limits.rpc_max_conns_per_client")
 """The limits that lock out every program at an address, unlike a rate limit, which only slows callers down."""
 PROXY_SUMMARIES = {
-    "proxy-not-served": "The proxy {proxy} gets no configuration: {evidence}",
-    "proxy-config-rejected": "The Envoy of {proxy} rejects {evidence}",
+    "proxy-not-served": "The proxy {proxy} is not receiving any configuration: {evidence}",
+    "proxy-config-rejected": "The Envoy proxy {proxy} rejects {evidence}",
     "proxy-config-incomplete": "Part of the configuration of {proxy} is not applied: {evidence}",
 }
 PROXY_FAULTS_MAX = 8
@@ -28,7 +28,7 @@ def commits(seen: Observations) -> Iterator[Fault]:
         summary = f"The leader {seen.node} has been unable to commit a write for {server.commit_stalled_s:.0f} s."
         yield Fault("commits-stalled", CRITICAL, "", summary)
     elif server.commit_slow_s:
-        summary = f"The leader {seen.node} needs {server.commit_slow_s:.0f} s or more to commit a write."
+        summary = f"The leader {seen.node} is taking {server.commit_slow_s:.0f} s or more to commit a write."
         yield Fault("commits-slow", WARNING, "", summary)
     if server.elections >= ELECTIONS_WARNED:
         summary = f"The servers have elected a leader {server.elections} times in the last 10 minutes."
@@ -43,14 +43,16 @@ def logs(seen: Observations) -> Iterator[Fault]:
     """
     foreign = seen.server.foreign_servers
     if seen.server.is_stray:
-        summary = "Its Raft log belongs to another cluster than the one it joined, so it serves no requests."
+        summary = (
+            "The server's Raft log belongs to another cluster, not the one it joined, so it is not serving requests."
+        )
         yield Fault("stray-server", CRITICAL, seen.node, summary)
     elif foreign and seen.leaderless:
         yield Fault(
             "foreign-log",
             CRITICAL,
             seen.node,
-            f"Its Raft log belongs to another cluster, not to the cluster of {foreign[0]}.",
+            f"The server's Raft log belongs to another cluster, not to the cluster of {foreign[0]}.",
         )
     else:
         for name in foreign:
@@ -58,10 +60,10 @@ def logs(seen: Observations) -> Iterator[Fault]:
                 "foreign-log",
                 CRITICAL,
                 name,
-                f"Its Raft log belongs to another cluster, not to the cluster of {seen.node}.",
+                f"The server's Raft log belongs to another cluster, not to the cluster of {seen.node}.",
             )
     for directory in seen.damaged_logs:
-        summary = f"Its Raft log was damaged, and was moved to {directory}."
+        summary = f"The server's Raft log was damaged, and was moved to {directory}."
         yield Fault("log-set-aside", WARNING, seen.node, summary, directory)
 
 
@@ -75,48 +77,69 @@ def links(seen: Observations) -> Iterator[Fault]:
         yield Fault("link-broken", WARNING, target, f"{sources} cannot connect to its server port ({broken[0].error}).")
     if avoided := seen.broken_client_links:
         targets = ", ".join(sorted(link.target for link in avoided))
-        summary = f"It cannot reach the server port of {targets} ({avoided[0].error}), and uses another server."
+        summary = f"The agent cannot reach the server port of {targets} ({avoided[0].error}), and uses another server."
         yield Fault("link-broken", WARNING, seen.node, summary)
 
 
 def disk_writes(seen: Observations) -> Iterator[Fault]:
     """Report a data directory whose writes hang, fail or are slow."""
     if seen.disk_stalled_s:
-        summary = f"The disk of its data directory has not responded for {seen.disk_stalled_s:.0f} s."
+        summary = f"The agent's data disk has not responded for {seen.disk_stalled_s:.0f} s."
         yield Fault("disk-stalled", CRITICAL, seen.node, summary)
     elif seen.disk_slow_s:
-        summary = f"The disk of its data directory needs {seen.disk_slow_s:.1f} s for a small write."
+        summary = f"The agent's data disk is taking {seen.disk_slow_s:.1f} s for a small write."
         yield Fault("disk-slow", WARNING, seen.node, summary)
     is_full = seen.disk is not None and seen.disk[0] == 0  # `disk-space` reports that
     if seen.disk_error and not is_full:
-        yield Fault("disk-failing", CRITICAL, seen.node, f"It cannot write to its data directory ({seen.disk_error}).")
+        yield Fault(
+            "disk-failing", CRITICAL, seen.node, f"The agent cannot write to its data directory ({seen.disk_error})."
+        )
 
 
 def applications(seen: Observations) -> Iterator[Fault]:
     """Report an agent that refuses or delays its applications, or that will stop serving them."""
     if seen.lacks_descriptors:
-        summary = "It has too many open files, and refuses new connections."
+        summary = "The agent has too many open files, and refuses new connections."
         yield Fault("descriptors-exhausted", CRITICAL, seen.node, summary)
     for key in seen.limits_reached:
         if key in CONNECTION_LIMITS:
-            yield Fault("limit-reached", CRITICAL, seen.node, f"It refuses connections because of {key}.", key)
+            yield Fault(
+                "limit-reached",
+                CRITICAL,
+                seen.node,
+                f"The agent is refusing connections because it has reached {key}.",
+                key,
+            )
         else:
-            yield Fault("limit-reached", WARNING, seen.node, f"It refuses requests because of {key}.", key)
+            yield Fault(
+                "limit-reached",
+                WARNING,
+                seen.node,
+                f"The agent is refusing requests because it has reached {key}.",
+                key,
+            )
     for recursor, error in seen.failing_recursors.items():
-        yield Fault("recursor-failing", WARNING, seen.node, f"Its DNS recursor {recursor} fails ({error}).", recursor)
+        yield Fault(
+            "recursor-failing", WARNING, seen.node, f"The DNS recursor {recursor} is failing ({error}).", recursor
+        )
     for receiver, error in seen.failing_receivers.items():
-        yield Fault("notifications-failing", WARNING, "", f"Messages to {receiver} fail ({error}).", receiver)
+        yield Fault(
+            "notifications-failing", WARNING, "", f"Notifications to {receiver} are failing ({error}).", receiver
+        )
     if seen.loop_late_s:
-        summary = f"Its event loop is repeatedly late, by up to {seen.loop_late_s:.1f} s. All requests wait that long."
+        summary = (
+            f"The agent's event loop is repeatedly delayed by up to {seen.loop_late_s:.1f} s, which delays all "
+            "requests."
+        )
         yield Fault("event-loop-late", WARNING, seen.node, summary)
     if seen.reload_error:
-        summary = f"Its last reload failed, so its next start may fail too ({seen.reload_error})."
+        summary = f"The agent's last reload failed, so its next start may fail too ({seen.reload_error})."
         yield Fault("reload-failed", WARNING, seen.node, summary)
     elif seen.config_error and not seen.lacks_descriptors:  # without descriptors, no file can be read
-        summary = f"It could not restart with its current configuration files ({seen.config_error})."
+        summary = f"The agent would fail to restart with its current configuration files ({seen.config_error})."
         yield Fault("config-invalid", WARNING, seen.node, summary)
     if seen.renewal_error:
-        summary = f"It cannot get its certificate and keys renewed by any server ({seen.renewal_error})."
+        summary = f"The agent cannot renew its certificate and keys with any server ({seen.renewal_error})."
         yield Fault("renewal-failing", WARNING, seen.node, summary)
 
 

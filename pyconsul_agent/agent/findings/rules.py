@@ -28,8 +28,8 @@ LAPSES_WARNED = 3
 KEY_ERRORS = (NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED)
 ACL_WORDS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by default"}
 SECOND_CLUSTER = (
-    "If this server lost its disk and was started with -init again, it has founded a second cluster. "
-    "In that case, erase its data and enroll it with a join token from the original cluster."
+    "If this server lost its disk and was started with -init again, it has created a second cluster. In that case, "
+    "erase its data and enroll it with a join token from the original cluster."
 )
 UNKNOWN_CA = "certificate signed by unknown authority"
 TLS_ERRORS = ("x509: ", "tls: ")
@@ -41,7 +41,8 @@ def _lifetimes(seen: Observations) -> Iterator[Fault]:
         if life.family == CA_REPLACEMENT:
             if 0 < life.ends - seen.wall_s < life.warned_s:
                 summary = (
-                    f"{life.what} will be replaced at {_time(life.ends)}. Copies of its certificate then stop working."
+                    f"{life.what} will be replaced at {_time(life.ends)}. Copies of its certificate will then stop "
+                    "working."
                 )
                 yield Fault("ca-replacement-due", WARNING, node, summary)
             continue
@@ -70,7 +71,10 @@ def _calls(seen: Observations) -> Iterator[Fault]:
     if seen.call_errors and not (seen.is_server and seen.leaderless):
         server, error = next(iter(seen.call_errors.items()))
         yield Fault(
-            "servers-unreachable", CRITICAL, seen.node, f"Its RPC calls to the servers are failing ({server}: {error})."
+            "servers-unreachable",
+            CRITICAL,
+            seen.node,
+            f"The agent's RPC calls to the servers are failing ({server}: {error}).",
         )
 
 
@@ -86,12 +90,15 @@ def _gossip(seen: Observations) -> Iterator[Fault]:
             "gossip-key-wrong",
             CRITICAL,
             seen.node,
-            f"Its gossip key does not match that of the agents it is trying to join ({reason}).",
+            f"The agent's gossip key does not match that of the agents it is trying to join ({reason}).",
         )
     elif seen.join_error:
         first = seen.join_error.strip().split("\n\t* ")[:2][-1]
         yield Fault(
-            "join-failed", CRITICAL if seen.leaderless else WARNING, seen.node, f"It cannot join the cluster ({first})."
+            "join-failed",
+            CRITICAL if seen.leaderless else WARNING,
+            seen.node,
+            f"The agent cannot join the cluster ({first}).",
         )
     for host, reason in seen.wrong_keys.items():
         summary = f"An agent at {host} is trying to reach {seen.node} with a different gossip key ({reason})."
@@ -104,8 +111,8 @@ def _leader(seen: Observations) -> Iterator[Fault]:
     is_alone = not any(peer.status is MemberStatus.ALIVE for peer in seen.peers)
     if seen.is_enrolled and is_alone and UNKNOWN_CA in seen.leaderless:
         summary = (
-            "The servers that it contacts use a different CA, so it cannot determine whether they have a leader. "
-            "If this persists, check whether its data directory is from another cluster."
+            "The servers that the agent contacts use a different CA, so it cannot determine whether they have a "
+            "leader. If this persists, check whether its data directory is from another cluster."
         )
         yield Fault("certificate-refused", CRITICAL, seen.node, summary, "peers")
     if seen.leaderless and not _key_error(seen):  # behind a wrong key the cluster may be well
@@ -124,7 +131,7 @@ def _other_leader(seen: Observations) -> Iterator[Fault]:
             )
             yield Fault("several-leaders", CRITICAL, seen.node, summary, peer.name)
         elif peer.report.acls and peer.report.acls != seen.acls:
-            summary = f"Its ACLs {ACL_WORDS[seen.acls]}, which differs from the leader, {peer.name}."
+            summary = f"This server's ACLs {ACL_WORDS[seen.acls]}, which differs from the leader, {peer.name}."
             yield Fault("acl-mismatch", WARNING, seen.node, summary, peer.name)
 
 
@@ -132,13 +139,24 @@ def _servers(seen: Observations) -> Iterator[Fault]:
     judged = seen.server.judged
     if seen.server.leads and not judged:
         yield Fault(
-            "not-observed", UNKNOWN, seen.node, "It is the leader, but has not checked the servers recently.", "servers"
+            "not-observed",
+            UNKNOWN,
+            seen.node,
+            "The server is the leader, but has not checked the servers recently.",
+            "servers",
         )
     for server in judged:
         if server.silence:
-            yield Fault("server-silent", CRITICAL, server.name, f"It does not answer the leader ({server.silence}).")
+            yield Fault(
+                "server-silent",
+                CRITICAL,
+                server.name,
+                f"The server is not responding to the leader ({server.silence}).",
+            )
         elif server.lag:
-            yield Fault("server-lagging", WARNING, server.name, f"It is lagging behind the cluster: {server.lag}.")
+            yield Fault(
+                "server-lagging", WARNING, server.name, f"The server is lagging behind the cluster: {server.lag}."
+            )
 
 
 def _tolerance(seen: Observations) -> Iterator[Fault]:
@@ -172,11 +190,11 @@ def _missing_servers(seen: Observations) -> Iterator[Fault]:
         # A living server is about to be added. If it is not, it reports that it has no leader.
         present.update(peer.name.lower() for peer in seen.peers if peer.is_server and peer.status is MemberStatus.ALIVE)
         expected, candidates = len(server.enrolled_servers), list(server.enrolled_servers)
-        cause = "It is enrolled as a server, but is not part of the cluster"
+        cause = "The server is enrolled as a server, but is not part of the cluster"
     elif len(server.judged) < server.expected_servers:
         expected = server.expected_servers
         candidates = [peer.name for peer in seen.peers if peer.is_server and peer.status is MemberStatus.LEFT]
-        cause = "It has left or was removed as dead"
+        cause = "The server has left or was removed as dead"
     else:
         return
     # A restored server starts alone and has never met the lost ones. That is expected, and `install` must succeed.
@@ -194,16 +212,16 @@ def _tokens(seen: Observations) -> Iterator[Fault]:
             "token-missing",
             CRITICAL,
             seen.node,
-            "It has no acl.tokens.agent, so it is not permitted to register its node.",
+            "The agent has no acl.tokens.agent, so it is not permitted to register its node.",
         )
     elif seen.coordinate_denied and not seen.node_denied:
         summary = (
-            "Its token no longer has write access to its node, so the next update of the node or its checks will "
-            "be rejected."
+            "The agent's token no longer has write access to its node, so the next update of the node or its checks "
+            "will be rejected."
         )
         yield Fault("token-too-weak", WARNING, seen.node, summary)
     for key in seen.unknown_tokens:
-        yield Fault("token-unknown", CRITICAL, seen.node, f"The servers do not recognize its {key}.", key)
+        yield Fault("token-unknown", CRITICAL, seen.node, f"The servers do not recognize the agent's {key}.", key)
 
 
 def _registrations(seen: Observations) -> Iterator[Fault]:
@@ -218,7 +236,11 @@ def _registrations(seen: Observations) -> Iterator[Fault]:
         yield Fault("registration-refused", CRITICAL, seen.node, summary, what)
     if not seen.has_synced and not seen.leaderless and not seen.call_errors:
         yield Fault(
-            "not-observed", UNKNOWN, seen.node, "It has not synchronized its services with the catalog yet.", "sync"
+            "not-observed",
+            UNKNOWN,
+            seen.node,
+            "The agent has not synchronized its services with the catalog yet.",
+            "sync",
         )
 
 
@@ -226,51 +248,63 @@ def _storage(seen: Observations) -> Iterator[Fault]:
     if seen.disk is not None:
         (free, total), (least, most) = seen.disk, DISK_WARNED_BYTES
         if free < min(max(total // 20, least), most, total // 2):
-            summary = f"The disk of its data directory has {free // MIB} of {total // MIB} MiB free."
+            summary = f"The agent's data disk has {free // MIB} of {total // MIB} MiB free."
             yield Fault("disk-space", CRITICAL if free < DISK_CRITICAL_BYTES else WARNING, seen.node, summary)
     if seen.unused_raft:
-        summary = f"It is running as a client, but used to be a server: it has the directory {seen.unused_raft}."
+        summary = f"The agent is running as a client, but used to be a server: it has the directory {seen.unused_raft}."
         yield Fault("server-as-client", WARNING, seen.node, summary)
     if seen.server.journal_fails:
-        summary = "Its journal cannot be written, so a restart would lose the newest history."
+        summary = "The server's journal cannot be written, so a restart would lose the newest history."
         yield Fault("journal-unwritable", WARNING, seen.node, summary)
 
 
 def _backups(seen: Observations) -> Iterator[Fault]:
     age_s, failure = seen.backups.age_s, seen.backups.failure
-    newest = "It has no verified backup" if age_s is None else f"Its newest verified backup is {_span(age_s)} old"
+    newest = (
+        "The server has no verified backup"
+        if age_s is None
+        else f"The server's newest verified backup is {_span(age_s)} old"
+    )
     if failure:
         yield Fault("backup-failing", WARNING, seen.node, f"{newest}, and backups are failing ({failure}).")
     elif seen.backups.is_overdue:
         yield Fault("backup-overdue", WARNING, seen.node, f"{newest}.")
     if seen.backups.copy_problem:
-        summary = f"It cannot update its backups in S3 ({seen.backups.copy_problem})."
+        summary = f"The server cannot update its backups in S3 ({seen.backups.copy_problem})."
         yield Fault("backup-copy-failing", WARNING, seen.node, summary)
     if seen.is_trial:
         yield Fault(
             "trial", WARNING, seen.node, "This is a trial restore. It does not contact or admit any other machine."
         )
     for folder in seen.set_aside[:LISTED_MAX]:
-        summary = f"Its data from before the restore is in {folder}, and may hold writes that the backup lacked."
+        summary = (
+            f"The server's data from before the restore is in {folder}, and may contain writes that are not in the "
+            "backup."
+        )
         yield Fault("data-set-aside", WARNING, seen.node, summary, folder)
 
 
 def _takeover(seen: Observations) -> Iterator[Fault]:
     status = seen.takeover
     if status.rival:
-        summary = f"The cluster from before the restore has a leader, or has had one since, {status.rival}."
+        summary = (
+            f"The cluster from before the restore has a leader, or has had one since the restore ({status.rival})."
+        )
         yield Fault("takeover-contested", CRITICAL, seen.node, summary)
     if status.waits_for:
-        summary = f"It does not join the restored server at {status.waits_for}, since its own servers may be running."
+        summary = (
+            f"The agent is not joining the restored server at {status.waits_for}, because its previous servers may "
+            "still be running."
+        )
         yield Fault("takeover-unconfirmed", CRITICAL, seen.node, summary)
     elif status.is_unconfirmed:
         summary = (
-            "It was restored or recovered, and will not take over any machine while the previous servers may "
+            "The server was restored or recovered, and will not take over any machine while the previous servers may "
             "still be running."
         )
         yield Fault("takeover-unconfirmed", WARNING, seen.node, summary)
     for name in status.absent_clients[:LISTED_MAX]:
-        summary = "It is enrolled, but has not joined the cluster since the restore or recovery."
+        summary = "The client is enrolled, but has not joined the cluster since the restore or recovery."
         yield Fault("client-not-returned", WARNING, name, summary)
 
 
@@ -281,13 +315,16 @@ def _state(seen: Observations) -> Iterator[Fault]:
         yield Fault("divergence", WARNING, "", f"The servers' data has diverged or may diverge: {line}.", line)
     for node, why in list(seen.server.unattended.items())[:LISTED_MAX]:
         yield Fault(
-            "check-unattended", WARNING, node, f"No agent runs its checks, so their status is unreliable: {why}."
+            "check-unattended",
+            WARNING,
+            node,
+            f"No agent runs this node's checks, so their status is unreliable: {why}.",
         )
 
 
 def _unseen(seen: Observations) -> Iterator[Fault]:
     for what in seen.unseen:
-        yield Fault("not-observed", UNKNOWN, seen.node, f"It could not observe {what}.", what)
+        yield Fault("not-observed", UNKNOWN, seen.node, f"The agent could not observe {what}.", what)
 
 
 RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
@@ -348,15 +385,17 @@ def _of_peer(peer: Peer, observer: str) -> Iterator[Fault]:
         summary = "This node runs Consul or an older pyconsul, so its health cannot be checked."
         yield Fault("agent-unobserved", UNKNOWN, peer.name, summary)
     elif peer.report is None:
-        yield Fault("agent-silent", UNKNOWN, peer.name, f"It is not reporting its findings to {observer}.")
+        yield Fault("agent-silent", UNKNOWN, peer.name, f"The agent is not reporting its findings to {observer}.")
     elif peer.report.omitted:
-        summary = f"It has {peer.report.omitted} more findings. Run `troubleshoot` on its machine to see them."
+        summary = f"The agent has {peer.report.omitted} more findings. Run `troubleshoot` on its machine to see them."
         yield Fault("not-observed", UNKNOWN, peer.name, summary, "omitted")
     if peer.is_server and not peer.has_probes:
-        summary = "It runs an older pyconsul, so its commits, disk writes and links to other servers are not checked."
+        summary = (
+            "The agent runs an older pyconsul, so its commits, disk writes and links to other servers are not checked."
+        )
         yield Fault("agent-unobserved", UNKNOWN, peer.name, summary)
     if peer.lapses >= LAPSES_WARNED:
-        summary = f"Its responses to {observer} have been interrupted {peer.lapses} times recently."
+        summary = f"The agent's responses to {observer} have been interrupted {peer.lapses} times recently."
         yield Fault("packet-loss", WARNING, peer.name, summary)
 
 
@@ -374,7 +413,9 @@ def _clocks(seen: Observations) -> Iterator[Fault]:
     right = max(leads, key=support)
     for name, ahead_s in ahead.items():
         if abs(skew_s := ahead_s - ahead[right]) > SKEW_WARNED_S:
-            summary = f"Its clock is {_span(abs(skew_s))} {'ahead of' if skew_s > 0 else 'behind'} that of {right}."
+            summary = (
+                f"The agent's clock is {_span(abs(skew_s))} {'ahead of' if skew_s > 0 else 'behind'} that of {right}."
+            )
             yield Fault("clock-skew", CRITICAL if abs(skew_s) > SKEW_CRITICAL_S else WARNING, name, summary)
 
 

@@ -99,7 +99,7 @@ class DockerEngine:
                         break
                     answer.feed(data)
                 if answer.problem or (answer.has_length and not answer.over):
-                    raise self._failure("no HTTP answer")
+                    raise self._failure("the response is not HTTP")
 
             if answer.status != 200:
                 text = (await self._whole(pieces())).decode(errors="replace").strip()
@@ -113,7 +113,7 @@ class DockerEngine:
             async with timeout(ANSWER_S):
                 data = b"".join([piece async for piece in pieces])
         except TimeoutError:
-            raise self._failure("no answer") from None
+            raise self._failure("no response") from None
         if len(data) >= BODY_BYTES_MAX:
             raise self._failure("response too long")
         return data
@@ -134,10 +134,10 @@ class DockerEngine:
         except BadHost:
             raise
         except NetTimeout:
-            raise self._failure("no answer") from None
+            raise self._failure("no response") from None
         except NetError as error:
             is_garbled = isinstance(error.__cause__, DecodeError)
-            raise self._failure("no HTTP answer" if is_garbled else str(error).rpartition(": ")[2]) from error
+            raise self._failure("the response is not HTTP" if is_garbled else str(error).rpartition(": ")[2]) from error
         except OSError as error:
             raise self._failure(reason(error)) from error
 

@@ -29,7 +29,7 @@ class Proxies:
             return None
         found = parse(proxy if "://" in proxy else f"http://{proxy}")
         if found.scheme != "http":
-            raise BadURL(f"proxies of the scheme {found.scheme} are not supported")
+            raise BadURL(f"proxies with the scheme {found.scheme} are not supported")
         return found
 
 
