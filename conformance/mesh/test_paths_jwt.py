@@ -234,7 +234,9 @@ class Walk:
         self.provide({"Local": {"Filename": f"{self.mesh.certs}/absent.json"}})
         self.expect("a missing file", ("/", bearer(), DENIED))
         wait_for(lambda: "absent.json" in self.findings(), "the finding", detail=self.findings)
-        assert self.findings().startswith("proxy-config-rejected: The Envoy of api-sidecar-proxy rejects jwt_authn/api")
+        assert self.findings().startswith(
+            "proxy-config-rejected: The Envoy proxy api-sidecar-proxy rejects jwt_authn/api"
+        )
         (self.mesh.certs / "keys.json").write_bytes(key_set(KEY))
         self.provide({"Local": {"Filename": f"{self.mesh.certs}/keys.json"}})
         self.expect("a file", ("/", bearer(), PASSES))

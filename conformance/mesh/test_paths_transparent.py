@@ -177,7 +177,7 @@ def test_each_path_of_a_transparent_sidecar_obeys_intentions(site):
     site.redirect(api, "api")
     site.redirect(web, "web")
     rules = web.run("iptables -t nat -S")
-    assert "replace the earlier ones" in site.redirect(web, "web")
+    assert "replacing the previous rules" in site.redirect(web, "web")
     assert web.run("iptables -t nat -S") == rules
     paths |= {f"http://api.virtual.consul:{port}": "api" for port in (80, 7001, 7443, 7080)}
     paths[f"http://{API}:8080"] = "api"

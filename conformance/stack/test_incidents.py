@@ -47,7 +47,7 @@ def test_what_a_leaked_token_wrote_is_undone_and_a_leaked_join_token_admits_nobo
         leaked = enrolled.join_token("client")
         enrolled.join(early := enrolled.lan.add("early", "10.0.0.12"), leaked)
         early.power_off()
-        assert "stay members: 1" in page.run("-revoke", server, {"PYC1-...": leaked})
+        assert "remain in the cluster: 1" in page.run("-revoke", server, {"PYC1-...": leaked})
         with pytest.raises(ValueError, match="was revoked"):
             enrolled.join(enrolled.lan.add("late", "10.0.0.13"), leaked)
         assert enrolled_names(page.run("cluster machines", server)) == ["c1", "early", "s1", "s2", "s3"]

@@ -226,5 +226,5 @@ def test_spoiled_files_of_definitions_are_named_set_aside_and_stop_nobody(agent)
     assert set(agent.get("/v1/agent/services")) == {"good"}
     assert agent.get("/v1/agent/checks")["c"]["Status"] == "critical"
     for spoiled in (path("services", "bad"), path("services", "worse"), path("checks/state", "c")):
-        assert f"Corrupt file set aside: path={spoiled}" in agent.out
+        assert f"Moved a corrupt file aside: path={spoiled}" in agent.out
         assert not spoiled.exists() and spoiled.with_name(spoiled.name + ".corrupt").exists()

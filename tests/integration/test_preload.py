@@ -15,7 +15,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.process
 
-LOADED = "The whole program is loaded"
+LOADED = "Finished preloading all modules"
 TRACED = """
 import sys
 def trace(event, arguments):

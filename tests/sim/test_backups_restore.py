@@ -109,7 +109,7 @@ def test_a_cluster_with_a_quorum_is_neither_restored_nor_split():
         assert new.raft.is_leader
         site.world.network.heal()
         await site.cluster.until("the restored server stops", lambda: not new.process.running, 90)
-        assert any("has restored still has a leader" in line for line in site.log)
+        assert any("before the restore still has a leader" in line for line in site.log)
         await site.serving(second, third, client)
         assert "later" in await keys(site, client)
 
@@ -126,7 +126,7 @@ def test_an_archive_from_before_a_new_ca_is_refused_by_a_survivor_and_else_the_a
         first.kill()
         await asyncio.sleep(10)
         new = restorer(site, copies, first)
-        assert "restore the newest backup of the server at 10.0.0.2:8300" in await site.refusal(new)
+        assert "restore the newest backup from the server at 10.0.0.2:8300" in await site.refusal(new)
         second.kill()
         new.start()
         await asyncio.sleep(200)

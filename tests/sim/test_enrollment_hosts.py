@@ -53,7 +53,7 @@ def test_a_join_token_that_is_not_used_is_reported():
             client.join_token, known = token, len(site.log)
             client.start()
             await site.serving(client)
-            (line,) = [line for line in site.log[known:] if "The join token is not used" in line]
+            (line,) = [line for line in site.log[known:] if "The join token is ignored" in line]
             assert level in line and cause in line
 
     simulate(scenario)

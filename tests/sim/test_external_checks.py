@@ -311,7 +311,7 @@ def test_a_probed_node_has_a_check_of_its_own_while_it_asks_for_one():
             run.world.network.cut(node.host, run.world.host(TARGET))
         await asyncio.sleep(25)
         assert await run.json("server1", "/v1/health/service/db?passing") == []
-        assert "no answer at TCP 80 or" in (await rows(run, "n80"))["externalNodeHealth"]["Output"]
+        assert "no response on TCP 80 or" in (await rows(run, "n80"))["externalNodeHealth"]["Output"]
         await register(run, Node="n80", Address=TARGET, NodeMeta=EXTERNAL)
         await asyncio.sleep(20)
         assert (await rows(run, "n80"), list(await rows(run, "n81"))) == ({}, ["externalNodeHealth"])
@@ -400,7 +400,7 @@ def test_missing_rights_are_named_in_the_log():
         server = await site.server()
         await site.client(server, external_checks={"enabled": True, "token": await server.token("")})
         await asyncio.sleep(60)
-        (warning,) = [line for line in site.log if "Cannot take part in external checks" in line]
+        (warning,) = [line for line in site.log if "Cannot participate in running external checks" in line]
         assert "Permission denied" in warning
 
     simulate(scenario)

@@ -132,7 +132,9 @@ def test_a_failing_receiver_is_a_finding_and_a_missing_leader_is_reported_once()
         await watched.set("fail")
         await asyncio.sleep(AFTER_S + 15)
         findings = (await site.ok("GET /v1/status/diagnosis", at=watched.client))["Findings"]
-        assert [each["Summary"] for each in findings] == ["Messages to notifications[0] (10.0.9.9) fail (status 500)."]
+        assert [each["Summary"] for each in findings] == [
+            "Notifications to notifications[0] (10.0.9.9) are failing (status 500)."
+        ]
 
         receiver.status = 200
         *stopped, survivor = sorted(site.cluster.servers, key=lambda node: not node.is_leader)

@@ -212,7 +212,9 @@ def test_an_outage_is_a_finding_and_a_deletion_during_it_arrives(deleter):
         assert (east.imports(), west.imports(), east.listening()) == (({}, {}), ({}, {}), [])
         assert ending.leader.server.peering._service.rows.farewells() == []
         assert "peering-terminated" in await other.findings()
-        assert (await ending.findings())["peer-unknown"].startswith(f"The export of db names the peer {other.name},")
+        assert (await ending.findings())["peer-unknown"].startswith(
+            f"The export of db refers to the peer {other.name},"
+        )
 
     simulate(scenario)
 

@@ -39,7 +39,7 @@ def test_an_unenforceable_requirement_and_a_rejection_are_findings_until_they_ar
             assert await findings(api) == {} and "first-key" in stream.held[FILTER]
             stream.rejects = "keys.json"
             await api.ok(CONFIG, PROVIDER | {"JSONWebKeySet": {"Local": {"Filename": "keys.json"}}})
-            rejected = {"proxy-config-rejected": f"The Envoy of {SIDECAR} rejects {FILTER}: cannot use that"}
+            rejected = {"proxy-config-rejected": f"The Envoy proxy {SIDECAR} rejects {FILTER}: cannot use that"}
             for _ in range(4):  # also across the agent's retry
                 assert await findings(api) == rejected
             assert "login" not in stream.held[FILTER], "the fallback verifies no token"

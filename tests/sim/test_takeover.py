@@ -45,7 +45,7 @@ def test_a_drill_takes_no_client_in_a_later_power_cut_and_then_stays_stopped(clo
         for node in (drill, client):
             node.start()
         await site.cluster.until("the drill stops", lambda: drill.exit_codes[-1:] == [REMOVED], 30)
-        assert "as n2 reports, so this server stays stopped" in await site.refusal(drill)
+        assert "(according to n2), so this server stays stopped" in await site.refusal(drill)
         server.start()
         await site.serving(server, client)
         assert await has_later(site, client)

@@ -226,7 +226,7 @@ def test_http_sends_what_is_asked():
         (ProcessResult(0, b"active\n", False), "passing", 'OS Service "ssh" is healthy'),
         (ProcessResult(0, b"reloading\n", False), "passing", 'OS Service "ssh" is healthy'),
         (ProcessResult(3, b"failed\n", False), "critical", 'OS Service "ssh" is unhealthy: failed'),
-        (ProcessResult(-9, b"", False, timed_out=True), "critical", 'OS Service "ssh": systemctl does not answer'),
+        (ProcessResult(-9, b"", False, timed_out=True), "critical", 'OS Service "ssh": systemctl is not responding'),
         (FileNotFoundError(2, "No such file or directory"), "critical", "systemctl: no such file or directory"),
     ],
 )

@@ -240,9 +240,9 @@ def test_retry_after_is_honored_also_by_the_next_lookups():
         site.trouble = {3: (429, "Retry-After: 17\r\n", ""), 7: (429, "Retry-After: 300\r\n", "")}
         assert await site.find(site.azure()) == []
         assert 17 <= now() - began < 18
-        assert "accepts no request for another 300s" in await site.error_of(site.azure())
+        assert "throttling requests for another 300s" in await site.error_of(site.azure())
         await asyncio.sleep(100)
-        assert "accepts no request for another 200s" in await site.error_of(site.azure())
+        assert "throttling requests for another 200s" in await site.error_of(site.azure())
         assert sum(path.startswith("/subscriptions/") for path, _ in site.asked) == 3
         await asyncio.sleep(200)
         assert await site.find(site.azure()) == []
@@ -265,7 +265,7 @@ def test_a_token_that_expires_between_pages_is_replaced_once():
 @pytest.mark.parametrize(
     ("response", "cause"),
     [
-        ((200, "", {"value": [], "nextLink": "http://127.0.0.1:8081/next"}), "names another host for its next page"),
+        ((200, "", {"value": [], "nextLink": "http://127.0.0.1:8081/next"}), "next-page link to a different host"),
         ((302, "Location: /elsewhere\r\n", ""), "responded with status 302"),
         ((200, "", "<html>HUSH</html>"), "is not a JSON object"),
         ((200, "", {"value": [7]}), "is not a list of network interfaces"),

@@ -217,13 +217,16 @@ def test_a_plugin_is_asked_for_a_token_at_each_listing():
     [
         (None, "/k/config: no such file"),
         ("", "/k/config has no current-context"),
-        ('a: b\ntoken: "HUSH\\q"', "/k/config:2 is not YAML"),
+        ('a: b\ntoken: "HUSH\\q"', "/k/config:2 is not valid YAML"),
         ("HUSH", "/k/config has a value of the wrong type"),
         (KUBECONFIG % "{exec: {apiVersion: v1}}", "/k/config lacks the key 'command'"),
-        (KUBECONFIG % "{token: REDACTED}", "/k/config: token was left out: save it by `kubectl config view --raw`"),
+        (
+            KUBECONFIG % "{token: REDACTED}",
+            "/k/config: token was omitted: export the kubeconfig with `kubectl config view --raw`",
+        ),
         ("current-context: x", "/k/config has no context 'x'"),
         (KUBECONFIG % "{auth-provider: {name: oidc}}", "auth-provider is not supported"),
-        (KUBECONFIG % "{client-certificate-data: HUSH!}", "client-certificate-data is not base64"),
+        (KUBECONFIG % "{client-certificate-data: HUSH!}", "client-certificate-data is not valid base64"),
         (KUBECONFIG % "{exec: {apiVersion: v1, command: ./login}}", "/k/./login: no such file"),
     ],
 )

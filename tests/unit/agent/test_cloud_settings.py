@@ -45,7 +45,7 @@ def validated(tmp_path, capsys, text, key="retry_join"):
         ("provider=gce tag_value=a zone_pattern=us-(west", "zone_pattern: error parsing regexp"),
         ("provider=azure secret_access_key=HUSH", "needs either tag_name and tag_value, or resource_group and"),
         ("provider=azure tag_name=a tag_value=b resource_group=c", "needs either tag_name and tag_value, or"),
-        ("Provider=aws secret_access_key=HUSH", "the string has no provider="),
+        ("Provider=aws secret_access_key=HUSH", "the auto-join string has no provider="),
         ("provider=aws region=eu-west-1", "needs tag_key"),
         (f"{AWS} secret_access_key=HUSH", "needs both access_key_id and secret_access_key"),
         (f"{AWS} secret_access_key=HUSH=", "the value of pair 4 has an equals sign and needs quotes"),
@@ -86,7 +86,7 @@ def test_a_first_join_takes_no_provider(tmp_path, capsys):
 def test_what_consul_passes_over_is_a_warning(tmp_path, capsys):
     assert validated(tmp_path, capsys, f"{AWS} regoin=eu-west-1 addr_type=public") == (
         0,
-        "retry_join: provider=aws has no key regoin, it is ignored\n"
+        "retry_join: provider=aws does not support the key regoin; ignoring it\n"
         "retry_join: addr_type=public is not one of private_v4, public_v4, public_v6, so private_v4 is used\n",
     )
 
@@ -94,7 +94,7 @@ def test_what_consul_passes_over_is_a_warning(tmp_path, capsys):
 def test_a_string_that_will_find_nothing_is_a_warning(tmp_path, capsys):
     assert validated(tmp_path, capsys, "provider=aws tag_key='role'") == (
         0,
-        'retry_join: the single quotes of tag_key are a part of its value: only key="value" quotes\n'
+        'retry_join: the single quotes in tag_key are part of its value: use double quotes, as in key="value"\n'
         "retry_join: provider=aws has no tag_value, so it finds only tags whose value is empty\n",
     )
 
@@ -102,9 +102,9 @@ def test_a_string_that_will_find_nothing_is_a_warning(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("text", "warning"),
     [
-        ("exec=list-servers | head", "exec= runs no shell"),
+        ("exec=list-servers | head", "exec= does not use a shell"),
         ("provider=gce tag_value=a zone_pattern=us-west1-*", "end it with -.* to match all zones"),
-        ("provider=azure tag_name=a tag_value=b secret_access_key='HUSH'", "the single quotes of secret_access_key"),
+        ("provider=azure tag_name=a tag_value=b secret_access_key='HUSH'", "the single quotes in secret_access_key"),
     ],
 )
 def test_a_common_mistake_is_a_warning(tmp_path, capsys, text, warning):

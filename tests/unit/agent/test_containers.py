@@ -338,7 +338,7 @@ def test_of_several_bindings_that_one_is_registered_which_others_reach(bindings,
 def test_a_named_service_without_a_port_is_told(network, lacks):
     assert described(network=network) == []
     for label in ("SERVICE_NAME", "SERVICE_80_NAME"):
-        with pytest.raises(ValueError, match=f"it has a SERVICE_NAME, but no {lacks}"):
+        with pytest.raises(ValueError, match=f"the container has a SERVICE_NAME, but no {lacks}"):
             described(network=network, labels={label: "shop"})
 
 

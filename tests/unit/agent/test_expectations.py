@@ -120,7 +120,7 @@ def test_only_the_start_of_a_long_body_is_judged():
 
 
 def test_a_body_that_breaks_off_meets_no_expectation():
-    failure = "Expect.Body: wanted a whole body, got unexpected EOF"
+    failure = "Expect.Body: wanted a complete body, got unexpected EOF"
     assert judged({"Body": "up"}, b"up", head=b"Content-Length: 9\r\n") == ("critical", failure)
 
 

@@ -262,7 +262,7 @@ def test_who_is_asked_without_a_proxy(host, no_proxy, is_spared):
 def test_proxies_that_cannot_be_used_are_named():
     with pytest.raises(BadURL, match="unsupported protocol scheme"):
         Proxies({"HTTP_PROXY": "socks5://10.0.0.1"}).of(parse("http://a/"))
-    with pytest.raises(BadURL, match="proxies of the scheme https are not supported"):
+    with pytest.raises(BadURL, match="proxies with the scheme https are not supported"):
         Proxies({"HTTPS_PROXY": "https://10.0.0.1"}).of(parse("https://a/"))
 
 

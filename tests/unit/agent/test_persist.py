@@ -97,7 +97,7 @@ def test_a_corrupt_file_is_named_and_set_aside(folder, content):
     log = Recorder()
     assert [saved.service.id for saved in kept(folder, log).services()] == ["good"]
     ((_, message, pairs),) = log.lines
-    assert message == "Corrupt file set aside" and pairs["path"].endswith("/services/0bad")
+    assert message == "Moved a corrupt file aside" and pairs["path"].endswith("/services/0bad")
     assert (folder / "services" / "0bad.corrupt").read_bytes() == content
     assert [saved.service.id for saved in kept(folder, log).services()] == ["good"]
     assert len(log.lines) == 1, "told once"

@@ -183,7 +183,7 @@ async def test_the_command_registers_itself_and_leaves_at_a_signal(consul):
                 await eventually(process.poll, 0)
             finally:
                 process.kill()
-            assert "Waiting for connections to end" in [json.loads(each)["@message"] for each in process.stdout]
+            assert "Waiting for connections to close" in [json.loads(each)["@message"] for each in process.stdout]
 
 
 @pytest.mark.parametrize(
@@ -196,7 +196,7 @@ async def test_the_command_registers_itself_and_leaves_at_a_signal(consul):
         ("proxy -service web -upstream db:70000", 'from 1 to 65535, not "70000"'),
         ("proxy -service web -upstream db:1 -upstream api:1", "two listeners have the address 127.0.0.1:1"),
         ("proxy -service web -listen :1", "-service-addr must be specified"),
-        ("proxy -service web -listen 1 -service-addr :2", "-listen is host:port"),
+        ("proxy -service web -listen 1 -service-addr :2", "-listen must be host:port"),
         ("proxy -service web -register", "only be specified with -service and -listen"),
         ("proxy -sidecar-for web -upstream db:1", "-upstream cannot be used with"),
         ("proxy -sidecar-for web", "connection refused"),

@@ -14,7 +14,7 @@ def test_a_clock_in_the_past_is_named():
     _warnings(Options(), log, 0)
     ((level, text, _),) = log.lines
     assert level == "warn"
-    assert text.startswith("this host's clock is in the past")
+    assert text.startswith("this host's clock is set in the past")
 
 
 def test_memory_stands_in_where_no_temporary_folder_is_writable(monkeypatch, tmp_path):

@@ -97,7 +97,7 @@ def test_servers_that_ignore_a_chosen_secret_do_not_lose_the_token():
     code, out, err, _ = ask(["acl", "bootstrap", "-"], lambda *_: (200, {"SecretID": "theirs"}), b"mine")
     assert code == 1
     assert "theirs" in out
-    assert "do not accept a chosen secret" in err
+    assert "do not accept a custom secret" in err
 
 
 def test_bootstrap_after_a_reset_takes_a_chosen_secret(agent):
@@ -196,7 +196,7 @@ def test_the_snapshot_agent_does_not_bring_a_deleted_token_back(agent):
     backup = secret_with("backup", 'acl = "write"')
     assert run("snapshot agent -interval 0", backup)[0] == 0
     assert run(f"acl token delete -id {acl(f'token read -self -token {backup}')['AccessorID']}")[0] == 0
-    assert "nothing is restored" in run("snapshot agent -interval 0 -restore")[1]
+    assert "so nothing is restored" in run("snapshot agent -interval 0 -restore")[1]
     assert "ACL not found" in run("snapshot agent -interval 0", backup)[2]
 
 
@@ -242,7 +242,7 @@ def test_files_of_windows_are_read_as_policies_and_tokens(agent, encoding):
     acl(f"policy create -name {encoding} -rules @rules")
     secret = acl(f"token create -policy-name {encoding}")["SecretID"]
     Path("token").write_bytes(f"SecretID:\r\n{secret}\r\n".encode(encoding))
-    assert "several lines" in run("acl set-agent-token default @token")[2]
+    assert "line breaks" in run("acl set-agent-token default @token")[2]
     Path("token").write_bytes(f"{secret}\r\n".encode(encoding))
     try:
         assert run("acl set-agent-token default @token")[0] == 0

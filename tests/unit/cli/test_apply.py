@@ -120,7 +120,7 @@ def test_an_error_names_file_and_line_and_nothing_is_written(site):
         assert code == 1 and f"{name}:{line}: " in err, err
         (site.root / name).unlink()
     site.write({"kv/app/large": b"x" * 600_000})
-    assert "kv/app/large: its value has 600000 bytes" in site.apply()[2]
+    assert "kv/app/large: its value is 600000 bytes" in site.apply()[2]
     assert site.keys() == {}
 
 
@@ -260,14 +260,14 @@ def test_a_directory_with_only_leftovers_prunes_nothing(site):
     site.put("moved/a", "emptied/a")
     site.write({"kv/moved/.DS_Store": "", "kv/moved/sub/a~": "", "kv/emptied/.gitkeep": ""})
     code, _, err = site.apply("-prune")
-    assert (code, set(site.keys())) == (0, {"moved/a"}) and "kv/moved: it has only ignored files" in err
+    assert (code, set(site.keys())) == (0, {"moved/a"}) and "kv/moved: it contains only ignored files" in err
 
 
 def test_pruning_a_policy_that_tokens_have_is_announced(site):
     site.token(RULES)
     site.write({"policies/other.hcl": RULES})
     code, _, err = site.apply("-prune", "-dry-run")
-    assert code == 2 and "takes it from 1 of the tokens" in err
+    assert code == 2 and "detaches it from 1 token(s)" in err
 
 
 def test_a_token_that_may_not_read_a_private_key_sees_no_drift_and_exports_no_placeholder(site):

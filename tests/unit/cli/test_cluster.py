@@ -163,7 +163,7 @@ def test_json_without_a_list_is_refused_before_anything_is_made(run, command):
 
 def test_an_agent_that_is_not_enrolled_is_named(run):
     code, _, err, _ = run("token", [], Reply(404, 0, b""))
-    assert code == 1 and "not founded with `agent -init`" in err
+    assert code == 1 and "not created with `agent -init`" in err
 
 
 def test_a_removal_lists_exposed_tokens_and_outlasts_the_change_of_the_admin_token(run):
@@ -229,7 +229,7 @@ def test_credentials_overwrite_nothing_and_keep_their_key_over_a_failure_and_a_r
 def test_a_rotation_and_the_list_name_the_credentials_that_have_ended(run):
     begun, done = ({"Generation": 2, "Stage": stage, "Machines": HOLDERS} for stage in ("spread", ""))
     assert run("rotate gossip", [], begun, done)[1].splitlines() == [
-        "These holders are not updated by a rotation, and need new files from `cluster credentials`: real",
+        "Rotation does not update these credential holders, so they need new files from `cluster credentials`: real",
         "==> Distributing the new secrets",
         "ann: its credentials are valid until 1970-01-02T00:00:00Z",
         "real: its credentials have expired; it cannot connect until you renew them with `cluster credentials -renew`",
@@ -253,7 +253,7 @@ def test_the_removal_of_a_server_names_the_peerings_to_renew(run):
 
 def test_a_removal_says_that_a_join_token_is_revoked(run):
     out = run("remove", ["c"], progress(2, "shut", "") | {"RevokedTokens": ["abc"]}, progress(6, "", ""))[1]
-    assert out.startswith("Join tokens that it knew are revoked: abc. ")
+    assert out.startswith("Join tokens known to the removed machine were revoked: abc. ")
 
 
 def test_without_a_leader_a_removal_ends_at_once_and_names_the_cure(run):

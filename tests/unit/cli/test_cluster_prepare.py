@@ -30,7 +30,7 @@ def test_the_files_are_private_and_a_second_run_only_adds_what_is_missing(tmp_pa
     [
         ("init.secret", [], "is damaged"),
         ("server.token", [], "does not belong to init.secret"),
-        ("other", ["-datacenter=dc2"], "is prepared for -datacenter dc1"),
+        ("other", ["-datacenter=dc2"], "was prepared for -datacenter dc1"),
         ("other", ["-datacenter=a b"], "-datacenter may contain only"),
         ("other", ["-ttl=0s"], "-ttl must be"),
         ("other", ["-out="], "-out is missing"),

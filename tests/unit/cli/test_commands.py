@@ -220,12 +220,12 @@ def test_an_entry_may_be_saved_as_windows_does():
     ("words", "code", "first", "last"),
     [
         ("members -wann", 1, "flag provided but not defined: -wann", "There is no flag -wann. Did you mean -wan?"),
-        ("agent -http-port=x", 1, 'invalid value "x" for flag -http-port: ', "This is how -http-port is used."),
+        ("agent -http-port=x", 1, 'invalid value "x" for flag -http-port: ', "The usage of -http-port is shown above."),
         (
             "operator autopilot set-config -min-quorum=x",
             1,
             'invalid value "x" for flag -min',
-            "This is how -min-quorum",
+            "The usage of -min-quorum",
         ),
         ("kv imprt", 1, "Usage: pyconsul kv ", 'There is no command "pyconsul kv imprt". Did you mean import?'),
         ("memberz", 127, "Usage: pyconsul [--version] [--help]", 'There is no command "pyconsul memberz". Did you m'),
@@ -309,7 +309,7 @@ def test_an_import_writes_nothing_if_a_value_is_not_base64():
         ('[{"key": "a", "key": "b"}]', 'Cannot unmarshal data: "key" is set twice in one object'),
         (
             '[{"key": "a", "vlaue": "eA=="}]',
-            'Cannot unmarshal data: no "value", but the unknown member "vlaue" (entry 1)',
+            'Cannot unmarshal data: an entry has no "value" field, but has the unknown field "vlaue" (entry 1)',
         ),
         ('[{"key": "a"}, {"key": "a", "namespace": "team"}]', 'Cannot unmarshal data: the namespace "team" is a'),
         ('[{"key": "a", "Partition": "eu"}]', 'Cannot unmarshal data: the partition "eu" is a feature of Consul'),
@@ -520,4 +520,4 @@ def test_a_command_imports_only_what_it_needs(command):
 def test_a_redirected_key_fails_with_the_reason(command):
     code, out, err, seen = ask(["kv", command, "a//b"], lambda *_: (301, b""))
     assert (code, out, len(seen)) == (1, "", 1)
-    assert 'code: 301 (redirect not followed; an agent redirects a name that has "//"' in err
+    assert 'code: 301 (redirect not followed; an agent redirects any name that contains "//"' in err

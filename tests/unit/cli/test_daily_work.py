@@ -89,7 +89,7 @@ def test_status_shows_the_services_to_a_token_that_may_not_read_the_findings(age
 def test_a_denial_names_the_missing_token_or_permission(agent, line, needed):
     assert "No token was given" in run(agent, *line.split(), token="")[2]
     code, _, err = run(agent, *line.split(), token=put(agent, "acl/token", {})["SecretID"])
-    assert code == 1 and f"This needs a valid token with {needed}" in err
+    assert code == 1 and f"This command requires a valid token with {needed}" in err
 
 
 @pytest.mark.parametrize("line", ["maint -enable -node=", "maint -enable -node=n1 -service=", "maint -enable -node=n9"])

@@ -52,7 +52,7 @@ def test_address_comes_from_the_environment_too():
 @pytest.mark.parametrize("answer", [b"", b"SSH-2.0-x\r\n"])
 def test_other_answers_are_not_health(answer):
     address, thread = serve_once(answer)
-    assert run(f"-http-addr={address}") == (1, "", f"{address}: no HTTP answer\n")
+    assert run(f"-http-addr={address}") == (1, "", f"{address}: the response is not HTTP\n")
     thread.join()
 
 

@@ -52,4 +52,4 @@ def test_own_flags_come_before_shared_ones():
 def test_a_flag_after_an_argument_gets_a_hint():
     code, _, err, requests = ask(["kv", "get", "key", "-recurse"])
     assert (code, requests) == (1, [])
-    assert err.endswith("Flags must come before arguments: move -recurse forward.\n")
+    assert err.endswith("Flags must come before arguments: move -recurse before the first argument.\n")

@@ -216,4 +216,4 @@ def test_history_selects_by_time_and_says_when_a_search_by_actor_is_not_complete
     assert "a duration such as 2h" in run(agent, "history", "-since=noon")[2]
     assert not agent.client.changes(since=datetime.now(UTC) + timedelta(hours=1))
     _, out, err = run(agent, "history", "-actor=11111111-1111-4111-8111-111111111111")
-    assert out == "" and "Not complete" in err
+    assert out == "" and "The list is incomplete" in err

@@ -65,7 +65,7 @@ def test_the_first_server_prints_the_commands_for_the_others(system):
         "Cluster east is running, with TLS, ACLs and gossip encryption. To add machines within 24 hours:",
         f"  a server:  echo PYC1-server-x | sudo pyconsul install {flags}",
         f"  a client:  echo PYC1-client-x | sudo pyconsul install {flags}",
-        f"Keep a copy of {install.DATA}/backup.key: backups need it.",
+        f"Keep a copy of {install.DATA}/backup.key: you need it to restore backups.",
     ]
     assert " -init\n" in system.starts[0][0]
     assert " -init" not in systemd.UNIT_FILE.read_text()
@@ -148,7 +148,7 @@ def test_a_cluster_that_is_broken_is_not_called_running(system):
     [
         ([TOKEN], "pass a join token with -join-token"),
         ([f"-join-token={TOKEN[:-3]}"], "the join token is not valid"),
-        (["-init", "-data-dir=/nowhere"], "leave -data-dir out"),
+        (["-init", "-data-dir=/nowhere"], "omit -data-dir"),
         (["-remove"], "cannot be combined with agent flags"),
     ],
 )
@@ -198,7 +198,7 @@ def test_a_server_token_restarts_a_running_client_for_its_promotion(system, way)
 
 def test_a_client_token_reaches_an_enrolled_client_only_after_its_retirement(system):
     enroll("client")
-    assert "The join token is not used" in run(*JOIN)[2]
+    assert "The join token is ignored" in run(*JOIN)[2]
     (install.DATA / "enrollment.next-key").touch()
     assert run(*JOIN)[2] == ""
     assert [files for _, files in system.starts] == [{}, {"join-token": (TOKEN, 0o640)}]

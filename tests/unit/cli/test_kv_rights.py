@@ -95,7 +95,10 @@ def test_a_denied_tree_is_named_where_the_default_allows(later):
 
 @pytest.mark.parametrize(
     ("status", "warning"),
-    [(401, ""), (500, f"{DOUBT}the token's rights are unknown: Unexpected response code: 500 (why)\n")],
+    [
+        (401, ""),
+        (500, f"{DOUBT}the token's permissions could not be determined: Unexpected response code: 500 (why)\n"),
+    ],
 )
 def test_an_export_succeeds_although_the_rights_cannot_be_asked(status, warning):
     answers = {"GET": (404, b""), "POST": (status, b"why")}

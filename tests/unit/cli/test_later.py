@@ -107,11 +107,11 @@ def test_usage_of_several_datacenters_has_totals(address):
 @pytest.mark.parametrize(
     ("words", "text"),
     [
-        ("troubleshoot ports -ports=65536", "-ports cannot have '65536'"),
+        ("troubleshoot ports -ports=65536", "Invalid port '65536' in -ports"),
         ("troubleshoot ports -host=unix:///x", "A host is required"),
         ("snapshot save -append-filename=day x", "-append-filename cannot contain 'day'"),
         ("operator usage instances -billable -connect", "Cannot specify both"),
-        ("operator raft transfer-leader server2", "name the server with -id"),
+        ("operator raft transfer-leader server2", "specify the server with -id"),
         ("watch -type=key -key=k -filter=x", "Invalid parameters: [filter]"),
     ],
 )

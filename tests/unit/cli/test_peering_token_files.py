@@ -43,4 +43,4 @@ def test_the_token_in_a_file_is_sent_alone(form, tmp_path, monkeypatch):
 
 def test_a_token_in_place_of_its_file_is_not_printed():
     code, output = establish(TOKEN)
-    assert code == 1 and "takes the name of a file" in output and TOKEN[:20] not in output
+    assert code == 1 and "takes a file name" in output and TOKEN[:20] not in output

@@ -60,7 +60,7 @@ def test_survivors_are_shown_and_asked_after_a_yes(tmp_path):
     rows = [line.split() for line in out.splitlines()]
     assert rows[1] == [behind, IDS[0], "10.0.0.1:8300", "3", "9", "behind"]
     assert rows[2] == [best, IDS[1], "10.0.0.2:8300", "4", "7", "most", "data"]
-    assert "Given up: 10.0.0.3:8300" in out
+    assert "Lost servers: 10.0.0.3:8300" in out
     wanted = [{"id": IDS[n], "address": f"10.0.0.{n + 1}:8300", "non_voter": False} for n in (0, 1)]
     for path in (behind, best):
         assert json.loads((Path(path) / "raft" / "peers.json").read_bytes()) == wanted
@@ -114,7 +114,7 @@ def test_survivors_that_wait_for_one_that_never_comes_are_told_to_go_without_it(
         code, out, err = recover("-yes", *peers, *paths)
         assert (code, err) == (0, "")
         assert [run_async(start(f"{path}/raft")) for path in paths] == [(named, True, True)] * 2
-    assert f"Given up: 10.0.0.3:8300 ({IDS[2]})." in out
+    assert f"Lost servers: 10.0.0.3:8300 ({IDS[2]})." in out
 
 
 def test_the_next_steps_are_named_only_for_an_enrolled_server(tmp_path):

@@ -93,7 +93,7 @@ def test_a_cluster_with_a_past_is_never_overwritten(tmp_path, cluster):
     (tmp_path / name_at(2)).write_bytes(ARCHIVE)
     code, out, _ = run(cluster, tmp_path, "-restore")
     assert (code, cluster.restored) == (0, [])
-    assert "The cluster has data: nothing is restored" in out
+    assert "The cluster already has data, so nothing is restored" in out
 
 
 @pytest.mark.parametrize(

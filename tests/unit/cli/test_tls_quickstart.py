@@ -143,6 +143,6 @@ def test_a_renewal_names_the_end_of_the_authority_and_refuses_one_that_has_ended
         return x509.load_pem_x509_certificate(certificate).not_valid_after_utc.astimezone(), *quickstart("-renew")
 
     ends, code, out, _ = renewed(40)
-    assert code == 0 and f"They expire on {ends.date()}" in out and "when their CA expires" in out
+    assert code == 0 and f"They expire on {ends.date()}" in out and "Their CA expires on the same date" in out
     ends, code, _, err = renewed(0)
     assert code == 1 and f"the CA expired on {ends.date()}" in err

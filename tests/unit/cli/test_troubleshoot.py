@@ -45,10 +45,10 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ({"catalog": {"a": "9", "s": "2"}}, [r"another node is called a \(ID 9\)"]),
         ({"has_acls": True, "members": {"a": 1}}, ["needs node:read on all nodes"]),
         ({"has_acls": True, **ALONE}, ["knows no other member", "no leader"]),
-        ({"is_refused": True, "catalog": {}}, ["the servers do not know the token"]),
+        ({"is_refused": True, "catalog": {}}, ["the servers do not recognize the token"]),
         (
             {**ALONE, "dialled": {"s:8500": ""}, "join_error": "2 errors occurred:\n\t* a: EOF\n\t* b: EOF\n\n"},
-            [r"as a member: a: EOF; b: EOF\Z", "s:8500 has the usual port of HTTP", "no leader"],
+            [r"as a member: a: EOF; b: EOF\Z", "s:8500 uses the usual port for HTTP", "no leader"],
         ),
         ({"catalog": {}}, ["whether ACLs are enabled on the servers"]),
         ({"leader": ""}, ["no leader: run this command on a server"]),
@@ -192,7 +192,7 @@ def test_a_restarted_follower_is_not_back_before_gossip_is():
         "/v1/catalog/nodes": [{"Node": "a", "ID": "1"}, {"Node": "b", "ID": "2"}],
     }
     assert ask(["troubleshoot"], agent(answers))[:3] == (
-        1, "", "it follows the leader, but gossip shows no other member yet: is port 8301 open?\n"
+        1, "", "the agent follows the leader, but gossip shows no other member yet: is port 8301 open?\n"
     )  # fmt: skip
 
 
@@ -201,7 +201,7 @@ def test_an_agent_that_is_alone_is_told_what_to_do():
     code, out, err, _ = ask(["troubleshoot"], agent(answers))
     assert (code, out) == (1, "")
     assert err.splitlines()[-2:] == [
-        "it knows no other member and has no join address: start it with -retry-join=<address of a member>",
+        "the agent knows no other member and has no join address: start it with -retry-join=<address of a member>",
         "there is no leader: the servers report no reason",
     ]
 
@@ -209,7 +209,7 @@ def test_an_agent_that_is_alone_is_told_what_to_do():
 def test_no_agent_at_all():
     code, _, err, _ = ask(["troubleshoot", f"-http-addr={CLOSED}"])
     assert code == 1
-    assert err.startswith("no agent answers: ")
+    assert err.startswith("no agent is responding: ")
     assert "connection refused. Check that the agent is running" in err
     assert "`fatal error` in its log" in err
 
@@ -234,7 +234,7 @@ def test_an_agent_that_hangs_is_given_up(monkeypatch):
     monkeypatch.setattr(troubleshoot, "ANSWER_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as paused:
         code, _, err, _ = ask(["troubleshoot", f"-http-addr=127.0.0.1:{paused.getsockname()[1]}"])
-    assert (code, '/v1/agent/self": no answer in 0.05 s' in err) == (1, True)
+    assert (code, '/v1/agent/self": no response in 0.05 s' in err) == (1, True)
 
 
 def test_a_catalog_that_cannot_be_read_is_not_taken_for_an_empty_one():
@@ -280,7 +280,10 @@ def test_the_agents_dns_is_asked_for_the_agent_itself():
         assert ask(["troubleshoot", f"-http-addr={consul.url}"])[:3:2] == (0, "")
         assert f"pyconsul={VERSION}" in ask(["members", "-detailed", f"-http-addr={consul.url}"])[1]
         seen = Seen(**{**WELL, "name": "other"}, dns=str(consul.dns), domain="consul")
-        assert dns_fault(seen) == f"but its DNS at {consul.dns} does not know it: NXDOMAIN for other.node.consul"
+        assert (
+            dns_fault(seen)
+            == f"but its DNS server at {consul.dns} cannot resolve its name: NXDOMAIN for other.node.consul"
+        )
         assert dns_fault(replace(seen, name="x" * 64)).endswith(
             f": a name that is not valid in DNS for {'x' * 64}.node.consul"
         )

@@ -97,7 +97,7 @@ def test_each_broken_part_is_named(flag, failures):
     code, out, _ = troubleshoot("proxy", flag, "-format=json")
     assert code == 0 and ("Upstream resources are valid" in out) == (not failures)
     assert [each["Message"] for each in json.loads(out) if not each["Success"]] == [
-        "Certificate chain is expired since 2020-01-01T00:00:00Z",
+        "Certificate chain expired at 2020-01-01T00:00:00Z",
         "Envoy is not connected to its agent, so it gets no updates",
         "Envoy has 2 rejected configurations",
         'Listener "busy:127.0.0.1:2" was rejected: cannot bind',

@@ -45,7 +45,7 @@ def test_an_agent_that_is_not_enrolled_has_a_plain_address(run):
     [
         ([itself(Enabled=False)], "ui_config { enabled = true }"),
         ([Reply(403, 0, b"ACL not found")] * 2, "ACL not found; run this as root on a server"),
-        ([itself(Enabled=True), Reply(403, 0, b"")], "give a token with acl:write"),
+        ([itself(Enabled=True), Reply(403, 0, b"")], "provide a token with acl:write"),
     ],
 )
 def test_a_refusal_is_one_line_with_the_cure(run, answers, cure):

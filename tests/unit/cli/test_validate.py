@@ -86,7 +86,7 @@ def test_a_file_that_another_machine_may_have_is_a_warning_and_a_damaged_one_an_
         ({**TLS, "ports": {"https": 8501, "grpc_tls": 8503}}, ""),
         (
             {"service": {"name": "web", "address": "::"}},
-            'service "web" will not reach the catalog: no client can connect to ::',
+            'service "web" will not be added to the catalog: no client can connect to ::',
         ),
     ],
 )
@@ -111,7 +111,7 @@ def test_a_file_in_another_form_than_pem_is_told_so(validate, tmp_path):
 
 def test_an_expired_certificate_is_told_with_its_file(validate):
     certificate, key = CA.sign("a", valid=(-2 * DAY, -DAY))
-    said = 'the certificate of this agent has expired certificate="CN=a" file="cert.pem"\n'
+    said = 'this agent\'s certificate has expired certificate="CN=a" file="cert.pem"\n'
     assert validate(TLS, ca=CA.pem, cert=certificate, key=key) == (0, said)
 
 

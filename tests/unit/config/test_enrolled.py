@@ -72,7 +72,7 @@ def test_https_leaves_the_grpc_port_plain_on_the_loopback_of_an_enrolled_agent(o
         ({"join-token": TOKEN, "init": True}, "use only one"),
         ({"join-token": TOKEN, "server": False}, "enrolled as a server"),
         ({"join-token": TOKEN, "bootstrap": True}, "bootstrap cannot be combined"),
-        ({"init-file": "f"}, "-init-file needs the name of a file, and -init"),
+        ({"init-file": "f"}, "-init-file requires a file name, and can only be used with -init"),
         ({"init": True, "init-file": "f", "restore": "a"}, "-init without -init-file"),
         ({"init": True, "backup-key-file": "k"}, "and -restore"),
         ({"init": True, "hcl": ["backup { retain = 0 }"]}, "backup.retain must be"),
@@ -91,7 +91,7 @@ def test_bad_input_is_one_line_without_the_secret(options, given, cause):
 
 def test_data_of_another_kind_of_cluster_and_a_damaged_file_are_refused(options, tmp_path):
     (tmp_path / "raft").mkdir()
-    with pytest.raises(ConfigError, match="has data of a cluster without enrollment"):
+    with pytest.raises(ConfigError, match="a cluster that does not use enrollment"):
         options({"init": True})
     (tmp_path / "enrollment.json").write_text('{"Grant": ')
     with pytest.raises(ConfigError, match="is damaged"):

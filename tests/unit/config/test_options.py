@@ -201,7 +201,7 @@ REFUSED = [
     ({"retry_interval": "5"}, '1 error occurred:\n\t* retry_interval: invalid duration: "5": time: missing unit in duration "5"\n\n'),
     ({"advertise_addr": "0.0.0.0"}, "Advertise address cannot be 0.0.0.0, :: or [::]"),
     ({"bind_addr": "300.1.1.1"}, "bind_addr cannot be empty"),
-    ({"bind_addr": '{{ GetInterfaceIP "eth9" }}'}, 'bind_addr cannot be empty: {{ GetInterfaceIP "eth9" }} finds no address'),
+    ({"bind_addr": '{{ GetInterfaceIP "eth9" }}'}, 'bind_addr cannot be empty: {{ GetInterfaceIP "eth9" }} matches no address'),
     ({"bind_addr": "1.1.1.1 1.1.1.2"}, "bind_addr cannot contain multiple addresses. Use 'addresses.{dns,http,https}' instead."),
     ({"addresses": {"dns": "unix:///x"}}, "DNS address cannot be a unix socket"),
     ({"ports": {"dns": 70000}}, "ports.dns: invalid port: 70000"),
@@ -356,7 +356,7 @@ def test_an_address_that_is_none_is_named():
 def test_a_template_that_finds_nothing_is_told():
     found = options({"advertise_addr": '{{ GetInterfaceIP "eth7" }}', "bind_addr": "10.1.0.2"})
     assert found.resolved.advertise == "10.1.0.2"
-    assert 'advertise_addr: {{ GetInterfaceIP "eth7" }} finds no address, so 10.1.0.2 is used' in found.warnings
+    assert 'advertise_addr: {{ GetInterfaceIP "eth7" }} matches no address, so 10.1.0.2 is used' in found.warnings
 
 
 def test_templates_are_known_in_lists_too():

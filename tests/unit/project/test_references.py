@@ -109,12 +109,12 @@ def test_a_public_method_without_a_docstring_is_refused():
 @pytest.mark.parametrize(
     ("word", "start"),
     [
-        ("retry_interval", "retry_interval (duration; default 30s; a change needs a restart)\n  Pause between"),
-        ("DNS_CONFIG.soa", "dns_config.soa.refresh (integer; default 3600; a reload applies a change)\n"),
-        ("cert_file", "cert_file (string; not set by default; a reload applies a change)\n"),
-        ("ui", "ui is read as ui_config.enabled.\n\nui_config.enabled (boolean; default false;"),
-        ("cloud.client_id", "cloud.client_id is accepted and has no effect"),
-        ("auto_config.enabled", "auto_config.enabled stops the agent"),
+        ("retry_interval", "retry_interval (duration; default 30s; changes require a restart)\n  Pause between"),
+        ("DNS_CONFIG.soa", "dns_config.soa.refresh (integer; default 3600; changes apply on reload)\n"),
+        ("cert_file", "cert_file (string; not set by default; changes apply on reload)\n"),
+        ("ui", "ui is an alias for ui_config.enabled.\n\nui_config.enabled (boolean; default false;"),
+        ("cloud.client_id", "cloud.client_id is accepted but has no effect"),
+        ("auto_config.enabled", "auto_config.enabled prevents the agent from starting"),
     ],
 )
 def test_explain_describes_keys_blocks_and_other_names(word, start):
