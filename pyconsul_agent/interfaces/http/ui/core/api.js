@@ -30,7 +30,7 @@ export function url(fixed, ...filled) {
   return String.raw({ raw: fixed }, ...filled.map((each) => segment(String(each))));
 }
 
-export const NO_PATH = "A name with //, . or .. or a leading slash cannot be part of an address.";
+export const NO_PATH = "A name with //, . or .. or a leading slash cannot be used in a URL.";
 
 /** @param {string} key */
 export function keyUrl(key) {
@@ -43,7 +43,7 @@ export function keyUrl(key) {
  * @param {string} text
  */
 function segment(text) {
-  if (text === "." || text === "..") throw new Refusal("refused", `“${text}” cannot be part of an address`);
+  if (text === "." || text === "..") throw new Refusal("refused", `“${text}” cannot be used in a URL`);
   return encodeURIComponent(text);
 }
 
@@ -105,7 +105,7 @@ function parsed(text) {
 function unexplained(status, path) {
   if (status === 400 && /(?! )[\p{C}\p{Z}]/u.test(decodeURIComponent(path)))
     return "This name has an unprintable character. The agent accepts it only with disable_http_unprintable_char_filter.";
-  return `The agent answered ${status}.`;
+  return `The agent returned ${status}.`;
 }
 
 /** @param {string} path @param {unknown} [body] */

@@ -186,7 +186,7 @@ export const CONFIG_FIELDS = {
     },
   ],
   mesh: [
-    { path: "TransparentProxy.MeshDestinationsOnly", label: "Proxies reach services of the mesh only", kind: "tick" },
+    { path: "TransparentProxy.MeshDestinationsOnly", label: "Proxies can only reach mesh services", kind: "tick" },
   ],
 };
 
@@ -196,7 +196,7 @@ export const QUERY_FIELDS = [
   { path: "Service.Service", label: "Service", kind: "service", required: true },
   { path: "Service.Tags", label: "Tags", kind: "words", placeholder: "primary, !old" },
   { path: "Service.OnlyPassing", label: "Only passing instances", kind: "tick" },
-  { path: "Service.Near", label: "Near", placeholder: "_agent for the agent that is asked, or a node" },
+  { path: "Service.Near", label: "Near", placeholder: "_agent for the queried agent, or a node" },
   { path: "Service.Failover.NearestN", label: "Failover to the nearest datacenters (number)", kind: "number" },
   { path: "Service.Failover.Datacenters", label: "Failover to these datacenters", kind: "words" },
   { path: "DNS.TTL", label: "DNS TTL", placeholder: "10s" },
@@ -214,7 +214,7 @@ const METHOD_HEAD = [
     path: "Type",
     label: "Type",
     kind: "choice",
-    options: { jwt: "jwt: a signed token of an identity provider", kubernetes: "kubernetes: a service account" },
+    options: { jwt: "jwt: a signed token from an identity provider", kubernetes: "kubernetes: a service account" },
   },
   { path: "Description", label: "Description" },
   { path: "MaxTokenTTL", label: "Tokens expire after", placeholder: "1m to 24h" },
@@ -231,7 +231,7 @@ export const AUTH_METHOD_FIELDS = {
   other: METHOD_HEAD,
   jwt: [
     ...METHOD_HEAD,
-    { path: "Config.JWKSURL", label: "JWKS URL", hint: "Or the next field, or JWTValidationPubKeys in the JSON." },
+    { path: "Config.JWKSURL", label: "JWKS URL", hint: "Or set the next field, or JWTValidationPubKeys in the JSON." },
     { path: "Config.OIDCDiscoveryURL", label: "OIDC discovery URL" },
     { path: "Config.BoundIssuer", label: "Bound issuer" },
     { path: "Config.BoundAudiences", label: "Bound audiences", kind: "words" },

@@ -51,9 +51,9 @@ export function watchUpstreams(page, summary) {
     const error = lists.find((list) => list.error)?.error;
     const isLoading = [...chains.values()].some((chain) => chain.isLoading);
     const unknown = error
-      ? `Whether every upstream can be reached is not known: ${error.message}`
+      ? `Upstream reachability is unknown: ${error.message}`
       : unfollowed && !isLoading
-        ? `The routing of ${count(unfollowed, "upstream")} was not followed.`
+        ? `The routing of ${count(unfollowed, "upstream")} was not checked.`
         : "";
     return { ...judged(followed, fleet, intentions), isLoading, unknown };
   };

@@ -25,11 +25,11 @@ export function headline({ fleet, causes, findings, isLoading, isOld, hasGaps })
   const others = beyondChecks(causes);
   if (others) return others;
   if (isLoading) return "Overview";
-  if (!seesAll) return services.length ? "No failure among what you may see" : "The health of services is hidden";
-  if (hasGaps || findings.length) return "No check fails, but not everything is known";
+  if (!seesAll) return services.length ? "No failures visible to you" : "The health of services is hidden";
+  if (hasGaps || findings.length) return "No failing checks, but data is incomplete";
   if (!services.length) return "No services yet";
   const resting = services.filter((service) => service.health !== "passing").length;
-  if (resting) return `No failure; ${count(resting, "service")} in maintenance`;
+  if (resting) return `No failures; ${count(resting, "service")} in maintenance`;
   return services.length === 1 ? "The only service is healthy" : `All ${number(services.length)} services are healthy`;
 }
 

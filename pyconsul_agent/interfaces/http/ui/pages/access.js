@@ -32,7 +32,7 @@ const LISTS = {
       h(
         "a",
         { class: "main", href: to("acls", "tokens", token.AccessorID) },
-        token.Description || "Without a description",
+        token.Description || "No description",
       ),
       [
         grants(token) || h("span", { class: "soft" }, "nothing"),
@@ -57,7 +57,7 @@ const LISTS = {
   roles: {
     title: "Roles",
     one: "role",
-    about: "Policies under one name, for people and programs with the same task.",
+    about: "Named sets of policies for people and programs with the same job.",
     columns: ["Role", "For", "Grants"],
     cells: (/** @type {Role} */ role) => [
       h("a", { class: "main", href: to("acls", "roles", role.ID) }, role.Name),
@@ -126,7 +126,7 @@ export function accessPage(page) {
             ),
             shown.length
               ? rows.show(shown)
-              : empty(`No ${one} matches`, search ? `Nothing matches “${search}”.` : "There is none yet."),
+              : empty(`No ${one} matches`, search ? `Nothing matches “${search}”.` : "None yet."),
           ];
         }),
   ];

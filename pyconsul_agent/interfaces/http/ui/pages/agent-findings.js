@@ -21,7 +21,7 @@ export function findingsOf({ data, error }, isHome) {
     findings: [],
     unknown: sentence(`The state of servers, certificates and disks is not known: ${why}`),
   });
-  if (!isHome) return unknown(`only an agent of ${route().dc} can report it`);
+  if (!isHome) return unknown(`only an agent in ${route().dc} can report it`);
   if (error) return unknown(error.trouble === "denied" ? "it needs agent:read for this agent" : error.message);
   return { findings: data?.Findings ?? [], unknown: "" };
 }

@@ -38,7 +38,7 @@ export function attentionView(all, fleet, journal, state) {
       h(
         "button",
         { type: "button", onclick: () => ((state.shown = shown), state.redraw()) },
-        `Show more of the other ${number(all.length - shown)}`,
+        `Show more (${number(all.length - shown)} left)`,
       ),
   ];
 }
@@ -127,7 +127,7 @@ function flappingView({ name, changes }) {
       null,
       h("a", { href: ServiceID ? to("services", name, "timeline") : to("nodes", name, "health-checks") }, name),
       flappingTag(),
-      h("span", { class: "soft" }, ServiceID ? "passes at the moment" : "node, passes at the moment"),
+      h("span", { class: "soft" }, ServiceID ? "currently passing" : "node, currently passing"),
       h("span", { class: "since" }, h("span", null, "last change ", timeView(at))),
     ),
     h(

@@ -71,11 +71,11 @@ function knownMethod(page, name) {
   const leave = async () => {
     const isSure = await confirmed({
       title: `Delete the auth method ${name}?`,
-      text: h("p", null, "Its binding rules and every token that came from a login by it are deleted as well."),
+      text: h("p", null, "Its binding rules and all tokens that it issued are deleted too."),
       action: "Delete the auth method",
       typed: name,
     });
-    if (isSure && (await attempt(() => remove(url`/v1/acl/auth-method/${name}`), `${name} is deleted`))) {
+    if (isSure && (await attempt(() => remove(url`/v1/acl/auth-method/${name}`), `${name} was deleted`))) {
       refresh(METHODS);
       go(to("acls", "auth-methods"));
     }
@@ -88,7 +88,7 @@ function knownMethod(page, name) {
         draft = { ...draftOf(method), isRaw: draft.isRaw };
       }
       return [
-        pageHead({ up: UP(), title: name, about: method.Description || `Logins by ${method.Type}` }),
+        pageHead({ up: UP(), title: name, about: method.Description || `Login via ${method.Type}` }),
         documentForm({
           label: `Auth method ${name}`,
           draft,
@@ -160,7 +160,7 @@ function rulesView(method, all, opened, redraw) {
 /** @param {string} id @param {Draft} draft @param {() => void} close @param {() => void} redraw */
 function ruleForm(id, draft, close, redraw) {
   const leave = async () => {
-    if (await attempt(() => remove(url`/v1/acl/binding-rule/${id}`), "The binding rule is deleted")) {
+    if (await attempt(() => remove(url`/v1/acl/binding-rule/${id}`), "The binding rule was deleted")) {
       refresh(RULES);
       close();
     }

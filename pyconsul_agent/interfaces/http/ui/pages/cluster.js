@@ -24,7 +24,7 @@ export function diagnosisView(diagnosis) {
     "section",
     { class: "diagnosis", key: "diagnosis", role: "alert" },
     !diagnosis.Findings?.some((finding) => finding.Kind === "no-leader") &&
-      h("p", { class: "reason" }, diagnosis.Reason || "The servers know why: open the web interface of one of them."),
+      h("p", { class: "reason" }, diagnosis.Reason || "Open a server's web interface to see why."),
     h(
       "p",
       { class: "soft" },
@@ -199,7 +199,7 @@ export function membersView(members, seesAll) {
     members.error && h("p", { class: "soft" }, `Not known. ${members.error.message}`),
     !seesAll &&
       !members.error &&
-      h("p", { class: "soft" }, all.length ? "Only those that you may see." : "Hidden: they need node:read."),
+      h("p", { class: "soft" }, all.length ? "Only those visible to you." : "Hidden: they need node:read."),
     h(
       "dl",
       { class: "facts tight" },

@@ -134,7 +134,7 @@ async function forget(kind, name) {
     text: h("p", null, `The ${kind} of ${name} revert to the mesh's defaults.`),
     action: "Delete the entry",
   });
-  if (isSure && (await attempt(() => remove(url`/v1/config/${kind}/${name}`), `${name} is deleted`))) {
+  if (isSure && (await attempt(() => remove(url`/v1/config/${kind}/${name}`), `${name} was deleted`))) {
     refresh(CONFIG);
     go(to("config"));
   }

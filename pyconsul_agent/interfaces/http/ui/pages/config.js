@@ -20,7 +20,7 @@ export const KINDS = {
   "service-router": "Routing by path, header or method",
   "service-intentions": "Who may connect to a service",
   "ingress-gateway": "What is reachable from outside the mesh",
-  "terminating-gateway": "Services outside that the mesh may reach",
+  "terminating-gateway": "External services that the mesh may reach",
   "api-gateway": "Listeners for traffic from outside the mesh",
   "http-route": "HTTP requests from an API gateway to services",
   "tcp-route": "Connections from an API gateway to a service",

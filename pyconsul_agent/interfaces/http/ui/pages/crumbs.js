@@ -6,7 +6,7 @@ export function crumbs(key) {
   const folders = key.replace(/\/$/, "").split("/").slice(0, -1);
   return h(
     "nav",
-    { class: "crumbs", "aria-label": "Folders above" },
+    { class: "crumbs", "aria-label": "Parent folders" },
     h("a", { href: to("kv") }, "Keys"),
     folders.map((name, depth) => [
       " / ",

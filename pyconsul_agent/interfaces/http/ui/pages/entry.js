@@ -126,7 +126,7 @@ function valueView(entry, page, isKept, storedExpiry) {
       h(
         "p",
         null,
-        `This value ${readable(value) === null ? "is binary" : "has carriage returns (CRLF)"}, so it is shown and not edited.`,
+        `This value ${readable(value) === null ? "is binary" : "has carriage returns (CRLF)"}, so it is read-only here.`,
       ),
       h("pre", { class: "dump", tabindex: "0" }, hexDump(value.bytes)),
       facts,
@@ -259,7 +259,7 @@ async function save(entry, page, storedExpiry) {
   const problem = problemOf(entry, draft.text);
   const expireAfter = (draft.expireAfter ?? storedExpiry).trim();
   const isSure = await confirmed({
-    title: `Store this change of ${entry.Key}?`,
+    title: `Store this change to ${entry.Key}?`,
     text: [
       problem && h("p", { class: "problem" }, problem),
       expireAfter && h("p", null, `The key will expire after ${expireAfter}, counted from now.`),
@@ -274,7 +274,7 @@ async function save(entry, page, storedExpiry) {
     const isStored = await put(writeUrl(entry.Key, `cas=${draft.index}&flags=${entry.Flags}`, expireAfter), draft.text);
     if (isStored) {
       drafts.delete(entry.Key);
-      notice(`${entry.Key} is stored`);
+      notice(`${entry.Key} was stored`);
     }
     // Not stored: the blocking query brings the other value in a moment, and with it the question.
   } catch (error) {
@@ -294,7 +294,7 @@ async function forget(entry, isKept) {
       entry.Session
         ? "A session holds a lock on it. A waiting client may take the lock at once."
         : isKept
-          ? "Its value stays among its versions for as long as the journal keeps it."
+          ? "Its value stays in its history for as long as the journal keeps it."
           : UNLESS_KEPT,
     ),
     action: "Delete the key",
@@ -302,7 +302,7 @@ async function forget(entry, isKept) {
   if (!isSure) return;
   try {
     const isGone = await remove(`${keyUrl(entry.Key)}?cas=${entry.ModifyIndex}`);
-    notice(isGone ? `${entry.Key} is deleted` : "It was just changed by another client, so it was not deleted.", {
+    notice(isGone ? `${entry.Key} was deleted` : "It was just changed by another client, so it was not deleted.", {
       isBad: !isGone,
     });
     if (isGone) go(toKey(entry.Key.slice(0, entry.Key.lastIndexOf("/") + 1)));

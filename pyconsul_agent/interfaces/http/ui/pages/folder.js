@@ -49,7 +49,7 @@ export function folderPanel(page, folder, root) {
       h(
         "div",
         { class: "actions" },
-        may("key", folder) && h("a", { class: "button", href: toKey(folder, "create") }, "New key in it"),
+        may("key", folder) && h("a", { class: "button", href: toKey(folder, "create") }, "New key here"),
         names.data?.length > 0 &&
           may("key", folder, "write-prefix") &&
           h(
@@ -124,7 +124,7 @@ async function forget(folder, past) {
     action: `Delete ${count(keys.length, "key")}`,
     typed: keys.length > CARELESS_MAX ? folder : "",
   });
-  if (!isSure || !(await attempt(() => remove(`${keyUrl(folder)}?recurse`), `${folder} is deleted`))) return;
+  if (!isSure || !(await attempt(() => remove(`${keyUrl(folder)}?recurse`), `${folder} was deleted`))) return;
   refresh(CHANGES);
   go(toKey(folder.replace(/[^/]*\/$/, "")));
 }

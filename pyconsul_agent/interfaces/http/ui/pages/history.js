@@ -175,7 +175,7 @@ function timeInput(instant, onChange) {
 /** @param {Filters} filters @param {Live[]} sources the earlier first */
 function resultView(filters, sources) {
   const unknown = sources.map(whyUnknown).find(Boolean);
-  if (unknown) return empty("The history is not known", unknown);
+  if (unknown) return empty("History is unavailable", unknown);
   const answers = sources.map(rowsOf).filter((answer) => answer !== null);
   if (answers.length < sources.length) return loading();
   const [earlier, later] = answers;
@@ -201,7 +201,7 @@ function notesView(sources, actors) {
       "p",
       { class: "soft more", key: "notes" },
       error && `This list is not up to date: ${error.message} `,
-      "The journal reaches back to ",
+      "The journal goes back to ",
       timeView(Date.parse(data.Since.Time)),
       ".",
       actors.includes("hidden") && " The token that made a change is hidden: it needs acl:read.",

@@ -57,7 +57,7 @@ export function intentionsPage(page) {
           );
     const result = await intentionForm(known, names(), known && !(await mayNow("intention", known.DestinationName)));
     if (result === "delete") await askAndForget(known);
-    else if (result) await attempt(() => save(result), "The intention is stored");
+    else if (result) await attempt(() => save(result), "The intention was stored");
     refresh(INTENTIONS);
     if (route().section === "intentions") go(to("intentions"), { replace: true });
   };
@@ -180,5 +180,5 @@ async function askAndForget(intention) {
     text: h("p", null, intentionLine(intention), ". A less specific rule or the default then applies."),
     action: "Delete it",
   });
-  if (isSure && (await attempt(() => forget(intention), "The intention is deleted"))) refresh(INTENTIONS);
+  if (isSure && (await attempt(() => forget(intention), "The intention was deleted"))) refresh(INTENTIONS);
 }

@@ -155,7 +155,7 @@ function deletedView(deletions, search, present) {
     h(
       "section",
       { class: "versions", "aria-labelledby": "deleted", key: "deleted" },
-      h("h2", { id: "deleted" }, "Deleted lately"),
+      h("h2", { id: "deleted" }, "Recently deleted"),
       h(
         "ul",
         { class: "lines" },

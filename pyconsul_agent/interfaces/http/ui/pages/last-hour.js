@@ -34,16 +34,16 @@ export function watchLastHour(page) {
       { class: "last-hour", "aria-labelledby": "last-hour", key: "last-hour" },
       h("h2", { id: "last-hour" }, titleOf(scale)),
       scale && plots(known, scale, !leader.error && Boolean(leader.data)),
-      whyNot ? h("p", { class: "calm" }, whyNot) : !known.length && h("p", { class: "calm" }, "No figures yet."),
+      whyNot ? h("p", { class: "calm" }, whyNot) : !known.length && h("p", { class: "calm" }, "No metrics yet."),
     );
   };
 }
 
 /** @param {import("../core/api.js").Refusal} error */
 function withoutLeader({ trouble, message }) {
-  if (trouble === "denied") return "The leader's figures need operator:read.";
-  if (trouble === "absent") return "The leader keeps no figures: it runs Consul or an older pyconsul.";
-  return `The leader's figures are not known: ${message}`;
+  if (trouble === "denied") return "The leader's metrics need operator:read.";
+  if (trouble === "absent") return "The leader keeps no metrics: it runs Consul or an older pyconsul.";
+  return `The leader's metrics are unavailable: ${message}`;
 }
 
 /** The time that has figures, at most an hour. @param {History[]} known @returns {Scale} */

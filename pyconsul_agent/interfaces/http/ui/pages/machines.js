@@ -141,7 +141,7 @@ function certificateCell(machine, reported) {
 function secretsView(stage, machines) {
   const late = machines.filter((each) => each.Alive && !each.Current && !each.Ends).length;
   const holders = machines.filter((each) => each.Ends && each.Current);
-  const progress = `A rotation is under way: ${STAGES[stage] ?? stage}. Machines still to follow: ${late}.`;
+  const progress = `A rotation is under way: ${STAGES[stage] ?? stage}. Machines pending: ${late}.`;
   return h(
     "section",
     { class: "secrets", "aria-labelledby": "secrets", key: "secrets" },

@@ -22,17 +22,17 @@ export function newKeyPanel(page, folder) {
     const key = state.key.replace(/^\/+/, "");
     const problem = isJson(key, state.text) && state.text ? jsonProblem(state.text) : "";
     const question = {
-      title: `Store ${key} as it is?`,
+      title: `Store ${key} as is?`,
       text: h("p", { class: "problem" }, problem),
       action: "Store invalid JSON",
     };
     if (problem && !(await confirmed(question))) return;
     try {
       if (await put(writeUrl(key, "cas=0", state.expireAfter), state.text)) {
-        notice(`${key} is stored`);
+        notice(`${key} was stored`);
         return go(key.endsWith("/") ? toKey(key) : toKey(key, "/edit"));
       }
-      state.problem = `There is a key ${key} already.`;
+      state.problem = `Key ${key} already exists.`;
     } catch (error) {
       if (!(error instanceof Refusal)) throw error;
       state.problem = error.message;
@@ -61,7 +61,7 @@ export function newKeyPanel(page, folder) {
               spellcheck: "false",
               oninput: (/** @type {any} */ event) => Object.assign(state, { key: event.target.value, problem: "" }),
             }),
-            h("small", null, "A slash makes a folder."),
+            h("small", null, "A slash creates a folder."),
           ),
           h(
             "label",

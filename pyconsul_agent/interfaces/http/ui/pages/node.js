@@ -192,8 +192,8 @@ function distanceView(name, coordinates) {
   return h(
     "section",
     { "aria-labelledby": "distance" },
-    h("h2", { id: "distance" }, "Round trip to the others"),
-    all.length ? distanceChart(all) : h("p", { class: "soft" }, "Not known yet: it takes some minutes of gossip."),
+    h("h2", { id: "distance" }, "Round trip to other nodes"),
+    all.length ? distanceChart(all) : h("p", { class: "soft" }, "Not known yet: it takes a few minutes of gossip."),
   );
 }
 
@@ -209,5 +209,5 @@ async function forget(name, owner, services) {
     action: "Remove the node",
     typed: services > 0 ? name : "",
   });
-  if (isSure && (await attempt(() => removeNode(name, owner), `${name} is removed`))) go(to("nodes"));
+  if (isSure && (await attempt(() => removeNode(name, owner), `${name} was removed`))) go(to("nodes"));
 }

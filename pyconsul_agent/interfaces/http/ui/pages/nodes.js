@@ -104,7 +104,7 @@ export function nodesPage(page) {
             ? emptyList("No nodes yet", "A node appears here as soon as its agent joins.", !fleet.seesAllNodes)
             : empty(
                 "No node matches",
-                wanted.search ? `Nothing matches “${wanted.search}”.` : "None of those that you see needs attention.",
+                wanted.search ? `Nothing matches “${wanted.search}”.` : "No visible node needs attention.",
               ),
       ];
     }),

@@ -97,8 +97,8 @@ function gapView(text) {
 function calmView({ fleet, findings, isLoading, isOld, hasGaps }) {
   if (isOld) return h("p", { class: "calm" }, "No check failed at the last response.");
   if (isLoading) return null;
-  if (!fleet.seesAll) return h("p", { class: "calm" }, "Nothing among what you may see.");
-  return h("p", { class: "calm" }, findings.length || hasGaps ? "No check fails." : "Nothing. Every check passes.");
+  if (!fleet.seesAll) return h("p", { class: "calm" }, "Nothing visible to you.");
+  return h("p", { class: "calm" }, findings.length || hasGaps ? "No failing checks." : "Nothing. Every check passes.");
 }
 
 /**
@@ -133,7 +133,7 @@ function changesView({ recent, unknown }, seesAll) {
   return h(
     "section",
     { "aria-labelledby": "changes", key: "changes" },
-    h("h2", { id: "changes" }, "Recent changes of health"),
+    h("h2", { id: "changes" }, "Recent health changes"),
     list ??
       (recent
         ? h(

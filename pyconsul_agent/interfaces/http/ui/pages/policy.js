@@ -93,7 +93,7 @@ export function policyPage(page) {
               h(
                 "section",
                 null,
-                h("h2", null, "Tokens with it"),
+                h("h2", null, "Tokens using it"),
                 tokens?.data?.length
                   ? h(
                       "ul",

@@ -53,7 +53,7 @@ export function inWords({ Service }) {
   return [
     Service.OnlyPassing ? `healthy instances of ${Service.Service}` : Service.Service,
     Service.Tags?.length && `with ${Service.Tags.join(" and ")}`,
-    Service.Near && `nearest to ${Service.Near === "_agent" ? "who asks" : Service.Near}`,
+    Service.Near && `nearest to ${Service.Near === "_agent" ? "the client" : Service.Near}`,
     others.length && `else from ${others.join(", ")}`,
   ]
     .filter(Boolean)

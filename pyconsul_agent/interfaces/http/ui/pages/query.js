@@ -124,7 +124,7 @@ async function forget(id, name) {
     text: h("p", null, name ? `${name}.query.consul no longer resolves.` : "Clients that use its ID get an error."),
     action: "Delete the query",
   });
-  if (isSure && (await attempt(() => remove(url`/v1/query/${id}`), "The query is deleted"))) {
+  if (isSure && (await attempt(() => remove(url`/v1/query/${id}`), "The query was deleted"))) {
     refresh(QUERIES);
     go(to("queries"));
   }

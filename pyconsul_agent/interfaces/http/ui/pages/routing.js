@@ -92,7 +92,7 @@ export function watchRouting(page, name, summary) {
         h(
           "p",
           { class: "soft" },
-          "Proxies of the mesh take the first route that matches. Routers, splitters and resolvers are ",
+          "Mesh proxies use the first matching route. Routers, splitters and resolvers are ",
           h("a", { href: to("config") }, "config entries"),
           ".",
         ),

@@ -112,7 +112,7 @@ function instancesTab(page, { name, summary, agent, journal, runs }) {
     const fleet = fleetOf(summary);
     if (!all.length)
       return fleet.seesAll
-        ? empty(`Nobody offers ${name}`, "No instance of it is registered now. It appears here as soon as one is.")
+        ? empty(`No instances of ${name}`, "Instances appear here as soon as they are registered.")
         : emptyList("", "", true);
     if (GATEWAYS.includes(all[0].Service.Kind ?? ""))
       behind ??= page.watch(url`/v1/internal/ui/gateway-services-nodes/${name}`, EVERY);
@@ -176,7 +176,7 @@ function instanceList(page, agent, journal, runs) {
         h(
           "button",
           { type: "button", onclick: () => ((state.shown += PAGE), page.redraw()) },
-          `Show more of the other ${number(found.length - state.shown)}`,
+          `Show more (${number(found.length - state.shown)} left)`,
         ),
     );
   };
@@ -243,7 +243,7 @@ function textOf(instance) {
 function intentionsView(name, { data, error }) {
   /** @type {import("../model/types.js").Intention[]} */
   const all = data ?? [];
-  const none = access.isClosed ? "None that you may see names this service." : "None names this service.";
+  const none = access.isClosed ? "None visible for this service." : "None for this service.";
   const own = all.filter((intention) => [intention.SourceName, intention.DestinationName].includes(name));
   return h(
     "section",

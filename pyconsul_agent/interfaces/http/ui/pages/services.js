@@ -120,13 +120,13 @@ function nothing(all, search, seesAll) {
   if (!all)
     return emptyList(
       "No services yet",
-      "A service appears here as soon as an agent registers it: by a file in its configuration, or by PUT /v1/agent/service/register.",
+      "A service appears here as soon as an agent registers it, from a config file or with PUT /v1/agent/service/register.",
       !seesAll,
     );
   return empty(
     "No service matches",
     search
       ? `Nothing has “${search}” in its name, its tags or its nodes.`
-      : "None of those that you see needs attention.",
+      : "No visible service needs attention.",
   );
 }

@@ -59,7 +59,7 @@ export function topologyView(self, { isLoading, error, isFiltered, upstreams, do
         ),
     beyond > 0 && h("p", { class: "soft" }, `${count(beyond, "more neighbor")} not drawn.`),
     error &&
-      h("p", { class: "soft" }, `Only what proxies declare is shown. The servers give no topology: ${error.message}`),
+      h("p", { class: "soft" }, `Only declared upstreams are shown. The servers returned no topology: ${error.message}`),
   ];
 }
 
@@ -75,7 +75,7 @@ function card(neighbor, journal) {
     verdict === "denied" || verdict === "partly"
       ? h("a", { class: `verdict ${verdict}`, href: to("intentions") }, VERDICTS[verdict])
       : (isPossible || verdict === "unknown") &&
-          h("span", { class: "verdict" }, isPossible ? "possible by a transparent proxy" : VERDICTS[verdict]),
+          h("span", { class: "verdict" }, isPossible ? "possible via a transparent proxy" : VERDICTS[verdict]),
   );
 }
 

@@ -135,7 +135,7 @@ async function rollBack({ Key = "", Value = null, Flags = 0, Index }, entry) {
   });
   if (!isSure) return;
   const isStored = await put(`${keyUrl(Key)}?cas=${entry?.ModifyIndex ?? 0}&flags=${Flags}`, earlier.bytes);
-  notice(isStored ? `${Key} is rolled back` : "It was just changed by another client, so it was not rolled back.", {
+  notice(isStored ? `${Key} was rolled back` : "It was just changed by another client, so it was not rolled back.", {
     isBad: !isStored,
   });
 }
@@ -167,7 +167,7 @@ async function forgetValues(key, isThere) {
   notice(
     isBad
       ? `Not confirmed by ${Pending.join(", ")}, which may still have them.`
-      : `The earlier values of ${key} are forgotten`,
+      : `The earlier values of ${key} were erased`,
     { isBad },
   );
   refresh(CHANGES);

@@ -41,12 +41,12 @@ export function accessForm({ kind, id, name, thing, page, state, fields, isFixed
         "p",
         null,
         kind === "token"
-          ? "Programs that use it are refused at once."
-          : "Tokens that have it lose these permissions at once.",
+          ? "Programs that use it lose access immediately."
+          : "Tokens that have it lose these permissions immediately.",
       ),
       action: `Delete the ${kind}`,
     });
-    if (isSure && (await attempt(() => forget(kind, id), `The ${kind} is deleted`))) {
+    if (isSure && (await attempt(() => forget(kind, id), `The ${kind} was deleted`))) {
       refresh(`/v1/acl/${PLURAL[kind]}`);
       go(to("acls", PLURAL[kind]));
     }

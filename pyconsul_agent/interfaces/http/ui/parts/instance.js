@@ -123,5 +123,5 @@ async function forget(instance, owner) {
   });
   let note = "";
   const act = async () => void (note = await deregister(instance, owner));
-  if (isSure && (await attempt(act, `${Service.ID} is deregistered`)) && note) notice(note);
+  if (isSure && (await attempt(act, `${Service.ID} was deregistered`)) && note) notice(note);
 }

@@ -129,7 +129,7 @@ export async function addGroup(flags) {
 export async function retire(name) {
   const text = [
     h("p", null, "Its key and token stop working, and its name is free. No join token is revoked."),
-    h("p", null, "Do this only if its disk is gone too. If the disk may be in other hands, remove the machine."),
+    h("p", null, "Do this only if its disk is gone too. If the disk may have been stolen, remove the machine."),
   ];
   if (await confirmed({ title: `Retire ${name}?`, text, action: "Retire" }))
     await change("POST", "retirement", name, `Retired ${name}`);
@@ -142,7 +142,7 @@ export async function remove(name) {
   const isServer = plan.Role === "server";
   const effects = [
     "Its key and its certificate stop working.",
-    plan.Alive && "Its agent, which is running, stops.",
+    plan.Alive && "Its running agent will stop.",
     isServer && "The CA, admin.token and the agents' tokens are replaced. Replace your own tokens too.",
     plan.Role !== "https" && "The gossip key is replaced.",
     plan.RevokedTokens?.length && `These join tokens are revoked: ${plan.RevokedTokens.join(", ")}.`,

@@ -66,6 +66,6 @@ export function behindView(services) {
             ),
           ),
         )
-      : h("p", { class: "soft" }, "None. A config entry of its kind and name lists them."),
+      : h("p", { class: "soft" }, "None. Add them to the gateway's config entry."),
   );
 }

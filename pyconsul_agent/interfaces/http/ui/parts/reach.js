@@ -40,7 +40,7 @@ export function reachView(name, tagLists, self, hasIngress) {
       isHome(self) && [
         h("dt", null, "The nearest first, with failover"),
         h("dd", null, copyable(`${name}.nearest.${domain}`, "the DNS name of the nearest instances")),
-        h("dt", null, "On the node of the agent that is asked"),
+        h("dt", null, "On the queried agent's node"),
         h("dd", null, copyable(`${name}.local.${domain}`, "the DNS name of the local instances")),
       ],
       hasIngress && [
@@ -64,8 +64,8 @@ export function reachView(name, tagLists, self, hasIngress) {
           ),
         ),
       ],
-      h("dt", null, "By HTTP, the healthy instances"),
-      h("dd", null, copyable(curlLine(name, dc), "the curl line")),
+      h("dt", null, "Healthy instances via HTTP"),
+      h("dd", null, copyable(curlLine(name, dc), "the curl command")),
     ),
   );
 }

@@ -61,7 +61,7 @@ export class Runs {
       return h("p", null, h("b", { class: "problem" }, sentence(`No agent runs this check: ${run.Reason}`)), " ", last);
     const present =
       run.State === "unknown"
-        ? `${run.Agent} has reported no run of it. `
+        ? `${run.Agent} has not reported a run. `
         : run.Agent !== run.LastRunBy && `${run.Agent} runs it. `;
     return h("p", { class: "soft" }, present, last);
   }
@@ -73,7 +73,7 @@ export class Runs {
       "p",
       { class: idle ? "problem" : "soft" },
       "This node has no agent.",
-      idle > 0 && ` ${count(idle, "check")} of it and its services may be out of date.`,
+      idle > 0 && ` ${count(idle, "check")} on it and its services may be out of date.`,
     );
   }
 }

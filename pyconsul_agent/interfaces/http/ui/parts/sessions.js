@@ -52,7 +52,7 @@ export async function endSession(session) {
       null,
       session.Behavior === "delete"
         ? "Every key that it holds is deleted."
-        : "Every lock that it holds is free, and another process may take over at once.",
+        : "Its locks are released, and another process may take over immediately.",
     ),
     action: "End the session",
   });

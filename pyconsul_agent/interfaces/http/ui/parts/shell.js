@@ -40,7 +40,7 @@ export function shell({ datacenters, troubled, self, isLed }) {
   return h(
     "header",
     { class: "shell", key: "shell" },
-    h("a", { class: "skip", href: "#main", onclick: skip }, "Skip to the page"),
+    h("a", { class: "skip", href: "#main", onclick: skip }, "Skip to content"),
     h(
       "div",
       { class: "brand" },

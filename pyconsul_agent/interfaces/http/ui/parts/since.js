@@ -28,7 +28,7 @@ export function sinceView(since) {
 }
 
 export function flappingTag() {
-  const title = `${FLAPPING.changes} or more changes of status within ${duration(FLAPPING.withinMs / 1000)}`;
+  const title = `${FLAPPING.changes} or more status changes within ${duration(FLAPPING.withinMs / 1000)}`;
   return h("b", { class: "tag flapping", title }, "flapping");
 }
 

@@ -36,7 +36,7 @@ export function empty(title, text, action) {
 export function emptyList(title, text, mayHide = access.isClosed) {
   if (!mayHide) return empty(title, text);
   return empty(
-    token() ? "Nothing that your token may see" : "Nothing to see without a token",
+    token() ? "Nothing is visible to your token" : "Nothing to see without a token",
     "This cluster shows only what a token allows. There may be more.",
     h(
       "button",
@@ -55,7 +55,7 @@ export function hiddenNote(what) {
     h(
       "span",
       null,
-      `${token() ? "Your token does not allow you" : "Without a token you are not allowed"} to see all ${what}. What is hidden is not counted here.`,
+      `${token() ? "Your token does not allow you" : "Without a token you are not allowed"} to see all ${what}. Hidden items are not counted.`,
     ),
     h(
       "button",
@@ -85,7 +85,7 @@ export function trouble(source) {
     leaderless: "The cluster has no leader",
     missing: "Not found",
     off: "Access control is off",
-    absent: "The servers do not have this",
+    absent: "Not supported by the servers",
     refused: "The agent refused",
   }[error.trouble];
   return h(
@@ -104,7 +104,7 @@ export function denied(reason) {
   return h(
     "div",
     { class: "empty", key: "denied", role: "alert" },
-    h("h2", null, reason.includes("not found") ? "This token is not known any more" : "Your token may not see this"),
+    h("h2", null, reason.includes("not found") ? "This token is no longer valid" : "Your token may not see this"),
     h("p", null, "Log in with a token that has the permission, or ask your cluster's administrator."),
     h("button", { type: "button", class: "primary", onclick: () => login() }, "Log in with a token"),
   );

@@ -57,7 +57,7 @@ export function timelineView({ journal, checks, nodes = new Set(), isRelated = (
       "div",
       { class: "split" },
       title,
-      lanes.length > 0 && choices("Time shown", SPANS, span, (chosen) => ((state.span = chosen), redraw())),
+      lanes.length > 0 && choices("Time range", SPANS, span, (chosen) => ((state.span = chosen), redraw())),
     ),
     lanes.length
       ? [

@@ -51,10 +51,10 @@ function planView({ Reason, Steps, Locked, Missing }) {
       "p",
       null,
       Steps.length
-        ? `${listed(amounts)}. All that has changed under the prefix since then is reverted.`
+        ? `${listed(amounts)}. Every change under the prefix since then is reverted.`
         : "No key would change.",
     ),
-    Locked.length > 0 && h("p", null, "Keys that a session holds stay as they are."),
+    Locked.length > 0 && h("p", null, "Keys locked by a session are not changed."),
     keysView([...Locked.map((key) => [key, "locked, stays"]), ...Steps.map((step) => [step.Key, STEPS[step.Action]])]),
   ];
 }
