@@ -193,7 +193,7 @@ def _config_entry(txn: Txn, body: bytes) -> bool | None:
     txn.op = request.op
     entry = request.entry
     if entry is None:
-        raise DecodeError("a config entry command without an entry")
+        raise DecodeError("the config entry command contains no entry")
     txn.of = kind_of(entry)
     if request.op == "upsert":
         config_entry.put(txn, entry)

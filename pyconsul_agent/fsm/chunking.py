@@ -43,7 +43,7 @@ class Assembler:
             return data
         pieces = self._pending.setdefault(info.op_num, {})
         if any(piece.info.num_chunks != info.num_chunks for piece in pieces.values()):
-            raise DecodeError("chunks of one operation disagree about their number")
+            raise DecodeError("chunks of one operation disagree about the total number of chunks")
         pieces[info.sequence_num] = Chunk(info, term, data)
         if len(pieces) < info.num_chunks:
             return None

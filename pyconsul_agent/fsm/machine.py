@@ -115,7 +115,7 @@ class StateMachine:
         if handler is None:
             if kind not in self._warned:
                 self._warned.add(kind)
-                self._warn(f"command type {kind} is not implemented and is passed over")
+                self._warn(f"command type {kind} is not implemented and was skipped")
             return None
         began = self._now()
         body, proposed = data[1:], self.proposed.requests
@@ -149,7 +149,7 @@ class StateMachine:
         told, self._findings = self._findings, dropped_data.findings(self.store)
         for finding in self._findings:
             if finding not in told:
-                self._warn(f"the state has data of a later version of Consul, {finding}")
+                self._warn(f"the state contains data from a newer Consul version, {finding}")
 
     def snapshot(self) -> Callable[[], Iterable[bytes]]:
         """Freeze the state, and return a function that serializes it record by record on any thread."""

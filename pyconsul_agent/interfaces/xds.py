@@ -46,7 +46,7 @@ Send = Callable[[bytes], Awaitable[None]]
 
 
 class Discovery:
-    """Serves the sidecars and gateways that are registered at this agent."""
+    """Serves the sidecars and gateways that are registered with this agent."""
 
     def __init__(
         self, state: LocalState, central: CentralConfig | None, tokens: TokenResolver, sources: ProxySources, log: Log
@@ -172,7 +172,7 @@ class _Stream:
     def faults(self) -> Iterator[ProxyFault]:
         """Yield what keeps this Envoy from having its whole current configuration."""
         if self._waits_since is not None and self._loop.time() - self._waits_since >= UNSERVED_S:
-            missing = "; ".join(self._watch.missing()) or "its central configuration, or the roots of Connect's CA"
+            missing = "; ".join(self._watch.missing()) or "its central configuration, or the Connect CA roots"
             yield ProxyFault("proxy-not-served", self.proxy_id, f"the agent is waiting for {missing}")
         for name, error in self._delta.rejections().items():
             yield ProxyFault("proxy-config-rejected", self.proxy_id, f"{name}: {rejection_reason(error, EVIDENCE_MAX)}")
@@ -211,7 +211,7 @@ class _Stream:
             self._changed = self._loop.create_future()
         if service is None:
             if is_review:
-                raise GRPCError(Status.NOT_FOUND, f'no proxy "{self.proxy_id}" is registered at this agent')
+                raise GRPCError(Status.NOT_FOUND, f'no proxy "{self.proxy_id}" is registered with this agent')
             return
         self.is_authorized = True
         if is_review:
@@ -259,12 +259,14 @@ class _Stream:
         now, log = self._loop.time(), self._discovery.log
         for problem in built.problems:
             if problem not in self._problems:
-                log.warn("Part of a proxy's configuration is left out", proxy=self.proxy_id, error=problem)
+                log.warn("Part of a proxy's configuration was left out", proxy=self.proxy_id, error=problem)
         self._problems = built.problems
         self._absent_since = {name: self._absent_since.get(name, now) for name in sorted(built.absent)}
         for name, since in self._absent_since.items():
             if now - since >= ABSENT_S:
-                log.warn("A gateway's service has no instance that it can reach", proxy=self.proxy_id, service=name)
+                log.warn(
+                    "A gateway cannot reach any instance of one of its services", proxy=self.proxy_id, service=name
+                )
                 self._absent_since[name] = math.inf
 
     def _end_hold(self) -> None:

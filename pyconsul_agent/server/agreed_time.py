@@ -54,7 +54,9 @@ class AgreedTime:
             return 0
         ahead_s = max(self._jump_s(), -told[(len(told) - 1) // 2])
         if ahead_s > DOUBT_S and not self._doubts:
-            self._log.warn("this server's clock is ahead, so it is not used to delete anything", seconds=round(ahead_s))
+            self._log.warn(
+                "this server's clock is ahead, so it is not used to decide what has expired", seconds=round(ahead_s)
+            )
         self._doubts = ahead_s > DOUBT_S
         return self._clock.wall_ns() - round(ahead_s * 1e9)
 

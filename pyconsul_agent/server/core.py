@@ -102,7 +102,7 @@ def make_core(
 
     async def ask(server_id: str, request: JournalHeadRequest) -> JournalHead:
         if (info := directory.by_id(server_id)) is None:
-            raise RPCError("the server is not known to gossip")
+            raise RPCError("the server is not a member of the gossip pool")
         return await pool.call(
             ServerAddress(info.name, info.address, info.port, info.datacenter), HISTORY_HEAD, request
         )

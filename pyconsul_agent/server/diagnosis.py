@@ -121,26 +121,26 @@ def _reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Sequence[Dia
     if facts.is_stray:
         return "this server's Raft log belongs to another cluster than the one it joined"
     if facts.has_lost_log:
-        return "this server has set a damaged log aside, and waits for the other servers to elect a leader"
+        return "this server has set a damaged log aside, and is waiting for the other servers to elect a leader"
     if not (facts.configuration.servers or ()):
         return _not_bootstrapped(facts)
     if facts.recovering and (awaited := _awaited_survivors(facts, rows)):
         return (
             "the recovery is waiting for every surviving server, because each may hold writes that the others lack; "
-            f"missing are {_list(map(_absence, awaited))}. Start them, or stop the others and run `operator recover` "
+            f"missing: {_list(map(_absence, awaited))}. Start them, or stop the others and run `operator recover` "
             "without them"
         )
     names = {row.id: row.name or row.address for row in rows}
     if not any(server.id == facts.own_id for server in voters):
         unseen = [row for row in rows if row.voter and _is_absent(row)]
-        waits = f", missing are {_list(_absence(row) for row in unseen)}" if unseen else ""
+        waits = f"; missing: {_list(_absence(row) for row in unseen)}" if unseen else ""
         return f"this server has no vote; the voters are {_list(names[server.id] for server in voters)}{waits}"
     needed = len(voters) // 2 + 1
     absent = [row for row in rows if row.voter and row.id != facts.own_id and _is_absent(row)]
     if len(voters) - len(absent) < needed:
         return (
             f"no quorum: {needed} of {len(voters)} voters are needed, "
-            f"{len(voters) - len(absent)} can be reached; missing are {_list(_absence(row) for row in absent)}"
+            f"{len(voters) - len(absent)} can be reached; missing: {_list(_absence(row) for row in absent)}"
         )
     refusing = [row for row in rows if (row.voter or facts.recovering) and row.vote]
     if refusing:
@@ -164,9 +164,9 @@ def _not_bootstrapped(facts: DiagnosisInputs) -> str:
         return f"-bootstrap-expect is {facts.expect} here, but has a different value on {_list(sorted(strangers))}"
     alone = [info.name for info in facts.known.values() if info.bootstrap]
     if alone:
-        return f"-bootstrap-expect waits, but {_list(sorted(alone))} runs in bootstrap mode"
+        return f"-bootstrap-expect is set here, but {_list(sorted(alone))} runs in bootstrap mode"
     found = sorted(info.name for info in facts.known.values() if info.status in ALIVE and not info.is_read_replica)
-    return f"-bootstrap-expect waits for {facts.expect} servers, {len(found)} known: {_list(found)}"
+    return f"-bootstrap-expect is waiting for {facts.expect} servers, {len(found)} known: {_list(found)}"
 
 
 def _is_absent(row: DiagnosedServer) -> bool:

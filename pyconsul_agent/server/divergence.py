@@ -43,10 +43,10 @@ def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> 
     if not theirs.virtual_ips and enabled_at(store.tables, VIRTUAL_IPS):
         found.append(f"{who} and lacks virtual IPs, which this cluster has: upgrade or remove it")
     if (wildcard := store.tables.gateway_services.first("service", WILDCARD.encode())) is not None:
-        covered = "services by the order of writes" if theirs.later_commands else "every service, in the mesh or not"
+        covered = "services depending on write order" if theirs.later_commands else "every service, in the mesh or not"
         found.append(
-            f"{who}: there the wildcard of gateway {wildcard.gateway.name} covers {covered}: "
-            "name the services in its entry"
+            f"{who}, where the wildcard of gateway {wildcard.gateway.name} covers {covered}: "
+            "list the services explicitly in the gateway's config entry"
         )
     return found
 

@@ -159,7 +159,7 @@ class Feed:
         """Return the events published since a position. Raises Interrupted."""
         missing = self.end - position
         if self.broken or missing > len(self._told):
-            raise Interrupted("the events are gone")
+            raise Interrupted("the requested events are no longer buffered")
         return [self._told[at].data for at in range(len(self._told) - missing, len(self._told))]
 
     def position_of(self, index: int) -> int | None:
@@ -359,7 +359,7 @@ class Feeds:
 
     def _make_room(self) -> None:
         if not self._idle:
-            raise TooManyFeeds("too many services are subscribed to")
+            raise TooManyFeeds("too many services have subscriptions")
         key = next(iter(self._idle))
         self._idle.pop(key).cancel()
         self._feeds.pop(key).close()

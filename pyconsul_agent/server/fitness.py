@@ -101,6 +101,6 @@ class LeaderPortWatch:
             async with timeout(PING_TIMEOUT_S):
                 await pool.call(leader, STATUS_PING, Empty())
         except (ConsulError, TimeoutError) as error:
-            self._core.log.debug("the leader does not respond to a ping", server=leader.name, error=str(error))
+            self._core.log.debug("the leader did not respond to a ping", server=leader.name, error=str(error))
             return False
         return True

@@ -299,7 +299,7 @@ class ServerNode(ServerDelegate):
         await self._search.start()
         self._tasks.start(self.peering.keep_port(), "peering port")
         self._tasks.start(self._leader_watch.run(), "leader watch")
-        self._tasks.start(self._core.evidence.run(), "evidence of health")
+        self._tasks.start(self._core.evidence.run(), "health data collection")
         self._tasks.start(self._state_watch.run(), "state watch")
         self._tasks.start(LeaderPortWatch(self._core).run(), "leader port watch")
         # Leader duties need the gossip pool, so they start only now, even if this server was elected earlier.
@@ -380,7 +380,7 @@ class ServerNode(ServerDelegate):
         immediately.
         """
         for risk in divergence_risks(info, self._core.store, self._config.presented):
-            self._log.warn("the states of servers may diverge", reason=risk)
+            self._log.warn("the servers' data may diverge", reason=risk)
         self._core.raft.reachable(info.id)
         self._core.pool.forget_other_addresses(ServerAddress(info.name, info.address, info.port, info.datacenter))
 
@@ -394,7 +394,7 @@ def access_control(core: Core, remote: Remote, web: HTTPClient | None) -> Access
     settings = core.config.acl
     if settings is None:
         return AccessControl()
-    assert web is not None, "a server with ACLs needs a way to ask identity providers"
+    assert web is not None, "a server with ACLs needs an HTTP client to reach identity providers"
     # Imported here because loading the ACL modules takes a noticeable share of the startup time.
     from pyconsul_agent.server.acl.enabled import enabled
 

@@ -147,7 +147,7 @@ def _connect_lifetimes(store: Store) -> Iterator[Lifetime]:
             spans["intermediate"] = span
     for name, (begins, ends) in spans.items():
         warned_s = min(CA_WARNED_S, CA_WARNED_SHARE * (ends - begins))
-        yield Lifetime("connect-ca", f"The {name} certificate of Connect's CA", begins, ends, warned_s)
+        yield Lifetime("connect-ca", f"The Connect CA's {name} certificate", begins, ends, warned_s)
 
 
 def unattended(store: Store) -> Steps[dict[str, str]]:

@@ -29,7 +29,7 @@ async def recover_if_asked(env: Env, directory: str, make_storage: Callable[[], 
     except ConfigError as error:
         raise ConfigError(f"recovery failed to parse {error}") from None
     if is_relic:
-        log.warn("peers.json was there before the first start and is removed, see peers.info", path=directory)
+        log.warn("removed a peers.json that existed before the first start; see peers.info", path=directory)
     if configuration is None:
         return False
     storage = make_storage()

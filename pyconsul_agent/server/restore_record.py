@@ -45,7 +45,7 @@ class RestoreRecord:
             with acting_as(restore_note(actor, meta.id)):
                 await propose(self._core.raft, CommandType.TXN, TxnRequest(datacenter=request.datacenter))
         except ConsulError as error:  # the restore itself is committed
-            self._log.warn("the journal does not say who restored the snapshot", actor=actor, error=str(error))
+            self._log.warn("cannot record in the journal who restored the snapshot", actor=actor, error=str(error))
 
     async def _save_backup(self) -> str:
         # Imported here so that a server without enrollment does not load that package at startup.

@@ -86,13 +86,13 @@ class Streaming:
         """Ask the leader, whether pyconsul or Consul, to transfer leadership. Raises RPCError."""
         from pyconsul_agent.runtime.rpc.grpc_transfer import transfer
 
-        assert self._call is not None, "only servers that serve operators are asked"
+        assert self._call is not None, "operator requests require an RPC dispatcher"
         by_rpc = self._call(OPERATOR_RAFT_TRANSFER_LEADER, request)
         await transfer(by_rpc, request, self._connections(), lambda: self._servers.server_at(self._leader_address()))
 
     async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call a peering method on the leader, whether pyconsul or Consul. Raises RPCError."""
-        assert self._call is not None, "only servers that serve operators are asked"
+        assert self._call is not None, "operator requests require an RPC dispatcher"
         try:
             return await self._call(method, request)
         except UnknownMethod as unknown:

@@ -83,14 +83,14 @@ def _uuid(text: str) -> bytes:
 def write(txn: Txn, request: RawMessage) -> None:
     """Create or replace the peering in field 1, then update its secrets from field 2."""
     if 1 not in request.only(1, 2, 3).numbers:
-        raise DecodeError("a peering command without a peering")
+        raise DecodeError("the peering command contains no peering")
     row = request.message(1)
     state, old = row.integer(STATE), PEERINGS.get(txn, _name(row))
     if not _name(row) or _is_deleted(row) != (state == DELETING):
-        raise RPCError("a peering needs a name, and a time of deletion exactly while it is being deleted")
+        raise RPCError("a peering needs a name, and a deletion time if and only if it is being deleted")
     if old is None:
         if PEERINGS.find(txn, _uuid(row.text(ID))) or _has_ended(row):
-            raise RPCError("a new peering needs an unused ID and must not have ended")
+            raise RPCError("a new peering needs an unused ID and must not be deleted or terminated")
         row = row.replace({STATE: state or PENDING, CREATE_INDEX: txn.index})
     else:
         row = _updated(old, row)
@@ -103,9 +103,9 @@ def write(txn: Txn, request: RawMessage) -> None:
 def _updated(old: RawMessage, row: RawMessage) -> RawMessage:
     before, after = old.integer(STATE), row.integer(STATE)
     if (old.text(ID), _dials(old)) != (row.text(ID), _dials(row)):
-        raise RPCError("a peering keeps its ID and the side that dials")
+        raise RPCError("a peering's ID and dialing side cannot be changed")
     if before == DELETING or before == after == TERMINATED:
-        raise RPCError("the peering has ended")
+        raise RPCError("the peering was deleted or terminated")
     if _knows_remote(old) and not _knows_remote(row):
         row = row.replace({REMOTE: old.message(REMOTE)})
     return row.replace({STATE: after or before, STREAM_STATUS: None, CREATE_INDEX: old.integer(CREATE_INDEX)})
@@ -115,7 +115,7 @@ def delete(txn: Txn, request: RawMessage) -> None:
     """Delete the peering named in field 1. It must be terminated or marked for deletion."""
     name = fold(request.only(1, 2).text(1))
     if (row := PEERINGS.get(txn, name)) and not _has_ended(row):
-        raise RPCError("the peering has not ended")
+        raise RPCError("the peering is still active")
     PEERINGS.delete(txn, name)
 
 
@@ -130,7 +130,7 @@ def write_bundle(txn: Txn, request: RawMessage) -> None:
     bundle = request.only(1).message(1)
     peering, old = PEERINGS.get(txn, _name(bundle)), BUNDLES.get(txn, _name(bundle))
     if peering is None or peering.integer(STATE) == DELETING:
-        raise RPCError("the peering of the trust bundle is unknown or being deleted")
+        raise RPCError("the trust bundle's peering is unknown or being deleted")
     roots = [pem and pem.removesuffix("\n") + "\n" for pem in bundle.texts(ROOT_PEMS)]
     PEERINGS.put(txn, peering.replace({CA_PEMS: roots, MODIFY_INDEX: txn.index}))
     created = old.integer(BUNDLE_CREATE_INDEX) if old else txn.index

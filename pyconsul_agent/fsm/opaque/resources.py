@@ -21,7 +21,7 @@ def _key(holder: RawMessage) -> bytes:
     """Build a key from the group, kind, partition, peer, namespace and name of a resource or a delete request."""
     identity = holder.message(ID).only(UID, NAME, TYPE, TENANCY)
     if TYPE not in identity.numbers:
-        raise DecodeError("a resource without a type")
+        raise DecodeError("the resource has no type")
     kind, tenancy = identity.message(TYPE).only(1, 2, 3), identity.message(TENANCY).only(1, 2, 3)
     parts = kind.text(1), kind.text(3), tenancy.text(1), tenancy.text(3), tenancy.text(2), identity.text(NAME)
     return join(*map(raw, parts))
@@ -48,6 +48,6 @@ def apply(txn: Txn, command: RawMessage) -> None:
 def _compare(txn: Txn, holder: RawMessage, version: str) -> None:
     old = RESOURCES.get(txn, _key(holder))
     if old and old.message(ID).text(UID) != holder.message(ID).text(UID):
-        raise RPCError("the resource has another UID")
+        raise RPCError("the resource's UID does not match")
     if version != (old.text(VERSION) if old else ""):
-        raise RPCError("the resource has another version")
+        raise RPCError("the resource's version does not match")

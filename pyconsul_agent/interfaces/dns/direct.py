@@ -114,7 +114,7 @@ class DirectAnswers:
         """Build a reply that contains only the SOA record."""
         soa = resolve.soa(self._zone(query), self._config, self._clock.wall_ns() // NANOSECONDS_PER_SECOND)
         reply, numbers = finish_udp(query, rcode, AnswerRecords([], []), (soa,), self._config), soa.data[-1]
-        assert isinstance(numbers, bytes), "an SOA ends with its numbers"
+        assert isinstance(numbers, bytes), "an SOA record must end with its numeric fields"
         return reply, FixedReply(reply[2:], numbers)
 
     def _zone(self, query: Query) -> str:

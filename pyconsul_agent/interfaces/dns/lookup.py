@@ -303,7 +303,7 @@ class Lookups:
             except (Failed, TimeoutError) as error:
                 if not isinstance(error, Failed) or error.rcode == SERVFAIL:
                     rcode = SERVFAIL  # that datacenter may have instances
-                self._log.debug("no answer from a datacenter for a nearest service", datacenter=name)
+                self._log.debug("a datacenter did not respond to a nearest-service lookup", datacenter=name)
             if rows:
                 outcome = await self._rows(query, self._shuffled(rows), name, ttl, depth)
                 outcome.made_of, outcome.is_fixed = None, False

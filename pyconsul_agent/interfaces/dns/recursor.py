@@ -38,7 +38,7 @@ from pyconsul_agent.wire.dns import (
 
 DNS_PORT = 53
 LENGTH_BYTES = 2
-LOOP = "it is this agent itself"
+LOOP = "the recursor is this agent itself"
 
 
 class Recursor:
@@ -86,7 +86,7 @@ class Recursor:
         try:
             body = pack(Message(0, RD, (host, type_, IN)))[2:]
         except CannotPack as error:
-            self._log.debug("host name cannot be asked for", host=host, error=str(error))
+            self._log.debug("cannot build a DNS query for this host name", host=host, error=str(error))
             return ()
         for server in self._in_order():
             reply = await self._ask(server, body, (host, type_, IN), UDP_BYTES, tcp=False)
@@ -117,7 +117,7 @@ class Recursor:
         if reply.rcode in (NOERROR, NXDOMAIN):
             self._health.responded(server)
         elif reply.rcode == REFUSED:
-            self._health.failed(server, "it refuses the question")
+            self._health.failed(server, "the recursor refused the query")
         else:  # a recursor that works also returns SERVFAIL, for a broken domain
             self._health.log_failure(server, f"response code {reply.rcode}")
         return reply
@@ -144,7 +144,7 @@ class Recursor:
                 return
             try:
                 if len(data) > size:
-                    raise DecodeError("reply over the announced size")
+                    raise DecodeError("the reply exceeds the advertised size")
                 reply = parse_message(data)
             except DecodeError as error:
                 arrived.set_exception(error)

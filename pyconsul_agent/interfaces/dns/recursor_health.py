@@ -36,7 +36,7 @@ class RecursorHealth:
         """Record a usable response."""
         failures = self._failures.pop(recursor, None)
         if failures is not None and failures.count >= FAILURES_REPORTED:
-            self._log.info("recursor responds again", recursor=_text(recursor))
+            self._log.info("recursor is responding again", recursor=_text(recursor))
 
     def failed(self, recursor: Address, error: str) -> None:
         """Record a failure that is the recursor's own, not that of one name."""

@@ -229,7 +229,7 @@ def prepare(
         return _strategy(source, query, draw, grown)
     found = source.reply(clock)
     if found is None:
-        raise CannotPack("no place for the serial")
+        raise CannotPack("cannot locate the SOA serial in the reply")
     return found
 
 
@@ -345,7 +345,7 @@ class PreparedReplies:
 
     def _promote(self, data: bytes) -> None:
         query = parse_query(data)
-        assert isinstance(query, Query), "it was answered before"
+        assert isinstance(query, Query), "a query that was already answered must be parsable"
         self.put(data, self._stamp, query, FixedReply(self._asked_once.pop(data[2:]), None))
 
     def _prepare(self, entry: _Entry) -> Reply:

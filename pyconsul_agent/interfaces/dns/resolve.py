@@ -103,7 +103,7 @@ def node_address(node: Node, type_: int, datacenter: str, config: DNSConfig) -> 
 def service_address(row: CheckServiceNode, type_: int, datacenter: str, config: DNSConfig) -> tuple[str, int]:
     """Return an instance's own address (possibly empty) and port after address translation."""
     service = row.service
-    assert service is not None, "rows of Health.ServiceNodes have a service"
+    assert service is not None, "Health.ServiceNodes rows must have a service"
     tagged = service.tagged_addresses
     if not tagged:
         return service.address, service.port
@@ -206,7 +206,7 @@ def at_port(rows: Iterable[CheckServiceNode], name: str) -> list[CheckServiceNod
     found = []
     for row in rows:
         service = row.service
-        assert service is not None, "rows of Health.ServiceNodes have a service"
+        assert service is not None, "Health.ServiceNodes rows must have a service"
         if port := next((each.port for each in service.ports or () if each.name.lower() == name), 0):
             tagged = {tag: replace(each, port=port) for tag, each in (service.tagged_addresses or {}).items()}
             found.append(replace(row, service=replace(service, port=port, tagged_addresses=tagged)))
@@ -225,7 +225,7 @@ def service_ttl(service: str, config: DNSConfig) -> int:
 def weight(row: CheckServiceNode) -> int:
     """Return an instance's weight for the status of its checks, truncated to 16 bits."""
     service = row.service
-    assert service is not None, "rows of Health.ServiceNodes have a service"
+    assert service is not None, "Health.ServiceNodes rows must have a service"
     state = _aggregate([check for check in row.checks or () if check.service_name in ("", service.service)])
     weights = service.weights
     if state in ("passing", "warning"):
@@ -274,7 +274,7 @@ class _Place(MutableRecord):
 
 def _place(row: CheckServiceNode, asked: RecordContext) -> _Place:
     node, config = row.node, asked.config
-    assert node is not None, "rows of Health.ServiceNodes have a node"
+    assert node is not None, "Health.ServiceNodes rows must have a node"
     own, _ = service_address(row, asked.type, asked.datacenter, config)
     at_node = node_address(node, asked.type, asked.datacenter, config)
     address = own or at_node
@@ -358,7 +358,7 @@ def _srv_answer(
     seen: set[tuple[str, str, int]] = set()
     for row in rows:
         node = row.node
-        assert node is not None, "rows of Health.ServiceNodes have a node"
+        assert node is not None, "Health.ServiceNodes rows must have a node"
         address, port = service_address(row, SRV, asked.datacenter, asked.config)
         key = (node.node, address, port)
         if key in seen:

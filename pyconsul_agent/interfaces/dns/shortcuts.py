@@ -199,7 +199,7 @@ class DNSShortcuts:
             return
         query = parse_usual_query(data) or parse_query(data)
         plan = plans.NodeLookup(asked[0].decode(), self._config.datacenter)
-        assert isinstance(query, Query), "its form was checked"
+        assert isinstance(query, Query), "the query's format was already validated"
         question = _Question(query, plan, is_direct=True)
         self._answered(question, data, from_, send, began, outcome)
         self._bytes = max(0, self._bytes - question.bytes)  # it is not kept

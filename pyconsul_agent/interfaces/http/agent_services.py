@@ -81,7 +81,10 @@ class AgentServices(Handlers):
         self._tokens = tokens or Unrestricted()
 
     def routes(self) -> list[Route]:
-        service, check = VALID.judged("service:write"), VALID.judged("service:write on what is checked, or node:write")
+        service, check = (
+            VALID.judged("service:write"),
+            VALID.judged("service:write on the check's service, or node:write"),
+        )
         node = on_node("node:write", self._defaults.node_name)
         seen, checks_seen = VALID.judged("service:read"), VALID.judged("service:read or node:read")
         return [

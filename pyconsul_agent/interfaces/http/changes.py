@@ -55,7 +55,7 @@ FEW_ROWS = 16
 """Up to this many rows are rendered without yielding to the event loop."""
 NO_JOURNAL = "the server that responded keeps no journal: it runs Consul or an older pyconsul"
 OLD_LEADER = "the leader runs Consul or an older pyconsul"
-NO_SUCH_EVENT = "the change that Last-Event-ID names is not among those that this token and query select"
+NO_SUCH_EVENT = "Last-Event-ID refers to a change that this query does not select or this token cannot read"
 STREAM_HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 MARK_BYTES = 8
 
@@ -101,7 +101,7 @@ class Changes(ServerHandlers):
         _refuse_others(request, "prefix", "index", "history", "dry-run", "cas", "values")
         query = request.query
         if "prefix" not in query or "index" not in query:
-            raise bad_request("a rollback needs index and prefix, which is empty for all keys")
+            raise bad_request("a rollback needs index and prefix (use an empty prefix for all keys)")
         planned_at = _number(query.get("cas"), "cas") if "cas" in query else 0
         if "cas" in query and not planned_at:
             raise bad_request("cas must be the Index of a dry run")
@@ -126,7 +126,7 @@ class Changes(ServerHandlers):
         _refuse_others(request, "key", "prefix")
         is_tree = "prefix" in request.query
         if is_tree and "key" in request.query:
-            raise bad_request("give key or prefix, not both")
+            raise bad_request("specify key or prefix, not both")
         key = _raw(request.query.get("prefix" if is_tree else "key"))
         if not (key or is_tree):
             raise bad_request("key is missing")
@@ -216,9 +216,9 @@ class Changes(ServerHandlers):
                 "key and prefix select keys, while service and node select the catalog: they cannot be combined"
             )
         if kinds and (key or prefix) and not {"kv", "forget"} & {*kinds}:
-            raise bad_request("key and prefix select changes of the kind kv, which is not asked for")
+            raise bad_request("key and prefix select changes of the kind kv, which was not requested")
         if kinds and not {"node", "service", "check"} & {*kinds} and (query.get("service") or query.get("node")):
-            raise bad_request("service and node select the catalog: no change of these kinds has them")
+            raise bad_request("service and node only apply to catalog changes, which were not requested")
         before = _number(query.get("before"), "before") if "before" in query else 0
         if "before" in query and (streams or not before):
             raise bad_request("before must be an index above 0, and cannot be used with a stream")
@@ -362,7 +362,7 @@ def _narrowing(request: Request, kinds: tuple[str, ...]) -> dict[str, Any]:
         raise bad_request("actor is empty")
     if texts["type"] or texts["name"]:
         if not {"config", "acl"} & {*kinds}:
-            raise bad_request("type and name select changes of the kinds config and acl, which are not asked for")
+            raise bad_request("type and name select changes of the kinds config and acl, which were not requested")
         if any(query.get(name) for name in ("key", "prefix", "service", "node")):
             raise bad_request("type and name select config entries and ACLs: these have no key, service or node")
     since_ns, until_ns = (_time_ns(query.get(name), name) if name in query else 0 for name in ("since", "until"))

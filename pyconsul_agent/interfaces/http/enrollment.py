@@ -100,7 +100,7 @@ class EnrollmentEndpoints:
     def _of_another_machine(self, request: Request) -> OperatorRequest:
         asked = _body(request)
         if asked.subject.lower() == self._defaults.node_name.lower():
-            raise bad_request("an agent cannot follow its own removal: run this on another machine")
+            raise bad_request("an agent cannot monitor its own removal: run this on another machine")
         return asked
 
     async def _answer(self, request: Request, method: Method[OperatorRequest, Any], asked: OperatorRequest) -> Response:

@@ -212,7 +212,7 @@ class KV:
         operation, index = "delete", 0
         if "recurse" in request.query:
             if "limit" in request.query or "after" in request.query:  # compat: Consul deletes all
-                raise HTTPError(400, "limit and after select pages of a read; a deletion takes the whole prefix")
+                raise HTTPError(400, "limit and after only apply to reads; a delete removes the whole prefix")
             operation = "delete-tree"
         elif not key:
             raise HTTPError(400, "Missing key name")

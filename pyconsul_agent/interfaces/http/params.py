@@ -112,7 +112,7 @@ def refuse_bad_expectations(checks: Iterable[HealthCheck | None], datacenter: st
         if problem := catalog_expectation_problem(check) or cost_problem(check.definition.expect):
             raise HTTPError(400, problem)
         if datacenter != defaults.datacenter:  # it may have Consul servers, which ignore the field
-            raise HTTPError(400, f"Expect is not sent to another datacenter: ask an agent of {datacenter}")
+            raise HTTPError(400, f"Expect cannot be forwarded to another datacenter: use an agent in {datacenter}")
 
 
 def require_of_servers(row: str, what: str, defaults: Defaults) -> None:

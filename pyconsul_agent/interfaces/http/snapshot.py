@@ -40,7 +40,7 @@ class Snapshot:
 
     async def restore(self, request: Request) -> Response:
         """Replace the whole state with a snapshot. `X-Pyconsul-Backup` names the backup of the replaced state."""
-        assert request.body_stream is not None, "the route asks for it"
+        assert request.body_stream is not None, "this route must have a streaming body"
         answer = await self._snapshotter.snapshot(self._asked(request, RESTORE), request.body_stream)
         await answer.archive.aclose()
         # compat: the response is Consul's, unless the caller asks or the cluster is enrolled, which Consul's never is.

@@ -56,7 +56,7 @@ def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: 
     if path in names:
         return names[path]
     if path in above:
-        raise ValueError(f"modules import each other in a circle: {' -> '.join((*above, path))}")
+        raise ValueError(f"circular import between modules: {' -> '.join((*above, path))}")
 
     def imported(found: re.Match[str]) -> str:
         other = _add(posixpath.normpath(posixpath.join(posixpath.dirname(path), found[2])), read, names, parts, inside)

@@ -79,7 +79,7 @@ class EnrolledUI(ServerHandlers):
         digest = sha256(request.body).digest()
         ends, maker, person = self._codes.pop(digest, (None, "", ""))
         if ends is None or ends <= self._monotonic():
-            raise HTTPError(403, "This login address is used up or has expired: `pyconsul ui` prints a new one.")
+            raise HTTPError(403, "This login link was already used or has expired. Run `pyconsul ui` to get a new one.")
         token = replace(LOGIN_TOKEN, description=f"{person} (login by pyconsul ui)") if person else LOGIN_TOKEN
         asked = ACLTokenSetRequest(datacenter=self._defaults.datacenter, acl_token=token, create=True, token=maker)
         try:

@@ -101,7 +101,7 @@ class Exchange:
             async with timeout(ANSWER_TIMEOUT_S + request.wait_ms / 1000):
                 reply = await _call(*streams, GRANT, replace(request, csr=proof))
         if reply.grant is not None and reply.grant.trust.format > FORMAT:
-            raise Unfit(NewerFormat("its cluster's trust", reply.grant.trust.format).reason)
+            raise Unfit(NewerFormat("its cluster's trust record", reply.grant.trust.format).reason)
         return reply
 
     async def greet(self, host: str, port: int, authorities: Collection[str], pinned: Collection[str] = ()) -> Greeted:

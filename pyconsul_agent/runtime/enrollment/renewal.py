@@ -239,7 +239,7 @@ class Renewal:
             try:
                 await self._lan.set_tags({**tags, GENERATION_TAG: generation, PROOF_TAG: "nonce"})
             except NetTimeout as error:  # the tag is set, and gossip goes on spreading it
-                self._log.debug("the generation is not spread yet", error=str(error))
+                self._log.debug("the generation tag has not been gossiped yet", error=str(error))
 
     def _living(self) -> list[Address]:
         found = (parse_server(each) for each in self._lan.members() if each.status is MemberStatus.ALIVE)
@@ -261,4 +261,6 @@ class Renewal:
 
     def _failed(self, server: str, error: ConsulError) -> None:
         self._last_failure = f"{server}: {error}"
-        self._throttled.say(self._log.warn, "cannot renew the enrollment at a server", server=server, error=str(error))
+        self._throttled.say(
+            self._log.warn, "cannot renew the enrollment with a server", server=server, error=str(error)
+        )

@@ -166,7 +166,7 @@ class GossipDriver:
             self.perform(now)
         except Exception as error:  # the edge: whatever peers send must not end the pool
             peers = sorted({endpoint(*source) for _, source in opened})[:8]
-            self._log.error("gossip: packets caused an error", from_=peers, error=repr(error))
+            self._log.error("gossip: error while handling packets", from_=peers, error=repr(error))
             self._set_timer()
 
     def _answer_stream(self, message: StreamMessage, peer: Address) -> bytes | None:
@@ -215,7 +215,7 @@ class GossipDriver:
         try:
             answer = await self.streams.exchange(order)
         except (NetError, DecodeError) as error:
-            self._log.debug("no member list from there", address=endpoint(*to), error=str(error))
+            self._log.debug("failed to fetch the member list", address=endpoint(*to), error=str(error))
             return ()
         return answer.states if isinstance(answer, PushPull) else ()
 
@@ -230,7 +230,7 @@ class GossipDriver:
             self.perform(now)
             self._meter.round(self._env.clock.monotonic() - now)
         except Exception as error:  # the edge: a pool that stops gossiping in silence would be declared dead
-            self._log.error("gossip: the timer caused an error", error=repr(error))
+            self._log.error("gossip: error while handling a timer", error=repr(error))
             self._arm(now + AFTER_ERROR_S)
 
     def _note_lag(self, now: float, due: float) -> None:
@@ -260,7 +260,7 @@ class GossipDriver:
                 for effect in effects:
                     self._do(effect, now)
             else:
-                raise AssertionError("gossip effects do not end")
+                raise AssertionError("gossip effects are stuck in an endless loop")
         finally:
             self._performing = False
         self._set_timer()
@@ -331,7 +331,7 @@ class GossipDriver:
         for subscription in self.subscriptions:
             if not subscription.put(event):
                 self._log.warn(
-                    "a subscriber of gossip events is too slow, oldest dropped", dropped=subscription.dropped
+                    "a gossip event subscriber is too slow; dropped its oldest events", dropped=subscription.dropped
                 )
 
     def _write_log(self, line: LogLine) -> None:

@@ -149,7 +149,7 @@ class Reports:
         """Handle a message that starts with `REPORT_TYPE`."""
         try:
             if len(data) > REPORT_BYTES_MAX:
-                raise DecodeError("it is too long")
+                raise DecodeError("the report is too long")
             report = msgpack.decode(Report, data[len(REPORT_TYPE) :])
         except DecodeError as error:
             self._log.debug("report ignored", error=error.reason)

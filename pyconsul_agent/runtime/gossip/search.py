@@ -183,7 +183,7 @@ class ServerSearch:
             if await self._pool.contact(place, is_news=True):
                 self._log.info("Found a member of the pool while looking for known servers", address=place)
         except NetError as error:
-            self._log.debug("no known server there", address=place, error=str(error))
+            self._log.debug("no known server responded at this address", address=place, error=str(error))
 
     async def _contact_by_name(self, name: str) -> None:
         """Contact a server by host name, as containers do.
@@ -193,7 +193,7 @@ class ServerSearch:
         try:
             found = await self._env.resolver.resolve(name)
         except NetError as error:
-            self._log.debug("no host has the name of a known server", name=name, error=str(error))
+            self._log.debug("cannot resolve a known server's name", name=name, error=str(error))
             return
         port = self._options.address[1]
         for ip in (ip for ip in found if ipaddress.ip_address(ip).is_private):
@@ -236,7 +236,7 @@ class ServerSearch:
         try:
             answer = server_search.answer(data, self._secrets([self._options.own_id]), *self._options.address)
         except DecodeError as error:
-            self._log.debug("a question ignored", from_=from_[0], error=error.reason)
+            self._log.debug("ignored a server discovery query", from_=from_[0], error=error.reason)
             return
         if answer is not None:
             self._voice.send(answer, from_)
@@ -245,7 +245,7 @@ class ServerSearch:
         try:
             host, port = server_search.answered(data, self._secrets(self.names()), self._nonce)
         except DecodeError as error:
-            self._log.debug("ignored a response", from_=from_[0], error=error.reason)
+            self._log.debug("ignored a server discovery response", from_=from_[0], error=error.reason)
             return
         if len(self._tasks) < CONTACTS_MAX:
-            self._tasks.start(self._contact(endpoint(host, port)), "contact of a server found")
+            self._tasks.start(self._contact(endpoint(host, port)), "contact a discovered server")

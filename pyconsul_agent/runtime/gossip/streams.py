@@ -122,7 +122,7 @@ class GossipStreams:
         except (DecodeError, NetError, OSError) as error:
             self._log.warn("gossip stream failed", from_=endpoint(*peer), error=str(error))
         except Exception as error:  # the edge: whatever a peer sends must not end the pool
-            self._log.error("gossip stream caused an error", from_=endpoint(*peer), error=repr(error))
+            self._log.error("unexpected error in a gossip stream", from_=endpoint(*peer), error=repr(error))
         finally:
             self._accepted.release(peer[0])
             self._serving.discard(writer)

@@ -141,7 +141,7 @@ class Incoming:
         self._snapshots += 1
         try:
             if self._snapshots > SNAPSHOTS_MAX:
-                error = "too many snapshots at once"
+                error = "too many concurrent snapshot transfers"
             else:
                 sink = self._receive_snapshot(_meta(request))
             left = request.size
@@ -214,7 +214,7 @@ def _meta(request: InstallSnapshotRequest) -> SnapshotMeta:
     """Return the metadata of the snapshot to be received. Version 0 has only a peer list. Raises DecodeError."""
     if request.snapshot_version == 0 or not request.configuration:
         if request.snapshot_version > 0 and not request.peers:
-            raise DecodeError("snapshot without configuration")
+            raise DecodeError("the snapshot has no raft configuration")
         configuration, index = decode_peers(request.peers or b"\x90"), request.last_log_index
     else:
         configuration, index = decode_configuration(request.configuration), request.configuration_index

@@ -165,7 +165,7 @@ class SimRaftStorage:
         """See RaftStorage."""
         name = snapshot_id or next(reversed(self._disk.snapshots), "")
         if name not in self._disk.snapshots:
-            raise StorageError(f"raft snapshots: {name or 'any'} is not there")
+            raise StorageError(f"raft snapshots: {name or 'any'} does not exist")
         return SimSource(*self._disk.snapshots[name])
 
     async def close(self) -> None:

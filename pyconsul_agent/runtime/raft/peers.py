@@ -235,7 +235,7 @@ class Peers:
         except TimeoutError:
             return True
         except LOST as error:
-            self.log.debug("raft probe lost", peer=server.id, error=str(error))
+            self.log.debug("raft probe lost its connection", peer=server.id, error=str(error))
         finally:
             await close_writer(writer)
         return False
@@ -458,7 +458,7 @@ class Lane(MutableRecord, eq=False):
             decoder.feed(await read_some(reader))
             while decoder.pending:
                 if not self._in_flight:
-                    raise DecodeError("a reply to no request")
+                    raise DecodeError("received a reply with no request pending")
                 answer = decoder.next(type(self._in_flight[0].request.message))
                 if answer is None:
                     break
@@ -525,5 +525,5 @@ async def close_writer(writer: asyncio.StreamWriter) -> None:
 def describe(error: BaseException) -> str:
     """Format an error for the log."""
     if isinstance(error, TimeoutError) and not str(error):
-        error = NetTimeout("no answer in time")
+        error = NetTimeout("timed out waiting for a response")
     return f"{type(error).__name__}: {error}"

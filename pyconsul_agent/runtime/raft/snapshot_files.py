@@ -152,7 +152,7 @@ class SnapshotFiles:
                 for name in [snapshot_id] if snapshot_id else names[:1]:
                     meta = self._check(name)
                     return FileSource(os.path.join(self._directory, name, "state.bin"), meta, self._blocking)
-                raise StorageError("raft snapshots: there is none")
+                raise StorageError("raft snapshots: no snapshot exists")
 
         return await self._blocking(work)
 
@@ -263,7 +263,7 @@ class FileSink:
         with _storage_errors(f"write {self._meta.id}"):
             file = self._open()
             if self._size + len(data) > self._room:
-                raise StorageError(f"raft snapshots: {self._meta.id} is larger than half of the free disk")
+                raise StorageError(f"raft snapshots: {self._meta.id} is larger than half of the free disk space")
             file.write(data)
         self._digest.update(data)
         self._size += len(data)

@@ -288,7 +288,7 @@ class SqliteRaftStorage:
     async def _exclusively(self, work: Callable[[], T]) -> T:
         def first_failure_is_final() -> T:
             if self._failure:
-                raise StorageError(f"raft storage: commit after a failed one: {self._failure}")
+                raise StorageError(f"raft storage: cannot commit after an earlier commit failed: {self._failure}")
             try:
                 return work()
             except StorageError as error:
@@ -313,7 +313,7 @@ class SqliteRaftStorage:
         for name in LOGS_OF_CONSUL:
             if os.path.exists(path := os.path.join(self._directory, name)):
                 raise StorageError(
-                    f"{path} is a raft log of Consul, which this agent cannot read: "
+                    f"{path} is a Consul raft log, which this agent cannot read: "
                     "start with an empty data directory, then join the running cluster or restore a snapshot"
                 )
 
@@ -358,7 +358,9 @@ class SqliteRaftStorage:
     def _prepare(self, writer: sqlite3.Connection) -> None:
         (version,) = writer.execute("PRAGMA user_version").fetchone()
         if version not in (0, SCHEMA_VERSION):
-            raise StorageError(f"raft storage: {self._path} has format {version}, this program knows {SCHEMA_VERSION}")
+            raise StorageError(
+                f"raft storage: {self._path} has format {version}, but this release supports {SCHEMA_VERSION}"
+            )
         problems = [row[0] for row in writer.execute("PRAGMA quick_check(3)")]
         if problems != ["ok"]:
             raise StorageDamaged(f"raft storage: {self._path} is damaged: {'; '.join(map(str, problems))}")
@@ -434,7 +436,9 @@ class SqliteRaftStorage:
                 writer.execute("DELETE FROM log")  # a leader's snapshot was installed over it
             else:
                 self._log.warn(
-                    "the raft snapshot of a restore is missing, reverting to the state before it", id=name, index=index
+                    "a restored raft snapshot is missing; reverting to the state before the restore",
+                    id=name,
+                    index=index,
                 )
                 writer.execute("DELETE FROM log WHERE idx >= ?", (index,))
             writer.execute("DELETE FROM restored")
@@ -465,7 +469,7 @@ class SqliteRaftStorage:
         compat: 1.10 keeps no such mark and starts with what BoltDB still shows.
         """
         if mark.damaged:
-            self._log.warn("raft mark cannot be read, a loss would not be noticed", file=MARK_FILE)
+            self._log.warn("cannot read the raft mark file, so lost log entries cannot be detected", file=MARK_FILE)
         here = _reached(max(last, snapshot.index if snapshot else 0), hard_state)
         if not here.covers(mark.reached):
             raise StorageDamaged(

@@ -126,7 +126,7 @@ class Acceptor:
                     kind=PortProtocol,
                 )
         except TimeoutError:
-            self._refused("failed to read byte", peer=peer, error="no complete TLS handshake in time")
+            self._refused("failed to read byte", peer=peer, error="TLS handshake timed out")
             writer.transport.abort()
             return None
         except (ssl.SSLError, NotTLS) as error:
@@ -155,7 +155,7 @@ class Acceptor:
         name = writer.get_extra_info("ssl_object").selected_alpn_protocol()
         protocol = RPC_PROTOCOLS.get(name or "")
         if protocol is None:
-            self._refused("TLS connection without a protocol by ALPN", peer=peer)
+            self._refused("TLS connection did not negotiate an ALPN protocol", peer=peer)
         elif self._may_speak(protocol, writer, peer):
             return Accepted(protocol, reader, writer)
         writer.close()
@@ -163,7 +163,7 @@ class Acceptor:
 
     def _may_speak(self, protocol: int, writer: asyncio.StreamWriter, peer: str) -> bool:
         if not self._tls.accepts(writer):
-            self._refused("connection of a machine that was removed or is not enrolled", peer=peer)
+            self._refused("refusing a connection from a machine that was removed or is not enrolled", peer=peer)
             return False
         return protocol != FirstByte.RAFT or self._may_be_peer(writer, peer)
 
@@ -175,7 +175,7 @@ class Acceptor:
         settings = self._tls.now.rpc_settings
         shown = writer.get_extra_info("ssl_object").getpeercert()
         if any(map(is_of_connect, alternative_names(shown, "URI"))):
-            self._refused("refusing a raft connection with a certificate from Connect's CA", peer=peer)
+            self._refused("refusing a raft connection with a certificate from the Connect CA", peer=peer)
             return False
         if not (settings.verify_incoming and settings.verify_server_hostname):
             return True

@@ -204,7 +204,7 @@ class _Connection:
         self._http.credit(number, call.received)
         call.received = 0
         if len(call.messages) != 1 or call.cutter.buffered:
-            self._refuse(number, GRPCError(Status.INTERNAL, "the request is not one whole message"))
+            self._refuse(number, GRPCError(Status.INTERNAL, "the request must be exactly one complete message"))
             return
         self._begin(number, call)
 
@@ -220,7 +220,7 @@ class _Connection:
                 inbox.arrived.clear()
                 await inbox.arrived.wait()
             elif inbox.cutter.buffered:
-                raise GRPCError(Status.INTERNAL, "the last request is cut off")
+                raise GRPCError(Status.INTERNAL, "the last request is truncated")
             else:
                 return None
         return inbox.messages.popleft()
@@ -309,4 +309,4 @@ class _Connection:
         try:
             self._http.h2.send_headers(number, headers, end_stream=True)
         except ProtocolError as error:
-            self._server.log.debug("gRPC caller has gone", peer=self._peer, error=str(error))
+            self._server.log.debug("gRPC client has disconnected", peer=self._peer, error=str(error))

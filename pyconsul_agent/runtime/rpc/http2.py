@@ -130,7 +130,7 @@ class HTTP2Connection:
         if self._budget < 0:
             self.h2.close_connection(ErrorCodes.ENHANCE_YOUR_CALM)
             await self._farewell()
-            raise DecodeError("HTTP/2: too many frames without use")
+            raise DecodeError("HTTP/2: too many frames that carry no useful data")
         for event in events:
             self._dispatch(event)
         await self.flush()
@@ -198,7 +198,7 @@ class HTTP2Connection:
         except ProtocolError as error:
             raise ConnectionLost(f"stream closed: {error}") from error
         except TimeoutError:
-            raise ConnectionLost("the peer does not read") from None
+            raise ConnectionLost("the peer is not reading from the connection") from None
         self._budget = min(FRAMES_BURST, self._budget + FRAMES_PER_MESSAGE)
         self._pass_on()
 

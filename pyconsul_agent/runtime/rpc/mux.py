@@ -100,7 +100,7 @@ class MuxStream:
                         await self._wait()
             except TimeoutError:
                 if session.unsent(self.number) >= left:
-                    raise ConnectionLost("the peer does not read its stream") from None
+                    raise ConnectionLost("the peer is not reading from its stream") from None
         if self._error is not None:
             raise ConnectionLost(self._error)
 

@@ -90,7 +90,7 @@ class Requests:
                         raise DecodeError("too many bytes in incomplete requests")
                     data = await read()
                     if not data:
-                        raise DecodeError("the caller finished in the middle of a request")
+                        raise DecodeError("the caller closed the stream in the middle of a request")
                     messages.feed(data)
         finally:
             self._incomplete_bytes -= counted

@@ -158,7 +158,7 @@ class _ServedStream:
             log.error("malformed RPC message", peer=session.name, error=str(error))
             stream.finish()
         except TimeoutError:
-            log.warn("RPC request not complete in time", peer=session.name)
+            log.warn("timed out reading an RPC request", peer=session.name)
             stream.finish()
         except ConnectionLost as error:
             log.debug("RPC stream lost", peer=session.name, error=str(error))

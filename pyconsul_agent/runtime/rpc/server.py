@@ -88,7 +88,7 @@ class RPCServer:
     def local(self) -> Address:
         """Where the port is bound."""
         if self._listener is None:
-            raise ValueError("the server does not listen")
+            raise ValueError("the server is not listening")
         return self._listener.local
 
     async def start(self, host: str, port: int) -> None:
@@ -143,7 +143,7 @@ class RPCServer:
                     self._callers.add(writer)
                 await self._speak(accepted, peer)
         except TimeoutError:
-            self._log.debug("no complete message in time", peer=text)
+            self._log.debug("timed out reading a message", peer=text)
         except (asyncio.IncompleteReadError, ConnectionLost, OSError) as error:
             self._log.debug("RPC connection lost", peer=text, error=str(error))
         except DecodeError as error:

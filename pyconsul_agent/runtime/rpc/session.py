@@ -243,7 +243,7 @@ class Call:
             self._messages.feed(data)
             answer = self._messages.next()
             if answer is not None and self._messages.in_message:
-                raise DecodeError("bytes left after the response")
+                raise DecodeError("unexpected bytes after the response")
         except (ConnectionLost, DecodeError) as error:
             session.failed(self, error)
             return

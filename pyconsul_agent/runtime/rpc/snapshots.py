@@ -68,8 +68,8 @@ class SnapshotPort:
         except (ConsulError, TimeoutError) as error:
             # It is too late to send an error. Abort, so that the receiver cannot mistake this for the end of the
             # archive.
-            reason = str(error) or "the receiver takes nothing"
-            self._log.error("snapshot not sent", peer=f"{peer[0]}:{peer[1]}", error=reason)
+            reason = str(error) or "the receiver has stopped reading"
+            self._log.error("failed to send snapshot", peer=f"{peer[0]}:{peer[1]}", error=reason)
             writer.transport.abort()
         finally:
             await answer.archive.aclose()

@@ -73,7 +73,7 @@ class Guard:
         method, run = endpoint.method, endpoint.run
         access = self._methods.get(method.name)
         if access is None:
-            raise LookupError(f"{method.name} declares no access")
+            raise LookupError(f"{method.name} does not declare its required permissions")
         if endpoint.judges != (access.looks_at_token and (access.views or bool(access.judges_itself))):
             raise LookupError(f"{method.name}: the endpoint and the ACL table disagree")
         if not access.looks_at_token:

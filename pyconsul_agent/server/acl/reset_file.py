@@ -33,9 +33,7 @@ class ResetFile:
         try:
             first, *_ = text_of(self._files.read(self._path, bytes_max=BYTES_MAX)).split() or [""]
             if not first.isdecimal():
-                raise ValueError(
-                    "it must contain only the reset index at its start, as reported in the bootstrap error"
-                )
+                raise ValueError("the file must contain only the reset index that the bootstrap error reported")
             return int(first)
         except (OSError, ValueError, DecodeError) as error:
             self._log.error("bootstrap reset file cannot be used", path=self._path, error=str(error))

@@ -97,7 +97,7 @@ class JWTValidator:
         if not credential:
             raise ValueError("missing jwt")
         if self._config.oidc_discovery_url and credential.lstrip().startswith("{"):
-            raise ValueError("error parsing token: an ID token has three parts")
+            raise ValueError("error parsing token: an ID token must have three parts")
         try:
             signed = jws.parse(credential)
         except ValueError as error:

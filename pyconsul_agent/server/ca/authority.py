@@ -99,7 +99,7 @@ class Authority:
             if self._tables.active_root() is not None:
                 return
             if self._tables.is_sealed():
-                self._log.warn("A snapshot was restored without its CA key file: the CA gets a new key")
+                self._log.warn("A snapshot was restored without its CA key file; generating a new CA key")
             try:
                 stored = self._tables.config()
                 config: CAConfiguration = await self._worker(self._initial) if stored is None else stored
@@ -158,7 +158,7 @@ class Authority:
 
     def _vault(self, given: CASettings) -> VaultAPI:
         if self._http is None:
-            raise RPCError("this server makes no HTTP requests, which Vault needs")
+            raise RPCError("cannot use Vault: this server has no HTTP client")
         try:
             settings = vault_settings(given, self._own_block, self._env.environ)
         except ValueError as error:
@@ -237,7 +237,9 @@ class Authority:
             crossed = await current.cross_sign(old, own)
             check_intermediate(crossed, old, self.now())
         except (RPCError, ValueError) as error:
-            raise RPCError(f"the current CA cannot cross-sign ({error}); ForceWithoutCrossSigning skips that") from None
+            raise RPCError(
+                f"the current CA cannot cross-sign ({error}); set ForceWithoutCrossSigning to skip it"
+            ) from None
         return replace(root, intermediate_certs=(crossed,)), pair
 
     async def _intermediate(self, provider: Provider, root: CARoot, domain: str) -> KeyPair:

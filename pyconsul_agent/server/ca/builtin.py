@@ -105,7 +105,7 @@ class BuiltinProvider:
     async def _signer(self, root: CARoot) -> Signer:
         row = self._tables.key_of(root)
         if row is None:
-            raise ValueError("the key of the active root is not in the state")
+            raise ValueError("the active root's private key is missing from the state store")
         role = "intermediate" if row.intermediate_cert else "root"
         async with self._loading:
             if self._loaded is None or self._loaded[0] is not root:

@@ -103,7 +103,7 @@ def check_intermediate(text: str, root: CARoot, now: int) -> None:
     check_ca(certificate, "intermediate", now)
     constraints = issuing.extension(parent, x509.BasicConstraints)
     if constraints is not None and constraints.path_length == 0:
-        raise ValueError("the root certificate has a path length of 0, which allows no CA below it")
+        raise ValueError("the root certificate has a path length of 0, so it cannot sign an intermediate CA")
     try:
         certificate.verify_directly_issued_by(parent)
     except (InvalidSignature, *issuing.MALFORMED):
@@ -132,7 +132,7 @@ def _all_of(text: str) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(text.encode()) if text.strip() else []
     except issuing.MALFORMED:
-        raise ValueError("a certificate of the chain is malformed") from None
+        raise ValueError("a certificate in the chain is malformed") from None
 
 
 def key_id(text: str) -> str:

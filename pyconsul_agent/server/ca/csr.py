@@ -48,7 +48,7 @@ def intermediate_key(text: str, trust_domain: str) -> CertificatePublicKeyTypes:
     """Return the public key from a CSR for an intermediate CA of this trust domain."""
     uri, key, _ = _read(text)
     if uri.lower() != f"spiffe://{trust_domain}":
-        raise ValueError(f"the CSR of an intermediate must be for spiffe://{trust_domain}, not for {uri}")
+        raise ValueError(f"an intermediate CA's CSR must be for spiffe://{trust_domain}, not for {uri}")
     return key
 
 

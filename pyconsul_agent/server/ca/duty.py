@@ -37,7 +37,7 @@ WARNED_DAYS = 28
 CREDENTIALS_WAIT_MAX_S = 300.0
 CREATION_FAILED = "Failed to initialize Connect CA"
 MAINTENANCE_FAILED = "Failed to maintain Connect CA"
-CREDENTIALS_FAILED = "Failed to renew the token of Connect CA"
+CREDENTIALS_FAILED = "Failed to renew the Connect CA provider's token"
 
 
 class CADuty:
@@ -121,7 +121,7 @@ class CADuty:
         """Log a failure when it starts or its cause changes, and log the recovery. An `error` of None means success."""
         if error is None:
             if self._failures.pop(failed, None) is not None and not self._failures:
-                self._log.info("Connect CA works again")
+                self._log.info("Connect CA has recovered")
             return
         reason = f"{type(error).__name__}: {error}"
         cause = reason.rpartition(": ")[2]  # one outage fails different requests
@@ -169,9 +169,9 @@ class CADuty:
             return
         self._warned = root.id, days
         if days < 0:
-            self._log.error("The root of Connect's CA has expired: rotate it with -force-without-cross-signing")
+            self._log.error("The Connect CA root has expired: rotate it with -force-without-cross-signing")
         else:
-            self._log.warn("The root of Connect's CA expires soon: rotate it", days=days)
+            self._log.warn("The Connect CA root expires soon: rotate it", days=days)
 
     async def _wait(self, index: int) -> int:
         """Wait for the maintenance interval, or until the primary's roots pass `index`. Return their index."""

@@ -47,7 +47,7 @@ STORED_NAMES = (
     "TLSSkipVerify",
     "AuthMethod",
 )
-NO_ADDRESS = "must provide the Address of Vault, or VAULT_ADDR, with http:// or https://"
+NO_ADDRESS = "must provide a Vault Address (or VAULT_ADDR) that starts with http:// or https://"
 DEFAULT_CONFIG: Mapping[str, Any] = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h"}
 LATER_DEFAULTS: Mapping[str, Any] = {"RootCertTTL": "87600h"}
 FROM_FILES = {"privatekeyfile": "PrivateKey", "rootcertfile": "RootCert"}
@@ -146,7 +146,7 @@ def vault_settings(settings: CASettings, own_block: Mapping[str, Any], environ: 
 def configuration_warnings(provider: str, block: Mapping[str, Any]) -> list[str]:
     """Return the problems in `connect.ca_provider` and `connect.ca_config` that can be found without reading files."""
     known = {*map(_folded, STORED_NAMES), *FROM_FILES, *NOT_FOR_VAULT, "clusterid"}
-    lines = [f"connect.ca_config.{key} is unknown, and ignored" for key in block if _folded(key) not in known]
+    lines = [f"connect.ca_config.{key} is unknown and will be ignored" for key in block if _folded(key) not in known]
     names = {_folded(name): name for name in STORED_NAMES} | FROM_FILES
     config = {names.get(_folded(key), key): value for key, value in block.items()}
     try:
@@ -171,7 +171,9 @@ def settings_of(config: CAConfiguration) -> CASettings:
     try:
         for key, value in (config.config or {}).items():
             if name := FROM_FILES.get(_folded(key)):  # else the API would show any file of a server
-                raise ValueError(f"{key} is for the agent's configuration: send the content as {name}")
+                raise ValueError(
+                    f"{key} is only allowed in the agent's configuration: send the file's content as {name}"
+                )
             if config.provider == "vault" and value and _folded(key) in NOT_FOR_VAULT:
                 raise ValueError(Unsupported.VAULT_KEY.refusal(key))
         settings = decoded(config)

@@ -56,7 +56,9 @@ class VaultProvider:
         if found := await self._mount(mount, self.settings.intermediate_ttl):
             present = issuing.load_certificate(found)
             if present.issuer == present.subject:
-                raise ValueError(f"IntermediatePKIPath {mount} holds a root, which the intermediate would replace")
+                raise ValueError(
+                    f"IntermediatePKIPath {mount} contains a root CA, which the intermediate would overwrite"
+                )
         await self._write_role()
         fields = self._names(trust_domain, is_root=False) | self._key_kind()
         signed = await sign(await self._api.pem(f"{mount}/intermediate/generate/internal", "csr", **fields))

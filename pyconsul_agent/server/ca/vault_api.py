@@ -105,7 +105,7 @@ class VaultAPI:
             try:
                 path, body = await self._env.blocking(lambda: method.login(lambda file: read_pem(file, read)))
             except ValueError as error:
-                raise RPCError(f"Vault: login by {method.type}: {error}") from None
+                raise RPCError(f"Vault: {method.type} login failed: {error}") from None
             token = await self._post_login(method.type, path, body)
             self._token, self._logged_in_at = token, self._env.clock.monotonic()
 
@@ -115,7 +115,7 @@ class VaultAPI:
         user = (self.settings.address.rstrip("/"), self.settings.namespace, path, str(fields.get("role_id", "")))
         refusals = self._refusals.use(user) or self._refusals.put(user, Refusals(kind))
         if (wait_s := refusals.wait_s(body, now())) > 0:
-            raise RPCError(f"this login is not sent for another {math.ceil(wait_s)} s, after: {refusals.reason}")
+            raise RPCError(f"not retrying this login for another {math.ceil(wait_s)} s; last error: {refusals.reason}")
         if now() < self._retry_at:
             raise RPCError(self._failure)
         status = 0

@@ -111,7 +111,7 @@ def _block(value: object, name: str) -> Mapping[str, Any]:
     if isinstance(value, list | tuple) and len(value) == 1:
         value = value[0]
     if not isinstance(value, Mapping):
-        raise ValueError(f"{name} must be one block")
+        raise ValueError(f"{name} must be a single block")
     return value
 
 

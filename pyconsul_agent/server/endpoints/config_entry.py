@@ -137,7 +137,9 @@ class ConfigEntries(StoreFamily):
     def _require_applied_alike(self, entry: ConfigEntry) -> None:
         """Raise RPCError for an entry that Consul and pyconsul servers would apply differently."""
         if (other := mixed_servers.other_spelling(self._store.tables, entry)) and (
-            problem := self._gate.own_refusal(f"naming one service {quote(name_of(entry))} and {quote(other)}")
+            problem := self._gate.own_refusal(
+                f"spelling one service name as both {quote(name_of(entry))} and {quote(other)}"
+            )
         ):
             raise RPCError(problem)
         if isinstance(entry, ServiceSplitterConfigEntry) and self._gate.own_refusal(""):
@@ -148,7 +150,7 @@ class ConfigEntries(StoreFamily):
         from pyconsul_agent.state.nested_headers import unmergeable
 
         if names := unmergeable(self._store.tables, entry):
-            what = f"Add or Set of headers in only one of the nested splitters {names}"
+            what = f"adding or setting headers in only one of the nested splitters {names}"
             raise RPCError(self._gate.own_refusal(what))
 
     def _require_stored(self, entry: ConfigEntry) -> None:

@@ -44,8 +44,8 @@ from pyconsul_agent.structs.member import HISTORY_PREFIXES
 from pyconsul_agent.structs.requests import TxnRequest
 
 DISABLED = "the server keeps no journal (history.enabled is false)"
-OTHER_HISTORY = "the position is of another history: the cluster was built anew or recovered, or its journal was lost"
-UNKNOWN_HISTORY = "the server cannot tell whether the position is of its history: its journal began at a snapshot"
+OTHER_HISTORY = "the position belongs to another history: the cluster was rebuilt or recovered, or its journal was lost"
+UNKNOWN_HISTORY = "the server cannot verify that the position belongs to its history: its journal starts at a snapshot"
 ERASE_WAIT_S = 20.0
 """How long one server may take to erase forgotten values, for which it reads all its segments."""
 ERASE_POLL_S = 0.05
@@ -284,7 +284,7 @@ class History:
             if page.index >= through and not page.rest:
                 break
             if (page.index, page.rest) == (asked.after, asked.rest):
-                raise RPCError("the server's journal does not advance")
+                raise RPCError("the server's journal is not advancing")
             asked = replace(asked, after=page.index, history=page.history, rest=page.rest)
         return plan
 
@@ -317,7 +317,9 @@ class History:
                 self._proposer, CommandType.TXN, TxnRequest(datacenter=request.datacenter), prefix=APPLY_FAILED
             )
         index = self._applied()
-        self._log.info("the journal forgets values", key=request.key.decode(errors="replace"), actor=actor or UNKNOWN)
+        self._log.info(
+            "erasing earlier values from the journal", key=request.key.decode(errors="replace"), actor=actor or UNKNOWN
+        )
         return ForgetReply(index=index, pending=await self._unconfirmed(request.token))
 
     async def forget_tree(self, request: ForgetRequest) -> ForgetReply:
@@ -328,7 +330,7 @@ class History:
                 self._proposer, CommandType.TXN, TxnRequest(datacenter=request.datacenter), prefix=APPLY_FAILED
             )
         index, prefix = self._applied(), request.key.decode(errors="replace")
-        self._log.info("the journal forgets values", prefix=prefix, actor=actor or UNKNOWN)
+        self._log.info("erasing earlier values from the journal", prefix=prefix, actor=actor or UNKNOWN)
         return ForgetReply(index=index, pending=await self.unconfirmed_prefixes(request.token))
 
     async def unconfirmed_prefixes(self, token: str) -> tuple[str, ...]:
@@ -355,7 +357,7 @@ class History:
         except (ConsulError, TimeoutError) as error:
             if "can't find service" in str(error):  # a Consul, which has no journal
                 return True
-            self._log.warn("a server has not confirmed that it forgets values", id=server_id, error=str(error))
+            self._log.warn("a server has not confirmed that it erased the values", id=server_id, error=str(error))
             return False
 
     async def head(self, request: JournalHeadRequest) -> JournalHead:

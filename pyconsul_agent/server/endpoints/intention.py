@@ -232,7 +232,7 @@ class Intentions(StoreFamily):
         changed = checked(replace(entry, sources=(*kept, mutation.value) if mutation.value else tuple(kept)))
         body = ConfigEntryRequest(op=UPSERT_CAS, datacenter=request.datacenter, entry=changed, token=request.token)
         if not await propose(self._proposer, CommandType.CONFIG_ENTRY, body):
-            raise RPCError(f"the intentions of {quote(entry.name)} were changed at the same time; try again")
+            raise RPCError(f"the intentions of {quote(entry.name)} were modified concurrently; try again")
         return True
 
     def _allow_write(self, who: ResolvedToken, row: Intention) -> None:

@@ -80,7 +80,7 @@ class KeyValues:
     async def apply(self, request: KVSRequest) -> bool:
         """Apply one write. Return whether a conditional write succeeded, and False for unconditional ones."""
         if request.expire_after:
-            raise RPCError("a key that expires is written with KVS.ApplyExpiring")
+            raise RPCError("an expiring key must be written with KVS.ApplyExpiring")
         return await self.write(request)
 
     async def write(self, request: KVSRequest) -> bool:

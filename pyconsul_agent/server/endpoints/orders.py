@@ -135,11 +135,11 @@ class AgentOrders(Family):
 
     async def _without_agent(self, node: str, order: Order, who: ResolvedToken, *, has_agent: bool) -> OrderOutcome:
         if has_agent and order.action != DEREGISTER:
-            problem = f"The agent of {node} is not running, and would undo the change when it returns."
+            problem = f"The agent on {node} is not running, and would undo the change when it returns."
             return OrderOutcome(problem=problem)
         await self._write_catalog(node, order, who)
         if has_agent:
-            note = f"The agent of {node} is not running, so only the catalog was changed. If the agent returns, it "
+            note = f"The agent on {node} is not running, so only the catalog was changed. If the agent returns, it "
             return OrderOutcome(changed_by=BY_CATALOG, note=f"{note}registers the service again.")
         return OrderOutcome(changed_by=BY_CATALOG, note=f"{node} has no agent, so only the catalog was changed.")
 
@@ -151,7 +151,7 @@ class AgentOrders(Family):
                 break
         else:
             return OrderOutcome(
-                problem=f"The agent of {node} did not respond within {FETCH_TIMEOUT_S:.0f} s, and nothing was changed. "
+                problem=f"The agent on {node} did not respond within {FETCH_TIMEOUT_S:.0f} s, and nothing was changed. "
                 f"See `troubleshoot`, or run this on that machine: {_command(member, order)}"
             )
         await self._write_catalog(node, order, who)
@@ -160,7 +160,7 @@ class AgentOrders(Family):
         if await _is_set_within(pending.finished, FINISH_TIMEOUT_S):
             return pending.outcome
         return OrderOutcome(
-            problem=f"The catalog was changed, but the agent of {node} has not confirmed that it stored the change. "
+            problem=f"The catalog was changed, but the agent on {node} has not confirmed that it stored the change. "
             "If it has not, it undoes the change within two minutes."
         )
 

@@ -121,7 +121,7 @@ class Sessions(StoreFamily):
             session_id = self._uuid()
             if sessions.get(self._store, WatchSet(), session_id)[1] is None:
                 return session_id
-        raise RPCError("failed to make a fresh session ID")
+        raise RPCError("failed to generate a unique session ID")
 
     @queries(methods.SESSION_GET, View, row="sessions")
     def get(self, request: SessionSpecificRequest, store: Store, watch: WatchSet) -> IndexedSessions:

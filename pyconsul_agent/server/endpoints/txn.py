@@ -223,7 +223,7 @@ class Txn:
                 check_native_port(self._store, self._gate, op.service.node, service)
                 check_service_meta(self._store, op.service.node, service)
             elif blocking := blocking_checks(self._store, self._gate, op.service.node, service.id):
-                what = f'deleting an instance whose check "{blocking[0].check_id}" spells its ID otherwise'
+                what = f'deleting an instance whose check "{blocking[0].check_id}" spells the service ID differently'
                 raise RPCError(self._gate.own_refusal(what))
             return replace(op, service=replace(op.service, service=service))
         elif op.check is not None and op.check.verb != "get":

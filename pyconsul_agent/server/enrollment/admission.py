@@ -217,7 +217,7 @@ class Admission(Family):
         if self._is_used_up(token) and not is_successor:
             return f"the join token is used up: {NEW_TOKEN}"
         if request.promotes and token.role != SERVER:
-            return "the join token is not for servers"
+            return "the join token is not valid for servers"
         if not request.signs_nonce and self._needs_later_release(token, trust):
             return "this cluster uses features that release 0.3.0 cannot honor: upgrade pyconsul on this machine"
         if holder is not None and not is_successor:

@@ -137,8 +137,8 @@ class BackupCopies:
                 continue
             if not await self._is_intact(path):  # it must not replace a good copy
                 if is_newest:
-                    raise OSError(errno.EIO, "it is damaged or unreadable: check that disk", path)
-                self._log.warn("a backup is not copied, since it cannot be verified", path=path)
+                    raise OSError(errno.EIO, "the file is damaged or unreadable: check the disk", path)
+                self._log.warn("not copying a backup that failed verification", path=path)
                 continue
             self._unverified.add(name)
             await self._bucket.copy(path, local[name], exists=name in stored)

@@ -110,5 +110,5 @@ class BackupFolder:
 
     def _need_room(self, state_bytes: int) -> None:
         if (spare := self._spare_bytes(state_bytes)) < 0:
-            text = f"its disk is too full: it needs {-spare // MIB + 1} more megabytes to leave room for raft"
+            text = f"the disk is too full: free {-spare // MIB + 1} more megabytes to leave room for raft"
             raise OSError(errno.ENOSPC, text, self._path)

@@ -46,7 +46,7 @@ REPLICATION_LOOKS, REPLICATION_LOOK_S = 100, 0.05
 """How many times, and how often, a server polls for the row that the leader has written."""
 MARKING_S_MAX = 2.0
 BEHIND = "this server has not caught up with the cluster yet"
-TRIAL = "this server is a trial of a restore, and does not admit machines"
+TRIAL = "this server is running a trial restore and does not admit machines"
 REPLAYABLE = (
     "this machine has proven its key with a nonce before, so a request without one may be a replay: "
     "if it was rolled back to 0.3.0, upgrade it again, or remove it and enroll it again"

@@ -89,10 +89,12 @@ class JoinTokenEndpoints(Family):
         )
         async with self._roll.changing() as trust:
             if trust.removal == SERVER:  # the token would name a CA whose key that server has
-                raise RPCError("a server's removal is replacing the CA: try again in a few seconds")
+                raise RPCError("the CA is being replaced because a server was removed: try again in a few seconds")
             await self._delete_expired()
             if len(self._rows.join_tokens()) >= JOIN_TOKENS_MAX:
-                raise RPCError(f"there are {JOIN_TOKENS_MAX} join tokens: revoke some with `cluster token -revoke`")
+                raise RPCError(
+                    f"there are already {JOIN_TOKENS_MAX} join tokens: revoke some with `cluster token -revoke`"
+                )
             await self._rows.put(row)
             if retire_after_s:
                 await self._roll.count_ephemeral_token()

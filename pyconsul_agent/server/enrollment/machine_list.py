@@ -117,7 +117,7 @@ class MachineList:
             await self.publish(replace(trust, takeover=replace(terms, barred=barred)))
         raise self.unknown(
             name,
-            "no machine of that name is enrolled. If the restore has forgotten one, it can no longer return under "
+            "no machine of that name is enrolled. If its record was lost in the restore, it can no longer return under "
             "that name; if it was stolen, also remove a server, which replaces every agent's token",
         )
 
@@ -137,7 +137,7 @@ class MachineList:
             return
         rows, own = self._rows, self._identity_store
         if rows.trust().format > FORMAT:
-            raise RPCError(NewerFormat("the cluster's trust", rows.trust().format).reason)
+            raise RPCError(NewerFormat("the cluster's trust record", rows.trust().format).reason)
         if not rows.trust().generation:  # what rows there are came with another cluster's snapshot
             await self._delete([*rows.machines(), *rows.join_tokens()])
             for prepared in own.identity.join_tokens if own.identity.founding else ():

@@ -161,7 +161,7 @@ class Retirement(Family):
         async with self._roll.changing() as current:
             # A removal or rotation may have begun while this waited for the lock. The next round evaluates that state.
             if current.generation == trust.generation:
-                self._log.info("replacing the gossip key, which retired machines know")
+                self._log.info("replacing the gossip key because retired machines still have it")
                 wall_s = self._agreed_time.estimate_s()
                 await self._roll.publish(stages.with_new(current, wall_s, self._env.token_bytes, gossip=True))
 

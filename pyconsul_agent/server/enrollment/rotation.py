@@ -197,7 +197,7 @@ class Rotation(Family):
         """Move the start of CAs that a fast clock has dated. Their keys stay, so no machine is cut off."""
         async with self._roll.changing() as trust:
             await self._roll.publish(grants.valid_now(trust, self._identity_store.now))
-        self._log.warn("the CA was not valid yet according to this server's clock, and now starts earlier")
+        self._log.warn("backdated the CA certificate, which was not valid yet according to this server's clock")
 
     async def _publish_following(self, trust: Trust) -> None:
         now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes

@@ -217,7 +217,7 @@ class EnrollmentService:
             if own.identity.is_recovering and stated.generation >= own.trust.generation:
                 own.change(replace(own.identity, is_recovering=False))
             if stated.format > FORMAT:
-                self._throttled.say(self._log.error, NewerFormat("the cluster's trust", stated.format).reason)
+                self._throttled.say(self._log.error, NewerFormat("the cluster's trust record", stated.format).reason)
             if not own.identity.founding:
                 await self._write_admin_token()
             if self._core.raft.settled:

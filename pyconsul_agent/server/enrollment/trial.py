@@ -19,4 +19,4 @@ def for_trial(endpoint: Endpoint) -> Endpoint:
 
 
 async def _refuse(request: object) -> NoReturn:
-    raise RPCError("this server is a trial of a restore, so this would change nothing in production: run it there")
+    raise RPCError("this server is running a trial restore, so this would not affect production: run the command there")

@@ -141,7 +141,7 @@ def sealed(value: object) -> bytes:
 def sealed_size(frame: bytes) -> int:
     """Return the size of a sealed value, given its first `FRAME_BYTES`. Raises DecodeError."""
     if len(frame) < _FRAME.size or (length := int(_FRAME.unpack_from(frame)[0])) > SEALED_BYTES_MAX:
-        raise DecodeError("a damaged frame")
+        raise DecodeError("the block's frame is damaged")
     return _FRAME.size + length
 
 
@@ -149,5 +149,5 @@ def unsealed(data: bytes) -> Any:
     """Decode the result of `sealed`. Lists are returned as tuples. Raises DecodeError."""
     body = data[_FRAME.size :]
     if data[: _FRAME.size] != _FRAME.pack(len(body), zlib.crc32(body)):
-        raise DecodeError("a wrong checksum")
+        raise DecodeError("the block's checksum does not match")
     return _unpacked(body)

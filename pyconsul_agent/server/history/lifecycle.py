@@ -140,7 +140,7 @@ class JournalLifecycle:
         journal.jumped(index, at_start, missed_entries=not (self._is_restoring and self._raft.is_leader))
         is_asking, self._asks_left = self._asks_left > 0, ASKS_MAX
         if not is_asking:
-            self._tasks.start(self._learn_history(journal), "history of the journal")
+            self._tasks.start(self._learn_history(journal), "journal history lookup")
 
     async def _learn_history(self, journal: Journal) -> None:
         """Ask the leader how the current term began, which a snapshot does not record.
@@ -152,7 +152,7 @@ class JournalLifecycle:
             try:
                 told = await self.ask(self._raft.leader_id, JournalHeadRequest())
             except ConsulError as error:
-                self._log.debug("the leader did not report the journal's history", error=str(error))
+                self._log.debug("the leader did not report the journal's history ID", error=str(error))
             else:
                 if (term := term_of(told.history)) is not None:
                     journal.terms.learn(term, told.index)

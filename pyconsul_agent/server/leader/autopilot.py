@@ -163,7 +163,7 @@ class Autopilot:
                 return await self._pool.call(server, STATUS_RAFT_STATS, Empty())
         except (ConsulError, TimeoutError) as error:
             words = str(error) or DEADLINE
-            self._errors[info.id] = without_wrapping(str(error)) or f"no answer in {STATE_INTERVAL_S:g} s"
+            self._errors[info.id] = without_wrapping(str(error)) or f"no response in {STATE_INTERVAL_S:g} s"
             self._log.warn("Error getting server health from server", server=info.name, error=words)
             return None
 
@@ -238,7 +238,9 @@ class Autopilot:
             self._log.info("Attempting removal of failed server node", name=name)
             await self._force_leave(name)
         elif self._has_failed(server_id):
-            self._log.info("Removing failed server from raft, its node stays while it has sessions", name=name)
+            self._log.info(
+                "Removing failed server from raft; its node stays in the catalog while it has sessions", name=name
+            )
             await self._membership.remove_server(server_id)
 
     def _has_failed(self, server_id: str) -> bool:

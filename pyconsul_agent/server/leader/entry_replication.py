@@ -79,7 +79,7 @@ class EntryReplication:
             try:
                 index, failures = await self._copy(index), 0
             except RPCError as error:
-                self._log.warn("replication error of config entries (will retry if still leader)", error=str(error))
+                self._log.warn("config entry replication error (will retry if still leader)", error=str(error))
                 index, failures = 0, failures + 1
             await sleep(backoff_s(failures, PAUSE_S, PAUSE_MAX_S))
 
@@ -138,7 +138,7 @@ class EntryReplication:
                 continue
             self._refused.add(line := f"{kind_of(entry)}/{name_of(entry)}: {problem}")
             if line not in told:
-                self._log.error("a config entry of the primary datacenter cannot be copied whole", error=line)
+                self._log.error("a config entry from the primary datacenter cannot be replicated in full", error=line)
             if isinstance(entry, ServiceIntentionsConfigEntry):
                 kept.append(as_enforced(entry))
             elif old := config_entry.get(self._store, WatchSet(), kind_of(entry), name_of(entry))[1]:

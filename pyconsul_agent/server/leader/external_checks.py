@@ -66,7 +66,7 @@ class UnattendedChecks:
                 report = DirEntry(key=REPORTS + agent.encode(errors="surrogateescape"))
                 await self._write((TxnOp(kv=TxnKVOp(verb="delete", dir_ent=report)),))
         except RPCError as error:
-            self._log.error("failed to write for external checks", error=str(error))
+            self._log.error("failed to update external checks", error=str(error))
 
     def _since(self, known: dict[T, float], present: Iterable[T]) -> dict[T, float]:
         now = self._now()
@@ -81,7 +81,7 @@ class UnattendedChecks:
                 continue
             if not unavailable(row, self._gate, ignored=()):  # else the write would strip the definition
                 self._log.warn(
-                    "no agent runs an external check", node=row.node, check=row.check_id, reason=check.reason
+                    "an external check has no agent to run it", node=row.node, check=row.check_id, reason=check.reason
                 )
                 yield TxnOp(check=TxnCheckOp(verb="cas", check=replace(row, status=CRITICAL, output=output)))
 

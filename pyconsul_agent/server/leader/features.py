@@ -51,7 +51,7 @@ class Features:
             complete = all(server.id in known for server in self._configuration().servers or ())
             if complete and all(feature in self._of(version) for version in known.values()):
                 await self._enable(feature)
-                self._log.info("all servers support a feature, enabled it", feature=feature)
+                self._log.info("enabled a feature that all servers now support", feature=feature)
 
     async def run(self) -> None:
         """Keep checking until all features are enabled. Raises RPCError."""

@@ -75,8 +75,8 @@ class Federation:
         """Return the duties that this datacenter's leader runs, each with its name."""
         found = ("federation state", self.tell)
         if self._datacenters.own == self._datacenters.primary:
-            return (found, ("pruning of federation states", self.prune))
-        return (found, ("copying of federation states", self.copy))
+            return (found, ("federation state pruning", self.prune))
+        return (found, ("federation state replication", self.copy))
 
     # --- our own --------------------------------------------------------------------------------------------------
 
@@ -147,7 +147,7 @@ class Federation:
             index = await self._copy_once(index)
             await sleep(COPY_PAUSE_S)
 
-        await self._repeat(turn, "replication error of federation states (will retry if still leader)")
+        await self._repeat(turn, "federation state replication error (will retry if still leader)")
 
     async def _copy_once(self, after: int) -> int:
         """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""

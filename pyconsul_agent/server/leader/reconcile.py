@@ -173,7 +173,9 @@ class Reconciler:
         node = self._store().tables.nodes.get(fold(member.name))
         skip_node_update = node is None or (node.address, node.id) == (member.address, identity)
         if node is not None and identity and node.id and node.id != identity:
-            self._log.info("Another node has this name now", name=node.node, former=node.id, id=identity)
+            self._log.info(
+                "A node with a different ID has taken over this name", name=node.node, former=node.id, id=identity
+            )
             # The catalog gives the name of a failed node away. Sessions that no check ends outlive it.
             await self._mark_failed(node.node, node.id, node.address)
             node = None
@@ -303,7 +305,7 @@ class Reconciler:
         try:
             await self._membership.remove_server(server.id)
         except CannotBeSpared as error:
-            self._log.warn("A server that left stays in raft for now", server=server.name, error=str(error))
+            self._log.warn("Cannot remove a departed server from raft yet", server=server.name, error=str(error))
 
     async def _gone(self, node: str, kind: MemberEventKind) -> None:
         self._log.event("member_reaped" if kind is MemberEventKind.REAP else "member_left", name=node)

@@ -140,7 +140,7 @@ def judge(
         info, stats = known.get(server.id), fetched.get(server.id)
         state = _judge_one(server, info, stats, leader, config, now, before.get(server.id))
         if stats is None or state.node_status != ALIVE:
-            why = "no answer" if state.node_status == ALIVE else f"{state.node_status} in gossip"
+            why = "no response" if state.node_status == ALIVE else f"{state.node_status} in gossip"
             state = replace(state, silence=(errors or {}).get(server.id, why))
         server_states[server.id] = state
     return server_states

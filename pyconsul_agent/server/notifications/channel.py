@@ -168,7 +168,7 @@ class Channel:
         try:
             await self._mark_delivered(status, incident)
         except ConsulError as failure:
-            self._core.log.warn("failed to record a sent notification, so it is sent again", error=str(failure))
+            self._core.log.warn("failed to record a sent notification, so it will be sent again", error=str(failure))
             return False
         return True
 

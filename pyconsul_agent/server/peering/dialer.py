@@ -101,7 +101,7 @@ def _context(peering: Peering) -> ssl.SSLContext:
     """Trust the peer's own roots and no others. Raises ValueError."""
     roots = [der for pem in peering.peer_ca_pems or () for der in certificates(pem)]
     if not roots:
-        raise ValueError("the peering has no CA certificate of the peer")
+        raise ValueError("the peering has no CA certificate for the peer")
     context = TLSMaterial(TLSSettings(), roots).client(check_hostname=True, any_curve=True)
     context.set_alpn_protocols(["h2"])
     return context

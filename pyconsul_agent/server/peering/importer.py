@@ -124,7 +124,7 @@ class Importer:
 
     async def _list(self, names: tuple[str, ...]) -> None:
         if len(names) > SERVICES_MAX or any(len(name) > TEXT_CHARACTERS_MAX for name in names):
-            raise StreamError(f"the peer lists more than {SERVICES_MAX} services, or one with too long a name")
+            raise StreamError(f"the peer lists more than {SERVICES_MAX} services, or a service name that is too long")
         kept = {name.lower() + suffix for name in names for suffix in ("", SIDECAR_SUFFIX)}
         await self._delete([row for row in self._stored() if row.service.service.lower() not in kept])
         # All nodes, because a leader can fail between deleting a node's last service and the node.
@@ -138,7 +138,7 @@ class Importer:
         if problem := roots_problem(bundle.root_pems or ()):
             raise StreamError(f"the peer has sent an invalid trust bundle: {problem}")
         if len(bundle.trust_domain) + len(bundle.exported_partition) > TEXT_CHARACTERS_MAX:
-            raise StreamError("the peer has sent a trust bundle with too long a name")
+            raise StreamError("the peer has sent a trust bundle whose name is too long")
         peering = self._rows.with_id(self._id)
         roots = tuple(pem.removesuffix("\n") + "\n" for pem in bundle.root_pems or ())
         own = own_bundle(self._core.store)
@@ -158,7 +158,7 @@ class Importer:
 
     async def _addresses(self, addresses: tuple[str, ...]) -> None:
         if len(addresses) > ADDRESSES_MAX or any(map(address_problem, addresses)):
-            raise StreamError(f"the peer has sent an invalid address of a server, or more than {ADDRESSES_MAX}")
+            raise StreamError(f"the peer has sent an invalid server address, or more than {ADDRESSES_MAX} addresses")
         await self._pay(WRITES_PER_BATCH)
         peering = self._rows.with_id(self._id)
         if peering is not None and addresses and set(addresses) != set(peering.peer_server_addresses or ()):

@@ -153,7 +153,7 @@ class Streams:
         failures.sort(key=lambda error: (error.status == Status.FAILED_PRECONDITION, error.status is None))
         cause = str(failures[0])
         if failures[-1].status == Status.FAILED_PRECONDITION and failures[0].status is None:
-            cause = f"none of the peer's servers that respond is the leader; {cause}"
+            cause = f"none of the peer's reachable servers is the leader; {cause}"
         elif failures[0].status == Status.FAILED_PRECONDITION:
             cause = "none of the peer's servers is the leader"
         self.link(peering).failed(cause)
@@ -167,7 +167,7 @@ class Streams:
                 await self._close_stream(peering)
                 await self._delete_rows(peering)
             except ConsulError as error:
-                self._log.warn("failed to remove what a peering has imported", peer=peering.name, error=str(error))
+                self._log.warn("failed to remove a peering's imported data", peer=peering.name, error=str(error))
                 await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
                 failures += 1
             else:
@@ -215,7 +215,11 @@ class Streams:
                 if error.status in (Status.INVALID_ARGUMENT, Status.ABORTED, Status.PERMISSION_DENIED):
                     return True  # the peer no longer has this peering
             except (ConsulError, TimeoutError) as error:
-                self._log.debug("a peer has not confirmed a deletion", peer=farewell.peering.name, error=str(error))
+                self._log.debug(
+                    "the peer did not confirm that the peering was deleted",
+                    peer=farewell.peering.name,
+                    error=str(error),
+                )
         return False
 
 

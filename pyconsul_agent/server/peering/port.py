@@ -90,7 +90,7 @@ class PeeringPort:
         core, leaf = self._core, self._leaf
         bundle, root = own_bundle(core.store), connect_ca.active_root(core.store)
         if bundle is None or root is None:
-            raise ValueError("Connect's CA has no root")
+            raise ValueError("the Connect CA has no root certificate")
         name = server_name(core.config.datacenter, bundle.trust_domain)
         has_root = leaf is not None and any(each.id == leaf.root_id for each in core.store.tables.ca_roots.scan())
         # A certificate from the future was signed while a clock was ahead.
@@ -103,6 +103,6 @@ class PeeringPort:
         material = TLSMaterial(TLSSettings(), [], certificates(issued.cert_pem), issuing.key_pem(key))
         context = material.server(verify=False, alpn=("h2",))
         if context is None:
-            raise ValueError("the CA has returned no certificate")
+            raise ValueError("the CA did not return a certificate")
         begin_s, end_s = issued.valid_after.unix_seconds, issued.valid_before.unix_seconds
         self._leaf = _Leaf(name, root.id, context, valid_from_s=begin_s, renew_at_s=(begin_s + end_s) / 2)

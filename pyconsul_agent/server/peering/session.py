@@ -23,7 +23,7 @@ Send = Callable[[bytes], Awaitable[None]]
 
 SERVICES_PER_BATCH = 32
 MESSAGES_PER_TURN = 64
-STOPPED = "the stream has ended with a change of the leader or of the peering"
+STOPPED = "the stream was closed because the leader or the peering changed"
 """Either end may show this text."""
 
 

@@ -87,7 +87,7 @@ class PeerStream:
         self._budget = min(MESSAGES_BURST, self._budget + (now - self._budget_at) * MESSAGES_PER_S) - 1
         self._heard_at = self._budget_at = now
         if self._budget < 0:
-            raise StreamError(f"the peer sends more than {MESSAGES_PER_S:.0f} messages a second")
+            raise StreamError(f"the peer is sending more than {MESSAGES_PER_S:.0f} messages a second")
         try:
             message = STREAM_MESSAGE.decode(data)
         except DecodeError as error:
@@ -99,7 +99,7 @@ class PeerStream:
         elif message.terminated is not None:
             self.is_terminated = True
         if len(self._outgoing) > UNSENT_MESSAGES_MAX:
-            raise StreamError("the peer sends, but does not read")
+            raise StreamError("the peer is sending messages but not reading any")
         return message
 
     @property
@@ -128,7 +128,7 @@ class PeerStream:
             return  # a later version may offer more
         if request.type_url not in self._subscribed:
             if self._remote_id and request.peer_id not in ("", self._remote_id):
-                raise StreamError("the peer subscribes for another peering")
+                raise StreamError("the peer sent a subscription for another peering")
             self._subscribed.add(request.type_url)
         elif (key := self._by_nonce.get(request.nonce)) is not None:
             if request.error is None:
@@ -138,7 +138,7 @@ class PeerStream:
 
     def _response(self, response: Response) -> None:
         if response.type_url not in self._wanted_types or response.operation != UPSERT:
-            raise StreamError("the peer has sent a resource that was not asked for")
+            raise StreamError("the peer has sent a resource that was not requested")
         if response.resource is None or response.resource.type_url != response.type_url:
             raise StreamError("the peer has sent a response without its resource")
         if max(len(response.nonce), len(response.resource_id)) > TEXT_CHARACTERS_MAX:

@@ -109,7 +109,7 @@ class PeeringSwitch(Family):
 
     async def _turn_connect_on(self) -> None:
         await self._connect.create_ca()
-        self._core.log.info("created Connect's CA, which cluster peers use to verify the servers")
+        self._core.log.info("created the Connect CA, which cluster peers use to verify the servers")
         await self._restart_duties()
 
     @serves(methods.PEERING_GENERATE_TOKEN)

@@ -103,7 +103,9 @@ class Tokens:
     def _refusal(self, request: ExchangeRequest) -> str | None:
         peering = self._rows.with_id(request.peer_id)
         if peering is None or peering.has_ended or peering.dial_addresses:
-            return "the token's peering does not exist there: it was deleted, or the token is from another cluster"
+            return (
+                "the token's peering does not exist on the peer: it was deleted, or the token is from another cluster"
+            )
         if not is_same_secret(self._rows.secrets(peering.id).establishment, request.establishment_secret):
             return "invalid peering establishment secret: the token was already used, or a newer one has replaced it"
         if self.has_token_expired(peering.id):
@@ -245,7 +247,7 @@ class Tokens:
         elif existing.state == PeeringState.DELETING:
             raise RPCError(f"the peering {quote(name)} is being deleted. Try again in a few seconds")
         elif existing.has_ended:
-            raise RPCError(f"the peer has ended the peering {quote(name)}. Delete it here first")
+            raise RPCError(f"the peer has terminated the peering {quote(name)}. Delete it here first")
         elif bool(existing.dial_addresses) != dials:
             why = (
                 "there is an existing peering expecting to be dialed"

@@ -17,7 +17,7 @@ class Logins(ServerHandlers):
     def routes(self) -> list[Route]:
         return [
             Route("/v1/acl/login", (("POST", self.login),), by_servers("a credential that an auth method accepts")),
-            Route("/v1/acl/logout", (("POST", self.logout),), by_servers("the token of a login")),
+            Route("/v1/acl/logout", (("POST", self.logout),), by_servers("a token created by a login")),
         ]
 
     async def login(self, request: Request) -> Response:

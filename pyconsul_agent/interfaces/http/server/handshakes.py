@@ -66,7 +66,7 @@ class Handshakes:
 
     def _late(self, layer: TLSLayer) -> None:
         self._forget(layer)
-        self._fail(layer, "no complete TLS handshake in time")
+        self._fail(layer, "TLS handshake timed out")
         layer.abort()
 
     def _finished(self, layer: TLSLayer, error: Exception | None) -> None:

@@ -151,7 +151,7 @@ class Request(Record, eq=False):
     def rights(self) -> Authorizer:
         """What the caller may do."""
         if self.who is None:
-            raise LookupError("the route does not look at its callers")
+            raise LookupError("this route does not resolve the caller's token")
         return self.who.authorizer
 
 

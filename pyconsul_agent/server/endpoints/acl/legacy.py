@@ -67,7 +67,7 @@ class LegacyACLs(ACLFamily):
         if row.id in ROOT_SECRETS:
             raise PermissionDenied("Permission denied: Cannot modify root ACL")
         if row.id == HIDDEN:  # a client read a redacted token and is writing it back
-            raise RPCError(f"Invalid ACL ID: {HIDDEN} stands for a secret that the reader may not see")
+            raise RPCError(f"Invalid ACL ID: {HIDDEN} is a placeholder for a redacted secret")
         known = self._store.tables.acl_tokens.get(raw(row.id)) if row.id else None
         if known is not None and not known.type:
             raise RPCError("Cannot use legacy endpoint to modify a non-legacy token")
@@ -76,9 +76,7 @@ class LegacyACLs(ACLFamily):
         except RPCError as error:
             raise RPCError(f"ACL rule compilation failed: {error}") from None
         for warning in warnings:
-            self._log.warn(
-                "The rules of a legacy token may not mean what they say", token_name=row.name, problem=warning
-            )
+            self._log.warn("A legacy token's rules may not work as intended", token_name=row.name, problem=warning)
         return row if row.id else replace(row, id=self._uuid())
 
     @queries(methods.GET, row="acls")

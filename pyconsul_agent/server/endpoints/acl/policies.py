@@ -91,7 +91,7 @@ class Policies(ACLFamily):
         elif existing.id in BUILTIN_POLICIES:
             _check_builtin(policy, replace(BUILTIN_POLICIES[existing.id], rules=existing.rules))
         for warning in review(policy.rules, stored=existing is not None and existing.rules == policy.rules):
-            self._log.warn("A policy may not mean what it says", policy=policy.name, problem=warning)
+            self._log.warn("A policy's rules may not work as intended", policy=policy.name, problem=warning)
         return policy
 
     def _name_problem(self, name: str) -> str | None:

@@ -92,6 +92,6 @@ def _with_fetched(stored: Sequence[RowT], asked: Iterable[str] | None, fetched: 
 def _allow_linked(who: ResolvedToken, asked: Iterable[str] | None, linked: set[str]) -> None:
     """Raise PermissionDenied if a caller without `acl:read` requests a row that is not linked to its token."""
     if who.down_policy:  # report an outage to the calling agent too, not a denial
-        raise RPCError("the token cannot be resolved: the primary datacenter does not answer")
+        raise RPCError("the token cannot be resolved: the primary datacenter is not responding")
     if not set(asked or ()) <= linked and not who.authorizer.acl_read():
         raise PermissionDenied
