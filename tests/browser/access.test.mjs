@@ -57,7 +57,7 @@ guarded(
     await page.getByRole("heading", { name: "The health of services is hidden" }).waitFor();
     await page.getByRole("button", { name: "Log in with a token" }).waitFor();
     await page.getByRole("region", { name: "Servers" }).getByText("leader", { exact: true }).waitFor();
-    await page.getByText("The leader's figures need operator:read.").waitFor();
+    await page.getByText("The leader's metrics need operator:read.").waitFor();
     await page.getByText("is not known: it needs agent:read").waitFor();
     assert.doesNotMatch(await page.locator("main").innerText(), /passes|healthy/);
     await accessible(page);
@@ -84,15 +84,15 @@ guarded(
   "a token that sees only healthy services is told that others are hidden",
   async (page) => {
     await open(page, "overview");
-    await page.getByRole("heading", { name: "No failure among what you may see" }).waitFor();
+    await page.getByRole("heading", { name: "No failures visible to you" }).waitFor();
     for (const path of ["overview", "services", "nodes", "nodes/n", "services/web/instances"]) {
       await visit(page, path, secured);
-      await page.getByText("What is hidden is not counted here.").waitFor();
+      await page.getByText("Hidden items are not counted.").waitFor();
     }
     await visit(page, "nodes/unseen/health-checks", secured);
     await page.getByText("It may also be hidden by access control.").waitFor();
     await visit(page, "services/unseen/timeline", secured);
-    await page.getByRole("heading", { name: "Nothing that your token may see" }).waitFor();
+    await page.getByRole("heading", { name: "Nothing is visible to your token" }).waitFor();
   },
   (await manage("acl/token", "PUT", { Policies: [{ Name: "web" }] })).SecretID,
 );
@@ -221,7 +221,7 @@ guarded(
     await page.locator("textarea").waitFor();
     await manage(`acl/token/${doomed.AccessorID}`, "DELETE");
     await open(page, "kv/motd/edit");
-    await page.getByText("This token is not known any more").first().waitFor();
+    await page.getByText("This token is no longer valid").first().waitFor();
   },
   doomed.SecretID,
 );

@@ -135,7 +135,7 @@ browse("tidying JSON changes nothing but its white space", async (page) => {
 browse("control characters and binary values are shown, not edited", async (page) => {
   await ask("/v1/kv/trial/control", "PUT", new Uint8Array([104, 105, 0, 27, 91, 51, 49, 109]));
   await open(page, "kv/trial/control/edit");
-  await page.getByText("This value is binary, so it is shown and not edited.").waitFor();
+  await page.getByText("This value is binary, so it is read-only here.").waitFor();
   await page.getByText("68 69 00 1b 5b 33 31 6d").waitFor();
 });
 
@@ -148,7 +148,7 @@ browse("a value of 512 KB is edited, and one byte more is refused with the reaso
   await value.press("Control+End");
   await value.press("Backspace");
   await save(page);
-  await page.getByText("trial/large is stored").waitFor();
+  await page.getByText("trial/large was stored").waitFor();
   assert.equal((await ask("/v1/kv/trial/large?raw")).length, 524_287);
   // The page takes seconds to follow so large a value, and would then call the next edit a conflict.
   await open(page, "kv/trial/large/edit");

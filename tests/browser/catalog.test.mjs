@@ -88,7 +88,7 @@ browse("the overview of another datacenter has none of this one's members", asyn
   await page.getByRole("rowheader", { name: "server4" }).waitFor();
   await settled(page);
   assert.equal(await page.getByText("client1").count(), 0);
-  await page.getByText("only an agent of dc2 can report it").waitFor();
+  await page.getByText("only an agent in dc2 can report it").waitFor();
 });
 
 browse("the overview warns of a certificate that expires", async (page) => {
@@ -192,7 +192,7 @@ browse("an instance goes into maintenance and back, and is deregistered", async 
   await page.getByRole("button", { name: "Take out for maintenance" }).waitFor();
   await page.getByRole("button", { name: "Deregister" }).click();
   await page.locator("dialog").getByRole("button", { name: "Deregister" }).click();
-  await page.getByText("Nobody offers trial").waitFor();
+  await page.getByText("No instances of trial").waitFor();
 });
 
 browse("the same for the agent's own service", async (page) => {
@@ -205,7 +205,7 @@ browse("the same for the agent's own service", async (page) => {
   await page.getByRole("button", { name: "Bring back into service" }).click();
   await page.getByRole("button", { name: "Deregister" }).click();
   await page.locator("dialog").getByRole("button", { name: "Deregister" }).click();
-  await page.getByText("Nobody offers own").waitFor();
+  await page.getByText("No instances of own").waitFor();
 });
 
 browse("the same for an instance on another machine, whose agent performs the change", async (page) => {
@@ -222,7 +222,7 @@ browse("the same for an instance on another machine, whose agent performs the ch
   await until(async () => !(await there("checks")).includes("new disk"), "its agent has removed the check");
   await page.getByRole("button", { name: "Deregister" }).click();
   await page.locator("dialog").getByRole("button", { name: "Deregister" }).click();
-  await page.getByText("Nobody offers far").waitFor();
+  await page.getByText("No instances of far").waitFor();
   await until(async () => !(await there("services")).includes("far-1"), "its agent has removed the service");
 });
 
@@ -257,7 +257,7 @@ browse("rights that reach the agent later than their index are shown", async (pa
     return route.fulfill({ json, headers });
   });
   await open(page, "overview");
-  await page.getByText("What is hidden is not counted here.").waitFor();
+  await page.getByText("Hidden items are not counted.").waitFor();
 });
 
 browse("an agent that knows nothing yet", async (page) => {

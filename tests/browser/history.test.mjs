@@ -111,7 +111,7 @@ guarded("a deleted key is found by the search and in the history", async (page) 
   await manage("kv/trial/lost-and-back", "PUT", "x");
   await open(page, "kv");
   await page.getByPlaceholder("Search every key").fill("lost");
-  const deleted = page.getByRole("region", { name: "Deleted lately" });
+  const deleted = page.getByRole("region", { name: "Recently deleted" });
   await until(
     async () => (await deleted.locator("li > a:first-child").allTextContents()).join() === "trial/lost-key",
     "only the deleted one",
@@ -125,7 +125,7 @@ guarded("a key's earlier values are forgotten, and a server that has not confirm
   for (const value of ["leaked", "fresh"]) await manage("kv/trial/password", "PUT", value);
   await open(page, "kv/trial/password/edit");
   await page.route("**/changes/forget*", (route) => route.fulfill({ json: { Pending: ["server9"] } }), { times: 1 });
-  for (const words of ["Not confirmed by server9", "are forgotten"]) {
+  for (const words of ["Not confirmed by server9", "were erased"]) {
     await press(page, "Forget its earlier values");
     await press(page, "Forget them");
     await page.getByText(words).waitFor();

@@ -21,13 +21,13 @@ browse("create a key, never over another, edit JSON, delete", async (page) => {
   assert.equal(await ask("/v1/kv/trial/a.json?raw"), '{"a": 1}');
   await value.fill('{"a": 2}');
   await save(page);
-  await page.getByText("trial/a.json is stored").last().waitFor();
+  await page.getByText("trial/a.json was stored").last().waitFor();
   await page.waitForFunction(() => document.querySelector(".form .primary")?.disabled);
   assert.equal(await ask("/v1/kv/trial/a.json?raw"), '{"a": 2}');
   await open(page, "kv/trial/create");
   await page.getByLabel("Name").fill("trial/a.json");
   await page.getByRole("button", { name: "Store the key" }).click();
-  await page.getByText("There is a key trial/a.json already.").waitFor();
+  await page.getByText("Key trial/a.json already exists.").waitFor();
   await open(page, "kv/trial/a.json/edit");
   await page.getByRole("button", { name: "Delete" }).click();
   await page.getByRole("button", { name: "Delete the key" }).click();
@@ -43,7 +43,7 @@ browse("a key expires, also after an edit, until its expiry is removed", async (
   await page.getByText("Expires in 59 min").waitFor();
   await page.getByLabel("Value of trial/brief").fill("edited");
   await save(page);
-  await page.getByText("trial/brief is stored").last().waitFor();
+  await page.getByText("trial/brief was stored").last().waitFor();
   await page.waitForFunction(() => document.querySelector(".form .primary")?.disabled);
   assert.equal((await ask("/v1/kv-expiry/trial/brief"))[0].ExpireAfter, "1h0m0s");
   await page.getByLabel("Expire after").fill("");
@@ -63,7 +63,7 @@ browse("somebody else's change is shown, not overwritten", async (page) => {
   assert.ok(await page.getByRole("button", { name: "Save" }).isDisabled());
   await page.getByRole("button", { name: "Keep my version" }).click();
   await save(page);
-  await page.getByText("trial/both is stored").waitFor();
+  await page.getByText("trial/both was stored").waitFor();
   assert.equal(await ask("/v1/kv/trial/both?raw"), "mine");
 });
 

@@ -41,7 +41,7 @@ browse("the address of `pyconsul ui` logs in once, and the machines' page adds a
 
   await page.evaluate(() => sessionStorage.clear());
   await page.goto(address);
-  await page.getByText("This login address is used up or has expired").waitFor();
+  await page.getByText("This login link was already used or has expired").waitFor();
   await page.getByRole("heading", { name: "The health of services is hidden" }).waitFor();
   await page.goto(`${enrolled}/ui/dc1/machines`);
   await page.getByRole("heading", { name: "Your token may not see this" }).waitFor();

@@ -64,7 +64,7 @@ browse("the overview keeps a flapping service while it passes", async (page) => 
   for (const Status of ["passing", "critical", "passing", "critical", "passing"])
     await register("jittery", { Service: { Service: "jitter" }, Check: { Name: "up", ServiceID: "jitter", Status } });
   await open(page, "overview");
-  await lineOf(page, /^jitterflappingpasses at the moment.*4 changes within 10 min/).waitFor();
+  await lineOf(page, /^jitterflappingcurrently passing.*4 changes within 10 min/).waitFor();
   await deregister("jittery");
 });
 
@@ -95,8 +95,8 @@ browse("the overview names an upstream that the default denies", async (page) =>
   await heading(page, "1 upstream is denied");
   answers["connect/intentions"] = { status: 500, body: "out of order" };
   await open(page, "overview");
-  await heading(page, "No check fails, but not everything is known");
-  await page.getByText("Whether every upstream can be reached is not known: out of order").waitFor();
+  await heading(page, "No failing checks, but data is incomplete");
+  await page.getByText("Upstream reachability is unknown: out of order").waitFor();
 });
 
 browse("the overview shows the agent's findings first, and is not calm without them", async (page) => {
@@ -114,7 +114,7 @@ browse("the overview shows the agent's findings first, and is not calm without t
   ]) {
     answers["status/diagnosis"] = answer;
     await open(page, "overview");
-    await heading(page, "No check fails, but not everything is known");
+    await heading(page, "No failing checks, but data is incomplete");
     await page.getByText(words).waitFor();
     assert.doesNotMatch(await page.locator("main").innerText(), /Every check passes/);
   }

@@ -94,7 +94,7 @@ browse("a version that only the next change kept is compared, with its CRLF, and
   await page.getByRole("button", { name: "Compare and roll back" }).click();
   await page.locator(".diff .added code", { hasText: "a␍" }).waitFor();
   await page.getByRole("button", { name: "Roll back", exact: true }).click();
-  await page.getByText("trial/late is rolled back").waitFor();
+  await page.getByText("trial/late was rolled back").waitFor();
   assert.equal(await ask("/v1/kv/trial/late?raw"), "a\r\n");
 });
 

@@ -63,7 +63,7 @@ def test_every_route_and_method_declares_its_access_and_only_the_listed_ones_ser
 
 
 def test_a_method_without_a_declaration_cannot_be_offered():
-    with pytest.raises(LookupError, match=r"Status\.Ping declares no access"):
+    with pytest.raises(LookupError, match=r"Status\.Ping does not declare"):
         Guard(Unrestricted(), refused=print, methods={})(Endpoint(STATUS_PING, print))
 
 

@@ -52,7 +52,7 @@ def test_a_client_follows_a_rotation_and_is_admitted_under_the_new_root():
         )
         assert await reader.read() == b""
         writer.close()
-        assert any("refusing a raft connection with a certificate from Connect's CA" in line for line in site.log)
+        assert any("refusing a raft connection with a certificate from the Connect CA" in line for line in site.log)
 
     simulate(scenario)
 

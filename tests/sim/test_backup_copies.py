@@ -148,7 +148,7 @@ def test_a_damaged_or_lost_local_backup_leaves_its_copy_alone():
         site.files(node).write_atomic(damaged, site.files(node).read(damaged)[:-1])
         await asyncio.sleep(20)
         assert good.items() < store.objects.items()
-        assert [line for line in site.log if "is not copied" in line and FOLDER in line]
+        assert [line for line in site.log if "not copying" in line and FOLDER in line]
 
     simulate(scenario)
 

@@ -214,7 +214,7 @@ def test_the_end_of_the_root_is_logged_once_a_day_from_four_weeks_before():
         for days in (1, 1, 28):
             api.node.host.wall_offset_s += days * 86400
             await asyncio.sleep(130)
-        soon, over = (line for line in site.log if "The root of Connect's CA" in line)
+        soon, over = (line for line in site.log if "The Connect CA root" in line)
         assert ("days=27" in soon, "has expired" in over) == (True, True)
         await api.ok(CONFIGURE, builtin() | {"ForceWithoutCrossSigning": True})
         await api.ok(LEAF)
@@ -234,7 +234,7 @@ def test_a_refused_configuration_changes_nothing():
             (builtin(PrivateKeyBits=7), "key length"),
             (builtin(LeafCertTTL=[1, 2]), "LeafCertTTL"),
             (builtin(PrivateKeyFile="key.pem"), "send the content as PrivateKey"),
-            ({"Provider": "vault"}, "must provide the Address"),
+            ({"Provider": "vault"}, "must provide a Vault Address"),
             ({"Provider": "aws-pca"}, '"aws-pca" is not supported'),
         ):
             status, text = await api.said(CONFIGURE, body)

@@ -154,7 +154,7 @@ def test_a_sealed_vault_is_waited_for_and_a_bad_configuration_changes_nothing():
             ({"Address": f"http://{USER_ADDRESS}:1"}, "refused"),
             ({"CAFile": "/none.pem"}, "/none.pem"),
             ({"RootPKIPath": "dc1"}, "must differ"),
-            ({"RootPKIPath": "next", "IntermediatePKIPath": "root"}, "IntermediatePKIPath root holds a root"),
+            ({"RootPKIPath": "next", "IntermediatePKIPath": "root"}, "IntermediatePKIPath root contains a root"),
             ({"AuthMethod": {"Type": "approle"}}, "needs the parameter role_id or role_id_file_path"),
         ):
             status, text = await api.said(CONFIGURE, {"Provider": "vault", "Config": VAULT | change})

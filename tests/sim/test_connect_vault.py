@@ -80,7 +80,7 @@ def test_refused_logins_of_one_role_are_counted_across_changes_of_the_configurat
             vault.destroyed.add(secret := f"typo-{number}")
             method = {"Type": "approle", "Params": {"role_id": "r", "secret_id": secret}}
             status, text = await api.said(CONFIGURE, {"Provider": "vault", "Config": APPROLE | {"AuthMethod": method}})
-            assert (status, "is not sent for another" in text) == (500, number >= 4), text
+            assert (status, "not retrying this login" in text) == (500, number >= 4), text
         assert len(vault.logins) == 1 + 4
         vault.tokens.clear()
         await asyncio.sleep(10)
@@ -156,7 +156,7 @@ def test_variables_of_vault_fill_what_is_not_set_and_never_weaken_what_is():
     )
     own = CASettings(address="https://own", ca_path="/own")
     assert vault_settings(own, {}, environ) == own
-    with pytest.raises(ValueError, match="must provide the Address of Vault"):
+    with pytest.raises(ValueError, match="must provide a Vault Address"):
         vault_settings(CASettings(), {}, {})
 
 
@@ -229,7 +229,7 @@ def test_a_long_outage_of_vault_is_one_line_and_its_end_another():
         await asyncio.sleep(70)
         (line,) = errors(site)
         assert "Vault is sealed" in line
-        assert sum("Connect CA works again" in line for line in site.log) == 1
+        assert sum("Connect CA has recovered" in line for line in site.log) == 1
         await path_to(root, api)
 
     simulate(scenario)

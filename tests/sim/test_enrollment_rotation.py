@@ -221,7 +221,7 @@ def test_a_removed_leader_learns_no_new_secret_and_its_ca_key_is_of_no_use(stubb
         assert begun["ExposedTokens"] == {own["AccessorID"]: "of the operator"}
         assert [await is_cut(each) for each in opened] == [True, True]
         assert len(site.cluster.leader.raft.configuration()[0].servers) == 2
-        assert "replacing the CA" in (await site.said(f"POST {ROUTES}tokens", {"Subject": "client", "TTL": 9}))[1]
+        assert "being replaced" in (await site.said(f"POST {ROUTES}tokens", {"Subject": "client", "TTL": 9}))[1]
         await site.settled(20)
         assert "n1" not in site.cluster.leader.statuses()
         assert len(site.cluster.leader.raft.configuration()[0].servers) == 2

@@ -66,7 +66,7 @@ def test_every_route_refuses_a_wrong_expectation_by_name():
         elsewhere = {"Datacenter": "dc2", "Node": "ext", "Address": "10.9.0.1", "Check": ROW}
         assert await send(run, "/v1/catalog/register", elsewhere) == (
             400,
-            "Expect is not sent to another datacenter: ask an agent of dc2",
+            "Expect cannot be forwarded to another datacenter: use an agent in dc2",
         )
 
     with_agents(scenario)

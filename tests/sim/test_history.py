@@ -206,7 +206,7 @@ def test_a_restart_repeats_and_loses_nothing_and_values_go_with_their_prefix():
         await api.ok("PUT /v1/kv/unseen", "v")
         await api.ask("GET /v1/snapshot")
         await restart(site, api, history=ALL_VALUES)
-        assert "not written up to the snapshot" in (await gone(api, rows[-1]["Index"]))["Reason"]
+        assert "ended before the snapshot" in (await gone(api, rows[-1]["Index"]))["Reason"]
 
     simulate(scenario)
 

@@ -307,7 +307,7 @@ def test_a_server_that_does_not_know_the_history_of_a_position_does_not_call_it_
         await api.ok("PUT /v1/kv/a", "v")
         seen = await api.ok("GET /v1/changes?kind=kv")
         await restart(site, api, meanwhile=lambda: SimFiles(api.node.host.disk).remove_tree(FOLDER))
-        assert "cannot tell" in (await gone(api, f"{seen['Index']}&history={seen['History']}"))["Reason"]
+        assert "cannot verify" in (await gone(api, f"{seen['Index']}&history={seen['History']}"))["Reason"]
 
     simulate(scenario)
 

@@ -70,7 +70,7 @@ def test_a_follower_shows_the_leaders_state_and_a_dialer_says_that_its_peer_has_
         follower.kill()
         await asyncio.sleep(70)
         state, cause = await west.state("east")
-        assert state == "FAILING" and cause.startswith("none of the peer's servers that respond is the leader; 10.1.0.")
+        assert state == "FAILING" and cause.startswith("none of the peer's reachable servers is the leader; 10.1.0.")
 
     simulate(scenario)
 

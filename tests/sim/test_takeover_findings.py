@@ -159,6 +159,6 @@ def test_a_trial_advises_no_removal_and_pretends_none():
         ):
             body = f'{{"Subject": "{subject}"}}'.encode()
             response = await trial.agent.ask(method, f"{ROUTES}{route}", body=body, token=admin)
-            assert b"would change nothing in production" in response.body
+            assert b"would not affect production" in response.body
 
     simulate(scenario)

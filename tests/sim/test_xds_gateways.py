@@ -38,7 +38,7 @@ def test_an_ingress_gateway_follows_its_entry_and_names_a_missing_service_once()
             await api.ok("DELETE /v1/config/ingress-gateway/edge")
             await asyncio.sleep(5)
             assert stream.held == {}
-        (line,) = (line for line in site.log if "has no instance" in line)
+        (line,) = (line for line in site.log if "cannot reach any instance" in line)
         assert "service=typo" in line
 
     simulate(scenario)

@@ -105,7 +105,7 @@ def test_validate_says_what_consul_says(recorded):
     ("connect", "warning"),
     [
         ({"ca_provider": "valut"}, 'connect.ca_provider is "valut"'),
-        ({"ca_provider": "vault"}, "must provide the Address of Vault"),
+        ({"ca_provider": "vault"}, "must provide a Vault Address"),
         ({"ca_config": {"leaf_cert_ttl": "3d"}}, 'unknown unit "d"'),
         ({"ca_config": {"root_file": "root.pem"}}, "connect.ca_config.root_file is unknown"),
         ({"ca_config": {"root_cert_file": "root.pem"}}, "must provide a private key"),

@@ -21,7 +21,7 @@ def silence(reply):
 
 
 @pytest.mark.parametrize(
-    ("options", "error"), [({"mangle": silence}, "timeout"), ({"rcode": dns.REFUSED}, "it refuses the question")]
+    ("options", "error"), [({"mangle": silence}, "timeout"), ({"rcode": dns.REFUSED}, "the recursor refused the query")]
 )
 def test_a_recursor_that_keeps_failing_is_reported_until_it_responds(options, error):
     async def work(setup, upstream):
@@ -65,7 +65,7 @@ def test_an_agent_that_is_its_own_recursor_fails_at_once_and_says_so(transport):
             reply = await getattr(setup, transport)(packet({"name": "www.example.com."}))
             assert dns.parse_message(reply).rcode == dns.SERVFAIL
         assert asyncio.get_running_loop().time() - began < 0.5
-        assert setup.server.failing_recursors() == {f"{HOST}:{PORT}": "it is this agent itself"}
+        assert setup.server.failing_recursors() == {f"{HOST}:{PORT}": "the recursor is this agent itself"}
 
     recursive(work, replace(RECURSING, recursors=((HOST, PORT),)))
 

@@ -145,7 +145,7 @@ def test_a_handshake_must_be_complete_in_time(mine, begun):
         assert took < 1
     else:
         assert 4.9 < took < 5.1
-        assert [pairs["error"] for _, pairs in warned] == ["no complete TLS handshake in time"] * bool(mine.now.https)
+        assert [pairs["error"] for _, pairs in warned] == ["TLS handshake timed out"] * bool(mine.now.https)
 
 
 def test_thousands_of_half_open_handshakes_leave_others_unaffected():

@@ -548,7 +548,7 @@ def test_an_error_of_our_own_does_not_end_gossip():
 
         pool._driver.serf.tick = fail_once
         await asyncio.sleep(30)
-        assert cluster.logs["a"].said("gossip: the timer caused an error")
+        assert cluster.logs["a"].said("gossip: error while handling a timer")
         assert cluster.statuses("b") == ALL_ALIVE
 
     run(scenario)

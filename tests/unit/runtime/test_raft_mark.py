@@ -122,10 +122,10 @@ def test_a_mark_that_cannot_be_read_is_said_and_made_anew(tmp_path):
     (folder / MARK_FILE).write_bytes(b"x" * SIZE)
     log = Recorder()
     assert opened(folder, log).last_index == 5
-    assert "raft mark cannot be read" in str(log.lines)
+    assert "cannot read the raft mark" in str(log.lines)
     log = Recorder()
     opened(folder, log)
-    assert "raft mark cannot be read" not in str(log.lines)
+    assert "cannot read the raft mark" not in str(log.lines)
 
 
 def test_a_log_that_was_cut_for_another_leaders_entries_is_whole(tmp_path):

@@ -85,7 +85,7 @@ def test_a_directory_of_consul_is_refused_untouched_unless_it_has_our_log_too(tm
     theirs = tmp_path / "raft" / name
     theirs.parent.mkdir()
     theirs.touch()
-    with pytest.raises(StorageError, match=f"{name} is a raft log of Consul"):
+    with pytest.raises(StorageError, match=f"{name} is a Consul raft log"):
         run(load())
     assert list(theirs.parent.iterdir()) == [theirs]
     theirs.unlink()
@@ -741,7 +741,7 @@ def test_nothing_is_stored_after_a_restore_that_could_not_be_reverted(tmp_path, 
         monkeypatch.setattr(storage._snapshots, "remove", fails)
         with pytest.raises(StorageError, match="revert: OSError: input/output error"):
             await storage.revert()
-        with pytest.raises(StorageError, match=r"after a failed one: .*input/output error"):
+        with pytest.raises(StorageError, match=r"after an earlier commit failed: .*input/output error"):
             await storage.commit(entries=[entry(10, 4)])
         await storage.close()
 

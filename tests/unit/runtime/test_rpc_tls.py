@@ -165,8 +165,8 @@ CLIENT = calling("client")
         (b"\x03", CLIENT, b"\x07", b"", "TLS connection attempting to establish inner TLS connection"),
         (b"\x03", CLIENT, b"\x42", b"", "unrecognized RPC byte"),
         (b"", calling("client", alpn=["consul/rpc-single"]), b"", PONG, None),
-        (b"", CLIENT, b"", b"", "TLS connection without a protocol by ALPN"),
-        (b"", calling("client", alpn=["h2"]), b"", b"", "TLS connection without a protocol by ALPN"),
+        (b"", CLIENT, b"", b"", "TLS connection did not negotiate an ALPN protocol"),
+        (b"", calling("client", alpn=["h2"]), b"", b"", "TLS connection did not negotiate an ALPN protocol"),
         (b"", calling(alpn=["consul/rpc-single"]), b"", b"", "failed to read byte"),
     ],
     ids=[
@@ -277,7 +277,7 @@ def test_who_does_not_finish_the_handshake_in_time_is_cut(begun):
     took, answer, errors = run(main())
     assert 4.9 < took < 5.1
     assert answer == OK
-    assert begun == b"" or errors[0] == "no complete TLS handshake in time"
+    assert begun == b"" or errors[0] == "TLS handshake timed out"
 
 
 def test_bytes_that_are_no_tls_are_logged_with_their_sender():

@@ -100,7 +100,7 @@ def test_server_that_misses_one_question_is_not_healthy():
     before = server_states()
     after = server_states(stats={"a": GOOD, "c": GOOD}, before=before, now=Moment(102.0, START.wall_ns + 2 * 10**9))
     assert healthy(after) == "ac"
-    assert (after["b"].last_index, after["b"].silence) == (1000, "no answer")
+    assert (after["b"].last_index, after["b"].silence) == (1000, "no response")
     assert failure_tolerance(after.values()) == 0
 
 

@@ -48,7 +48,7 @@ def test_with_a_leader_there_is_nothing_to_explain():
 def test_a_recovery_names_the_survivor_that_it_waits_for_although_a_majority_runs():
     text = reason(raft_of("1", "2", "3"), [info("1"), info("2")], recovering=True)
     assert text.startswith("the recovery is waiting for every surviving server")
-    assert "missing are 10.0.0.3:8300 (unknown)." in text
+    assert "missing: 10.0.0.3:8300 (unknown)." in text
 
 
 # --- before the first configuration -----------------------------------------------------------------------------
@@ -56,7 +56,7 @@ def test_a_recovery_names_the_survivor_that_it_waits_for_although_a_majority_run
 
 def test_expected_servers_that_are_not_there_are_counted_and_the_known_ones_named():
     text = reason(found=[info("1", expect=3), info("2", expect=3), info("3", FAILED, expect=3)], expect=3)
-    assert text == "-bootstrap-expect waits for 3 servers, 2 known: 1, 2"
+    assert text == "-bootstrap-expect is waiting for 3 servers, 2 known: 1, 2"
 
 
 def test_server_that_expects_another_number_is_named():
@@ -66,7 +66,7 @@ def test_server_that_expects_another_number_is_named():
 
 def test_server_in_bootstrap_mode_is_named():
     assert reason(found=[info("1", expect=3), info("2", bootstrap=True)], expect=3) == (
-        "-bootstrap-expect waits, but 2 runs in bootstrap mode"
+        "-bootstrap-expect is set here, but 2 runs in bootstrap mode"
     )
 
 
@@ -81,24 +81,24 @@ def test_those_that_gossip_has_not_seen_yet_are_named_from_memory():
     """All left, and the last one, which has everything, is not back."""
     names = {"id-3": "server3"}
     assert reason(raft_of("3"), [info("1")], remembered=names) == (
-        "this server has no vote; the voters are server3, missing are server3 (unknown)"
+        "this server has no vote; the voters are server3; missing: server3 (unknown)"
     )
     text = reason(raft_of("1", "3"), [info("1")], remembered=names, dial_errors={"id-3": "i/o timeout"})
-    assert text.endswith("missing are server3 (i/o timeout)")
+    assert text.endswith("missing: server3 (i/o timeout)")
 
 
 def test_lost_quorum_names_the_missing_voters_and_why():
     found = [info("1"), info("2", FAILED)]
     text = reason(raft_of("1", "2", "3"), found, dial_errors={"id-3": "DialRefused: connection refused"})
     assert text == (
-        "no quorum: 2 of 3 voters are needed, 1 can be reached; missing are 2 (failed), "
+        "no quorum: 2 of 3 voters are needed, 1 can be reached; missing: 2 (failed), "
         "10.0.0.3:8300 (DialRefused: connection refused)"
     )
 
 
 def test_voters_that_gossip_does_not_know_are_missing_though_nobody_dialed_them():
     assert reason(raft_of("1", "2", "3", "4"), [info("1"), info("2")]) == (
-        "no quorum: 3 of 4 voters are needed, 2 can be reached; missing are 10.0.0.3:8300 (unknown), "
+        "no quorum: 3 of 4 voters are needed, 2 can be reached; missing: 10.0.0.3:8300 (unknown), "
         "10.0.0.4:8300 (unknown)"
     )
 

@@ -137,7 +137,9 @@ async def test_beside_consul_a_transaction_cannot_delete_an_instance_with_a_miss
     leader = with_misspelled_check(Leader())
     op = TxnOp(service=TxnServiceOp(verb="delete", node="n", service=NodeService(service="web")))
     reply = await leader.txn.apply(TxnRequest(ops=(op,)), who=UNRESTRICTED)
-    assert reply.errors[0].what.endswith("spells its ID otherwise is not supported by server c, which is Consul")
+    assert reply.errors[0].what.endswith(
+        "spells the service ID differently is not supported by server c, which is Consul"
+    )
     assert leader.log == []
 
 
@@ -289,7 +291,7 @@ def test_a_server_that_joins_and_drops_header_fields_is_named():
 def test_the_wildcard_of_an_ingress_gateway_is_named_beside_either_version():
     state = Follower()
     state.entry("ingress-gateway", "in", Listeners=[{"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}])
-    for build, covered in (((1, 10, 11), "every service"), ((1, 16, 4), "services by the order of writes")):
+    for build, covered in (((1, 10, 11), "every service"), ((1, 16, 4), "services depending on write order")):
         lines = findings(state, [SimpleNamespace(name="c", build=build, is_ours=False)])
         assert sum(f"the wildcard of gateway in covers {covered}" in line for line in lines) == 1
 

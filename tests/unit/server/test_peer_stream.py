@@ -81,7 +81,7 @@ def test_an_endless_stream_ends(monkeypatch):
 def test_a_peer_that_never_reads_loses_its_stream(ends, monkeypatch):
     monkeypatch.setattr(protocol, "UNSENT_MESSAGES_MAX", 10)
     sender, receiver = ends
-    with pytest.raises(StreamError, match="does not read"):
+    with pytest.raises(StreamError, match="not reading"):
         for number in range(20):
             sender.publish(DB, b"%d" % number)
             deliver(sender, receiver)
