@@ -1,4 +1,4 @@
-"""Translates between the actors of the journal and names that people can read."""
+"""Converts between the actor IDs in the change journal and human-readable names."""
 
 from __future__ import annotations
 
@@ -15,19 +15,25 @@ CHECK_RESULT = "(check result)"
 
 
 class ActorNames:
-    """Names tokens by their description, which the journal knows even after a token is deleted."""
+    """Looks up the description of each token in the change journal, which keeps it after the token is deleted."""
 
     def __init__(self, consul: BlockingClient) -> None:
         self._consul = consul
         self._names: dict[str, str] = {}
 
     def of_change(self, change: Change) -> str:
-        """Return who caused a change. An agent reports a check's result with a token whose owner did not cause it."""
+        """Return the display name of the actor that caused a change.
+
+        A check result is not attributed to a token: the agent reports it with a token whose owner did not cause it.
+        """
         is_result = change.kind == "check" and change.action == "update" and change.status != change.previous_status
         return CHECK_RESULT if is_result and UUID.fullmatch(change.actor) else self.of(change.actor)
 
     def of(self, actor: str) -> str:
-        """Return a token's description with the start of its AccessorID. Other actors are readable as they are."""
+        """Return an actor's display name.
+
+        For a token, this is its description and AccessorID prefix. Other actors are returned unchanged.
+        """
         if UUID.fullmatch(actor) and actor not in self._names and len(self._names) < LOOKUPS_MAX:
             description = " ".join(self._description(actor).split())
             self._names[actor] = f"{description} ({actor[:SHORT_ID_CHARACTERS]})" if description else actor
@@ -43,7 +49,7 @@ class ActorNames:
         return f"{rows[0].name}, deleted" if rows and rows[0].name else ""
 
     def find(self, text: str) -> str:
-        """Return the actor for a description, or for the start of an AccessorID. Raises ValueError and ConsulError."""
+        """Return the actor that matches a token description or AccessorID prefix. Raises ValueError or ConsulError."""
         if not text or text == UNKNOWN or text.startswith(("leader:", "acl:", "agent:")) or UUID.fullmatch(text):
             return text
         known = {token.accessor: token.description for token in self._consul.acl.tokens()}

@@ -1,4 +1,4 @@
-"""Opens snapshot archives and backups for commands, and writes the files of their keys."""
+"""Helpers for opening snapshot archives and backups, and for writing their key files."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ BACKUP_KEY_FILE = Flag(
 
 
 def read_backup_keys(context: Context) -> list[bytes]:
-    """Return the keys of -backup-key-file, or none without that flag. Raises OSError, DecodeError."""
+    """Read the keys from the -backup-key-file file.
+
+    Returns no keys if the flag is not set. Raises OSError or DecodeError.
+    """
     if not (path := context.text("backup-key-file")):
         return []
     with open(path, "rb") as file:
@@ -70,13 +73,13 @@ def read_archive(file: IO[bytes], write_state: Callable[[bytes], object]) -> Sna
 
 
 def pieces_of(file: IO[bytes]) -> Iterator[bytes]:
-    """Yield the rest of a file."""
+    """Yield the remaining contents of a file in chunks."""
     while piece := file.read(PIECE_BYTES):
         yield piece
 
 
 def create_private_file(path: str, data: bytes) -> None:
-    """Create a file durably, with mode 0600. Raises OSError, also if it exists."""
+    """Create a file durably, with mode 0600. Raises OSError, including if it already exists."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with naming(path), open(descriptor, "wb") as file:
@@ -90,7 +93,7 @@ def create_private_file(path: str, data: bytes) -> None:
 
 
 def sync_directory_of(path: str) -> None:
-    """Make a file's name durable. Raises OSError."""
+    """Fsync a file's parent directory, so that the directory entry survives a crash. Raises OSError."""
     descriptor = os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY | os.O_DIRECTORY)
     try:
         fsync(descriptor)

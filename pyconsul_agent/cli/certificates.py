@@ -1,6 +1,6 @@
-"""Creates a CA and agents' certificates, with the names and key usages that Consul expects.
+"""Creates CAs and agent certificates with the names and key usages that Consul expects.
 
-The library is imported when the first one is made. Everything comes as PEM: (certificate, key).
+The cryptography library is imported on first use. Results are (certificate, key) pairs in PEM format.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ Pair = tuple[bytes, bytes]
 
 
 class Refused(Exception):
-    """The certificate cannot be made."""
+    """Raised when a certificate cannot be created."""
 
 
 def make_authority(
     *, days: int, domain: str, common_name: str = "", cluster_id: str = "", permitted: Sequence[str] = ()
 ) -> Pair:
-    """Create a CA that may sign for the `permitted` domains, or for all if there are none.
+    """Create a CA that may sign for the `permitted` domains, or for any domain if that list is empty.
 
     Raises Refused, ValueError.
     """

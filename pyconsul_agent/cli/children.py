@@ -98,7 +98,7 @@ _SIGNALS: dict[int, str] = {
 
 
 def on_signals(handler: Signals, *numbers: int) -> None:
-    """Install `handler` for these signals. This is only possible, and only done, in a real process's main thread."""
+    """Install `handler` for the given signals. Does nothing outside the main thread of a real process."""
     for number in numbers:
         signal.signal(number, handler)
 
@@ -108,7 +108,7 @@ FORWARDED = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT, sign
 
 
 def forward(process: subprocess.Popen[bytes]) -> None:
-    """Pass signals on to the child."""
+    """Forward this process's signals to the child process."""
 
     def passed(number: int, frame: FrameType | None) -> None:
         if process.poll() is None:

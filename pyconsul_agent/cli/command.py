@@ -98,7 +98,7 @@ class Context:
     values: dict[str, Value] = field(default_factory=dict)
     given: dict[str, Value] = field(default_factory=dict)
     program: str = "consul"
-    """The name that the program was called by."""
+    """The name that the program was invoked with."""
     usage: str = ""
     about_flag: Callable[[str], str] = str
     """A callable that returns the text to print after an error about the named flag."""

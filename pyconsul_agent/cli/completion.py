@@ -18,7 +18,7 @@ INSTALL = "-autocomplete-install"
 ZSH_PREPARE = "autoload -U +X bashcompinit && bashcompinit"
 
 Flags = Callable[[str], Sequence[str]]
-"""The flags of a command by its name, without dash."""
+"""A function that returns the flag names (without the leading dash) for a command name."""
 
 
 def words_for(line: str, commands: Sequence[str], flags_of: Flags) -> list[str]:

@@ -20,14 +20,14 @@ PORT_MAX = 65535
 TRANSPARENT_LISTENER = "outbound_listener"
 NOT_UPSTREAMS = ("public_listener", "inbound_listener", TRANSPARENT_LISTENER)
 GATEWAY_STATISTICS = ("ingress_upstream_", "mesh_gateway_")
-"""The beginnings of `stat_prefix` in a gateway's listener that serves several services."""
+"""The `stat_prefix` prefixes that identify a gateway listener shared by several services."""
 SERVICE_CLUSTER = r"(?:.*~)?(.+?)\.default\.(?:[^.]+\.)+?(?:internal|external)\..+"
-"""The name of a service's cluster. The group is the service, after its subset if it has one."""
+"""Matches the name of a service's Envoy cluster. The group captures the service name, preceded by any subset."""
 
 
 @dataclass(frozen=True)
 class EnvoyAdmin:
-    """The admin listener of one Envoy."""
+    """A client for one Envoy's admin API."""
 
     host: str
     port: int
@@ -77,7 +77,7 @@ class Path:
 
 
 class EnvoyConfig:
-    """The dynamic resources in a response of `/config_dump`."""
+    """The dynamic resources in a `/config_dump` response."""
 
     def __init__(self, dump: Json) -> None:
         """Parse a configuration dump. Raises Failure for any other document."""
@@ -95,7 +95,7 @@ class EnvoyConfig:
         self._secrets = sections.get("dynamic_active_secrets", ())
 
     def uses_tls(self) -> bool:
-        """Return whether a listener or cluster has TLS. A mesh gateway that only passes connections has none."""
+        """Return whether any listener or cluster uses TLS. A pure pass-through mesh gateway does not."""
         chains = [chain for each in self.listeners for chain in _forwarding_chains(each)]
         return any("transport_socket" in each for each in (*chains, *self.clusters.values()))
 
@@ -104,7 +104,7 @@ class EnvoyConfig:
         return set(_certificate_chains([self.listeners, self.clusters, self._secrets]))
 
     def upstream_ids(self) -> list[str]:
-        """Return the IDs of the explicit upstreams, or the services that a gateway leads to."""
+        """Return the IDs of the explicit upstreams, or the services that a gateway routes to."""
         found: set[str] = set()
         for listener in self.listeners:
             if _is_of_gateway(listener):
@@ -118,7 +118,7 @@ class EnvoyConfig:
         return self._paths([each for each in self.listeners if _identifier(each) == identifier])
 
     def gateway_paths(self, service: str) -> list[Path]:
-        """Return the paths of a gateway that lead to a service, each with only the clusters of that service."""
+        """Return the gateway's traffic paths to a service, each reduced to that service's clusters."""
         found = []
         for path in self._paths([each for each in self.listeners if _is_of_gateway(each)]):
             clusters = [each for each in path.clusters if f".{_service_of(each)}".endswith(f".{service}")]
@@ -170,7 +170,7 @@ def _forwarding_chains(listener: Json) -> list[Json]:
 
 
 def _is_of_gateway(listener: Json) -> bool:
-    """Return whether a gateway shares this listener among services, so that it is not named after one."""
+    """Return whether this is a gateway listener shared by several services, and so not named after a service."""
     for chain in _forwarding_chains(listener):
         if chain["filters"][-1].get("typed_config", {}).get("stat_prefix", "").startswith(GATEWAY_STATISTICS):
             return True
@@ -180,7 +180,7 @@ def _is_of_gateway(listener: Json) -> bool:
 
 
 def _service_of(cluster: str) -> str:
-    """Return the service of a cluster, or nothing if it stands for something else, such as another datacenter."""
+    """Return the service behind an Envoy cluster. The result is empty for other targets, such as a datacenter."""
     match = re.fullmatch(SERVICE_CLUSTER, cluster)
     return match[1] if match else ""
 

@@ -19,7 +19,7 @@ PROBE_S = 3.0
 
 
 class _Ports(Record):
-    """The agent's gRPC addresses. Unless `is_separate`, the plain ones speak TLS if HTTP does."""
+    """The agent's gRPC addresses. Unless `is_separate` is set, `ports.grpc` uses TLS whenever the HTTP API does."""
 
     plain: list[str]
     secure: list[str]
@@ -136,7 +136,7 @@ def _tls(context: Context, api: API, at: dict[str, Any]) -> dict[str, Any]:
 def _may_need_certificate(at: dict[str, Any]) -> bool:
     """Return True if the port may reject clients without a certificate.
 
-    A missing socket file is assumed to be a scheduler's, which does not.
+    A missing socket file is assumed to belong to a scheduler, which does not require a certificate.
     """
     probe = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     probe.check_hostname, probe.verify_mode = False, ssl.CERT_NONE  # nothing is sent or trusted

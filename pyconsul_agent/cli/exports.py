@@ -1,4 +1,4 @@
-"""Adds services to the config entry `exported-services`."""
+"""Adds services to the `exported-services` config entry."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ATTEMPTS_MAX = 5
 
 
 def names_in(text: str, flag: str) -> list[str]:
-    """Return the names of a comma-separated flag. Raises Failure if one is empty."""
+    """Split a comma-separated flag value into names. Raises Failure if a name is empty."""
     names = [name.strip() for name in text.split(",")] if text else []
     if not all(names):
         raise Failure(f"-{flag} contains an empty name")
@@ -22,7 +22,7 @@ def names_in(text: str, flag: str) -> list[str]:
 
 
 def add_exports(api: API, services: Sequence[str], peers: Sequence[str]) -> None:
-    """Export each service to each peer, and keep all other exports, also concurrent ones. Raises Failure."""
+    """Export each service to each peer, preserving existing and concurrently added exports. Raises Failure."""
     for _ in range(ATTEMPTS_MAX):
         with failing(f"Error reading config entry {KIND}/{NAME}", APIError):
             entry = api.json(call(ConfigEntries.get, KIND, NAME), absent=404) or {}

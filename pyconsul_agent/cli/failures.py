@@ -9,7 +9,7 @@ from pyconsul_agent.errors import reason_of
 
 
 class Failure(Exception):
-    """The command ends with this text and exit code 1."""
+    """Raised to abort a command with an error message and exit code 1."""
 
 
 @contextmanager

@@ -1,8 +1,8 @@
-"""Parses command-line flags by Go's rules, and writes usage text in Go's layout. Knows no command and opens nothing.
+"""Parses command-line flags by Go's rules, and formats usage text in Go's layout. Performs no I/O.
 
-One or two dashes; `-x=v` or `-x v` (the value may start with a dash); a boolean takes a value only by `=`; parsing
-stops at the first argument that is not a flag, and at `--`, which is dropped; a single `-` is an argument. The last one
-of a repeated flag wins, unless it is a list.
+A flag starts with one or two dashes. Its value is given as `-x=v` or `-x v`, and may itself start with a dash. A
+boolean takes a value only with `=`. Parsing stops at the first argument that is not a flag, or at `--`, which is
+dropped. A single `-` is an argument. If a flag is repeated, the last value wins, unless the flag is a list.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Flag:
 
 
 class SetupError(Exception):
-    """The HTTP client cannot be made: bad token file, bad certificates, bad address."""
+    """Raised when the HTTP client cannot be created because of an invalid token file, certificate or address."""
 
 
 class UsageError(Exception):

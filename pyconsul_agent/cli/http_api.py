@@ -1,8 +1,8 @@
-"""Performs the calls of `api` for commands: with the settings of their flags, and the error texts of Consul's CLI.
+"""Sends API requests for CLI commands, applying their flags and reporting errors as Consul's CLI does.
 
-A command makes a call with `call(LocalAgent.members, wan=True)`, and gets the JSON of its answer as it came.
-Errors carry the texts of Consul's Go client, because scripts match on them: `Get "http://127.0.0.1:8500/v1/...":
-dial tcp 127.0.0.1:8500: connect: connection refused`, `Unexpected response code: 403 (Permission denied)`.
+A command builds a request with `call(LocalAgent.members, wan=True)`, and receives the unmodified JSON response. Errors
+use the wording of Consul's Go client, because scripts match on them: `Get "http://127.0.0.1:8500/v1/...": dial tcp
+127.0.0.1:8500: connect: connection refused`, `Unexpected response code: 403 (Permission denied)`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _SENT_EMPTY = {"separator", "segment", "loglevel", "reason", "source", "destinat
 
 
 class APIError(Exception):
-    """A request that failed; the text is the Go client's. `status` is 0 for transport errors."""
+    """A failed request, with the same message as Consul's Go client. `status` is 0 for transport errors."""
 
     def __init__(self, text: str, status: int = 0) -> None:
         super().__init__(text)
@@ -72,7 +72,7 @@ class API:
     timeout_s: float | None = None
     """The timeout of each read, for commands that must finish even if the agent hangs."""
     limited_s: float | None = None
-    """How long such a read is repeated while the agent returns 429, if not for all of `timeout_s`."""
+    """How long to retry a read while the agent returns 429. Defaults to the full `timeout_s`."""
 
     @property
     def scheme(self) -> str:
@@ -280,7 +280,7 @@ VARIABLES = {
     "client-key": "CONSUL_CLIENT_KEY",
     "tls-server-name": "CONSUL_TLS_SERVER_NAME",
 }
-"""The variable that each flag overrides."""
+"""The environment variable that each flag overrides."""
 _FAILED_STEPS = {
     "CONSUL_HTTP_TOKEN_FILE": "Error loading token file: ",
     "CONSUL_CACERT or CONSUL_CAPATH": "Error loading CA File: ",

@@ -1,4 +1,7 @@
-"""A blocking client of the legacy RPC (port 8400), for `-rpc-addr`: one socket, one request at a time."""
+"""A blocking client for the legacy RPC interface (port 8400), used by `-rpc-addr`.
+
+It sends one request at a time over a single socket.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The text for a failed read of keys, which Consul 1.10 shows without the agent's reason."""
+"""Formats the error for a failed KV read, which Consul 1.10 prints without the agent's reason."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from pyconsul_agent.version import PRESENTABLE
 
 
 def key_error(api: API, status: int, text: str) -> str:
-    """Return `text`, which includes the reason. compat: return only the status if the agent is set to
-    present 1.10.11.
+    """Return the error message for a failed KV read, which is normally `text`.
+
+    compat: if the agent is configured to emulate Consul 1.10.11, return only the status, without the reason.
     """
     if status < 400:  # no response, or a redirect, which this client explains itself
         return text

@@ -48,7 +48,7 @@ def _connected(
 
 @_connected("Error retrieving members")
 def members(context: Context, client: IPCClient, wanted: Callable[[str], bool]) -> int:
-    """Print the 0.7 table, sorted by name and without segments. Return 2 if no member matches."""
+    """Print the Consul 0.7 member table, sorted by name and without segments. Return 2 if no member matches."""
     command = "members-wan" if context.on("wan") else "members-lan"
     rows = client.ask(command, Members).members or ()
     shown = sorted((row for row in rows if wanted(row.status)), key=lambda row: row.name)

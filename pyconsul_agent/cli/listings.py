@@ -31,14 +31,14 @@ def read_listing(context: Context, failed: str, listing: Call[Any]) -> Any:
 
 
 def why_hidden(api: API, reply: Reply) -> str:
-    """Return why ACLs may have emptied a response, or an empty text if there is no sign of that."""
+    """Return why ACLs may have emptied a response, or "" if there is no sign of that."""
     if reply.is_filtered:
         return "ACLs hide the results from this token."
     return ANONYMOUS_ADVICE if reply.is_filtered is None and not api.connection.token else ""
 
 
 def denial_advice(api: API, status: int, needed: str) -> str:
-    """Return a line to append to an error with this status, or an empty text if ACLs did not cause it."""
+    """Return a line to append to an error with this status, or "" if ACLs did not cause it."""
     if status != HTTPStatus.FORBIDDEN:
         return ""
     return f"\nThis command requires a valid token with {needed}." if api.connection.token else f"\n{ANONYMOUS_ADVICE}"
@@ -46,7 +46,10 @@ def denial_advice(api: API, status: int, needed: str) -> str:
 
 @contextmanager
 def needing(api: API, needed: str, failed: str) -> Iterator[None]:
-    """Turn an APIError into a Failure. After a denial, it names the missing token or the `needed` permission."""
+    """Turn an APIError into a Failure.
+
+    For an ACL denial, the message names the missing token or the `needed` permission.
+    """
     try:
         yield
     except APIError as error:

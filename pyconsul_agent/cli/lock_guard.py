@@ -1,7 +1,7 @@
-"""The guard of `lock`: kills the program's process group when `lock` itself is killed or stopped.
+"""A watchdog for `lock`, which kills the child's process group if `lock` itself is killed or suspended.
 
-A program of its own, run by its path with `python -I -S`, so it imports nothing of the package. Standard input has
-lines: the process group, then ever later deadlines on the clock of `env.boot_clock`, then `done`.
+It is a standalone program, run by path with `python -I -S`, so it imports nothing from the package. It reads lines from
+standard input: the process group ID, then increasing deadlines on `env.boot_clock`, and finally `done`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def main() -> None:
-    """Return at `done`; kill the group at a deadline, or when the input ends."""
+    """Wait for `done` on standard input. Kill the process group if a deadline passes or the input closes first."""
     group, deadline, rest = 0, float("inf"), b""
     while True:
         if select.select([0], [], [], TICK_S)[0]:

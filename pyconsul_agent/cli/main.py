@@ -1,7 +1,7 @@
-"""The entry point of the command line: finds the command, imports only its module, runs it.
+"""The CLI entry point, which finds the requested command, imports only its module, and runs it.
 
-`pyconsul version` must not pay for aiohttp or asyncio; so the table below holds names and one-line descriptions, and a
-command's module is imported when the command runs.
+`pyconsul version` should not pay the cost of importing aiohttp or asyncio. The table below therefore contains only
+names and one-line descriptions, and a command's module is imported when the command runs.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A command, given as `module:NAME` under `cli.commands`, or a group (empty `target`) with its usage line's tail.
+    """An entry in the command table.
+
+    For a command, `target` is `module:NAME` under `cli.commands`. A command group has an empty `target`, and provides
+    the end of its usage line.
 
     `old_form` is set for a group that used to be a command, and includes the flags that identify that form.
     """
@@ -431,7 +434,7 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
 
 
 def _before_double_dash(arguments: Sequence[str], rest: Sequence[str]) -> Sequence[str]:
-    """Return the words that parsing has left, as far as no `--` marks them as plain arguments."""
+    """Return the unparsed arguments that come before any `--`."""
     if "--" in arguments:
         return arguments[len(arguments) - len(rest) : arguments.index("--")]
     return list(rest)
@@ -460,7 +463,7 @@ def _below(group: str) -> list[str]:
 
 
 def _unknown(program: str, group: str, words: Sequence[str]) -> str:
-    """Return the line after a command list that names the unknown command."""
+    """Return the message about an unknown command, which is printed after the command list."""
     if not words:
         return ""
     from difflib import get_close_matches

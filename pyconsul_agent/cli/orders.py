@@ -1,4 +1,4 @@
-"""The flag -node of `maint` and `services deregister`, which acts on another machine's agent."""
+"""Implements the -node flag of `maint` and `services deregister`, which acts on another machine's agent."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ NODE = Flag("node", "string", "Act on the agent on this node, instead of the age
 
 
 def target_node(context: Context) -> str:
-    """Return the node of -node, or an empty text without the flag. Raises Failure if it is empty."""
+    """Return the value of -node, or "" if the flag is not given. Raises Failure if it is given but empty."""
     if "node" in context.given and not context.text("node"):
         raise Failure("-node is empty")
     return context.text("node")
 
 
 def give_order(context: Context, failed: str, order: Call[Document]) -> None:
-    """Send an order, and print the note that comes back. Raises Failure."""
+    """Send an operator request to another node's agent, and print any note in the response. Raises Failure."""
     api = context.api()
     with needing(
         api, "service:write on the service" if order.query.get("service") else "node:write on the node", failed

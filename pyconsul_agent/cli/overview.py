@@ -23,7 +23,7 @@ CHANGES_READ = 200
 
 
 def overview(api: API, service: str) -> Document:
-    """Return the overview, of one service if it is named. Raises APIError and Failure."""
+    """Return the overview of the cluster, or of `service` if it is given. Raises APIError or Failure."""
     diagnosis = _diagnosis(api)
     leader = diagnosis.get("Leader") or _leader(api)
     nodes, catalog_error, is_partial = _nodes(api, is_stale=not leader)
@@ -58,7 +58,7 @@ def is_critical(shown: Row) -> bool:
 
 
 def _diagnosis(api: API) -> Row:
-    """Return the agent's diagnosis. For a token that may not read it, the only finding says so."""
+    """Return the agent's diagnosis. If the token cannot read it, return a single finding that explains this."""
     try:
         return api.json(command_calls.diagnosis(), absent=404) or {}
     except APIError as error:
@@ -71,7 +71,7 @@ def _diagnosis(api: API) -> Row:
 
 
 def _leader(api: API) -> str:
-    """Ask a server for the leader's address, which a client agent does not know. It is empty if none responds."""
+    """Ask a server for the leader's address, which a client agent does not know. Returns "" if no server responds."""
     try:
         return str(api.json(call(Operator.leader)) or "")
     except APIError as error:
@@ -81,7 +81,7 @@ def _leader(api: API) -> str:
 
 
 def _nodes(api: API, *, is_stale: bool) -> tuple[Sequence[Row], str, bool | None]:
-    """Return the nodes with their services and checks, why there are none, and whether ACLs hide some."""
+    """Return the nodes with their services and checks, any read error, and whether ACLs filtered the result."""
     try:
         reply = expect_ok(api.reply(command_calls.node_dump(is_stale=is_stale)))
     except APIError as error:

@@ -1,4 +1,7 @@
-"""Runs the child of `lock` in its own process group: ended as a whole, guarded, and given the terminal on demand."""
+"""Runs the child program of `lock` in its own process group.
+
+The group is terminated as a whole, is monitored by a guard process, and gets control of the terminal when it needs it.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +98,7 @@ class ProcessGroup:
         self._leader.wait()
 
     def dismiss(self) -> None:
-        """Take the terminal back and end the guard. What is left of the group runs on."""
+        """Reclaim the terminal and stop the guard process. Any remaining processes in the group keep running."""
         if self._has_terminal:
             self._has_terminal = False
             _move_terminal(self.pid, os.getpgrp())

@@ -1,4 +1,4 @@
-"""Reads `recovery.token` of an agent on this machine, for the commands that must work without servers."""
+"""Reads a local agent's `recovery.token`, for commands that must work while no server is reachable."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pyconsul_agent.hostport import split
 
 NAME = "recovery.token"
 DEFAULT_FOLDERS = ("/var/lib/pyconsul", "/data", "/consul/data")
-"""The default data directories: that of the host service, and the two of the container image."""
+"""The default data directories: one for the systemd service, and two for the container image."""
 DATA_DIR = Flag(
     "data-dir",
     "string",

@@ -19,16 +19,19 @@ DNS = "CONSUL_DNS_REDIRECT"
 CHAINS = (INBOUND, INBOUND_REDIRECT, OUTBOUND, OUTBOUND_REDIRECT, DNS)
 LOOPBACK = "127.0.0.1"
 SKIP_OPEN_CONNECTIONS = "-p tcp ! --syn -j RETURN"
-"""The kernel starts to track connections with a namespace's first NAT rule, and takes the next packet of an open one
-for a new connection. Redirecting that packet would cut Envoy's stream from the agent without Envoy noticing."""
+"""A rule that exempts already established connections from redirection.
+
+The kernel starts tracking connections when a namespace gets its first NAT rule, and mistakes the next packet of an
+established connection for a new connection. Redirecting that packet would silently break Envoy's stream from the agent.
+"""
 SYSTEM_DIRECTORIES = ("/usr/sbin", "/sbin")
-"""Where iptables is, which the PATH of an ordinary user often lacks."""
+"""The directories that contain iptables, which are often missing from an ordinary user's PATH."""
 LOCK_WAIT_S, TIMEOUT_S = 10, 30
 
 
 @dataclass(frozen=True, slots=True)
 class Redirection:
-    """What to redirect, with validated values. An excluded port may be a range, as in `8000:8100`."""
+    """The validated redirection settings. An excluded port may be a range, such as `8000:8100`."""
 
     inbound_port: int
     outbound_port: int
@@ -53,7 +56,10 @@ def script(wanted: Redirection, saved: str) -> str:
 
 
 def _dns(wanted: Redirection) -> Iterator[str]:
-    """With a port, only queries to that IP address are redirected. Without one, all are."""
+    """Yield the rules that redirect DNS.
+
+    If a port is set, only queries to the DNS IP address are redirected. Otherwise, all queries are.
+    """
     if not (wanted.dns_ip or wanted.dns_port):
         return
     host = wanted.dns_ip or LOOPBACK
@@ -83,7 +89,7 @@ def _inbound(wanted: Redirection) -> Iterator[str]:
 
 
 class Firewall:
-    """The nat table of the network namespace at the path `netns`, or of this process's own. Raises Failure."""
+    """The nat table of the network namespace at the path `netns`, or of the current namespace. Raises Failure."""
 
     def __init__(self, netns: str, search_path: str) -> None:
         self._search_path = os.pathsep.join(filter(None, (search_path, *SYSTEM_DIRECTORIES)))

@@ -1,4 +1,4 @@
-"""The installed copies of the program. Each has a virtual environment of its own, which never changes once it is built.
+"""Manages the installed releases. Each has its own virtual environment, which never changes once it is built.
 
 This module needs only the standard library, so that `scripts/install` can use it from a bare checkout.
 """
@@ -25,19 +25,22 @@ RELEASES = HOME / "releases"
 PREVIOUS_FILE = "previous.json"
 """The file in RELEASES that holds the command of the release to roll back to."""
 COMMAND = Path("/usr/bin/pyconsul")
-"""On the Red Hat family, sudo does not search /usr/local/bin."""
+"""The path of the `pyconsul` command.
+
+It is in /usr/bin because sudo on Red Hat systems does not search /usr/local/bin.
+"""
 OTHER_COMMANDS = (Path("/usr/local/bin/pyconsul"), Path("/usr/local/bin/consul"), Path("/usr/bin/consul"))
 """Optional links, which follow the active release if the operator has created them."""
 DISTRIBUTION = "pyconsul-agent"
 TOOLS = ("pip", "setuptools", "wheel")
 OF_EXTRAS = ("botocore", "pyyaml")
-"""What the agent's own extras install. pip does not mark these as requested."""
+"""The packages installed by the agent's own extras. pip does not mark these as requested."""
 ERROR_LINES = 8
 
 
 @contextmanager
 def locked() -> Iterator[None]:
-    """Keep other upgrades of this machine out. Raises Failure if one is running, and OSError."""
+    """Hold the lock that prevents concurrent upgrades. Raises Failure if another upgrade is running, or OSError."""
     RELEASES.mkdir(parents=True, exist_ok=True)
     for directory in (RELEASES.parent, RELEASES):
         _let_all_read(directory)
@@ -55,7 +58,7 @@ def program_of(release: Path) -> list[str]:
 
 
 def environment_of(program: Sequence[str]) -> Path:
-    """Return the directory in whose `bin` a program is."""
+    """Return the environment directory whose `bin` contains the program."""
     return Path(program[0]).parent.parent
 
 
@@ -88,7 +91,10 @@ def _run(command: Sequence[str], environ: Mapping[str, str], failed: str) -> Non
 
 
 def _distributions(environment: Path) -> dict[str, metadata.Distribution]:
-    """Return the packages of a virtual environment by their normalized names; none for a system-wide installation."""
+    """Return a virtual environment's packages by normalized name.
+
+    The result is empty for a system-wide installation.
+    """
     if not (environment / "pyvenv.cfg").exists():
         return {}
     paths = [str(path) for path in environment.glob("lib/python*/site-packages")]
@@ -96,7 +102,10 @@ def _distributions(environment: Path) -> dict[str, metadata.Distribution]:
 
 
 def _added_packages(active: Path | None, release: Path) -> list[str]:
-    """Return what was installed on purpose next to the active release, as for Python checks, and the new one lacks."""
+    """Return the packages that the operator added to the active release and that the new release lacks.
+
+    An example is a dependency of Python checks.
+    """
     if active is None:
         return []
     present = {*TOOLS, *_distributions(release)}
@@ -108,7 +117,7 @@ def _added_packages(active: Path | None, release: Path) -> list[str]:
 
 
 def version_of(program: Sequence[str]) -> str:
-    """Return a release's version and place, for messages."""
+    """Return a release's version and location, for messages."""
     environment = environment_of(program)
     found = _distributions(environment).get(DISTRIBUTION)
     return f"pyconsul {found.version} in {environment}" if found else f"pyconsul in {environment}"
@@ -138,7 +147,7 @@ def has_upgrade_command(program: Sequence[str], environ: Mapping[str, str]) -> b
 
 
 def previous() -> list[str]:
-    """Return the command of the release before the last upgrade; empty if there is none."""
+    """Return the command that runs the release from before the last upgrade. It is empty if there was no upgrade."""
     try:
         return [str(word) for word in json.loads((RELEASES / PREVIOUS_FILE).read_bytes())]
     except (OSError, ValueError, TypeError):
@@ -146,7 +155,7 @@ def previous() -> list[str]:
 
 
 def linked() -> Path | None:
-    """Return the environment to which the command `pyconsul` leads, if that is one of ours."""
+    """Return the environment that the `pyconsul` command links to, if it is a release managed by this module."""
     for link in (COMMAND, OTHER_COMMANDS[0]):
         if link.is_symlink() and link.resolve().is_relative_to(HOME.resolve()):
             return environment_of([str(link.resolve())])
@@ -154,7 +163,7 @@ def linked() -> Path | None:
 
 
 def link_commands(environment: Path, earlier: Path | None) -> None:
-    """Point the commands to a release. Those that lead to another program stay. Raises OSError."""
+    """Point the command symlinks at a release, leaving links to other programs unchanged. Raises OSError."""
     ours = [HOME.resolve(), *([earlier / "bin"] if earlier else [])]
     for link in (COMMAND, *OTHER_COMMANDS):
         target = environment / "bin" / link.name
@@ -168,13 +177,13 @@ def link_commands(environment: Path, earlier: Path | None) -> None:
 
 
 def discard(release: Path) -> None:
-    """Delete a release, if it is there."""
+    """Delete a release if it exists."""
     with suppress(FileNotFoundError):
         shutil.rmtree(release)
 
 
 def prune(active: Path) -> None:
-    """Delete all releases but the active one, the previous one, and those from which a process was started."""
+    """Delete all releases but the active one, the previous one, and any that a running process uses."""
     kept = {active, *([environment_of(previous())] if previous() else [])}
     command_lines = b""
     for path in Path("/proc").glob("[0-9]*/cmdline"):

@@ -12,7 +12,7 @@ QUESTIONS_MAX = 64
 
 
 def allowed(api: API, questions: Sequence[tuple[str, str, str]]) -> list[bool]:
-    """Return for each resource, name and access whether the token has it. Raises APIError."""
+    """Return whether the token has each (resource, name, access) permission. Raises APIError."""
     found: list[bool] = []
     for start in range(0, len(questions), QUESTIONS_MAX):
         replies = api.json(command_calls.authorize(questions[start : start + QUESTIONS_MAX]), absent=401)
@@ -36,7 +36,7 @@ def reads_prefix(api: API, resource: str, prefix: str) -> bool | None:
 
 
 def may_read_all(api: API, resource: str, prefix: str = "") -> bool:
-    """Return whether the token is known to read every key, service or intention with a prefix. Raises APIError."""
+    """Return whether the token can definitely read every key, service or intention with a prefix. Raises APIError."""
     if (known := reads_prefix(api, resource, prefix)) is not None:
         return known
     # Consul and pyconsul 0.3.0 can only confirm the stronger right to write all of them.

@@ -1,4 +1,4 @@
-"""Encrypts Connect's CA inside a snapshot archive, and decrypts it (docs/internals/snapshot.md#the-sealed-ca).
+"""Encrypts and decrypts the Connect CA inside a snapshot archive (docs/internals/snapshot.md#the-sealed-ca).
 
 Functions raise OSError, DecodeError for a damaged archive, and ValueError for a wrong key.
 """
@@ -58,7 +58,7 @@ class ArchivedCA:
     def sealed(self, key: bytes) -> Iterator[bytes]:
         """Return the archive with the CA's records encrypted.
 
-        A configuration without key or root keeps the trust domain.
+        A copy of the CA configuration, without the key or root, stays unencrypted to preserve the trust domain.
         """
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 

@@ -1,4 +1,4 @@
-"""The agent's systemd unit: its text, and the calls of `systemctl` and `journalctl`.
+"""Generates the agent's systemd unit, and wraps `systemctl` and `journalctl`.
 
 This module needs only the standard library, so that `scripts/install` can use it from a bare checkout.
 """
@@ -78,7 +78,7 @@ class Unit:
     """If set, the agent starts only while this file exists."""
     docker_group: str = ""
     pinned_flags: tuple[str, ...] = ()
-    """Flags that only this program needs. The next upgrade drops them."""
+    """Flags that only this release needs. The next upgrade drops them."""
 
     @property
     def command(self) -> list[str]:
@@ -86,7 +86,7 @@ class Unit:
         return [*self.program, "agent", *self.flags, *self.pinned_flags]
 
     def text(self) -> str:
-        """Return the content of the unit's file."""
+        """Return the contents of the unit file."""
         return MARK + _TEXT.format(
             command=_line(self.command),
             assertion=_ASSERTION.format(self.identity_file) if self.identity_file else "",
@@ -96,7 +96,7 @@ class Unit:
 
 
 def parse_unit(text: str) -> Unit:
-    """Read a unit that `install` of this or an earlier release has written. Raises Failure."""
+    """Parse a unit file written by `install` in this or an earlier release. Raises Failure."""
 
     def value(prefix: str) -> str:
         return next((line.removeprefix(prefix) for line in text.splitlines() if line.startswith(prefix)), "")
@@ -120,7 +120,7 @@ def parse_unit(text: str) -> Unit:
 
 
 def installed_text() -> str:
-    """Return the text of the unit that `install` wrote; "" without one. Raises Failure for any other unit."""
+    """Return the text of the installed unit, or "" if there is none. Raises Failure if `install` did not write it."""
     if not BOOTED.is_dir():
         return ""
     text = UNIT_FILE.read_text(errors="replace") if UNIT_FILE.exists() else ""
@@ -157,7 +157,7 @@ def _quoted(word: str) -> str:
 
 
 def _words(line: str) -> list[str]:
-    """Undo `_line`."""
+    """Split a command line that was quoted by `_line` back into words."""
     words = []
     for word in re.findall(r'"(?:[^"\\]|\\.)*"|\S+', line):
         if word.startswith('"'):
@@ -185,7 +185,7 @@ def call(*command: str) -> str:
 
 @dataclass(frozen=True)
 class State:
-    """What systemd knows of the unit. `invocation` identifies its latest start."""
+    """The unit's state as reported by systemd. `invocation` identifies its latest start."""
 
     file: str
     is_running: bool
@@ -213,15 +213,15 @@ def state() -> State:
 
 
 def shown(name: str) -> str:
-    """Return one property of the unit, as its drop-ins leave it. Raises Failure."""
+    """Return the effective value of a unit property, with drop-ins applied. Raises Failure."""
     return call("systemctl", "show", "--value", f"--property={name}", UNIT).strip()
 
 
 def restart() -> None:
-    """Begin a restart, or a start, at which the agent does not leave its cluster. Raises Failure.
+    """Start or restart the service without making the agent leave its cluster. Raises Failure.
 
-    The signal is sent here too, because systemd before 244 and units of release 0.3.0 lack `RestartKillSignal`.
-    That release has no handler for it: it exits at once, as in a crash, and so does not leave either.
+    The signal is sent here too, because systemd before 244 and units from release 0.3.0 lack `RestartKillSignal`. That
+    release has no handler for it: it exits immediately, as in a crash, and so does not leave either.
     """
     if pid := state().pid:
         with suppress(ProcessLookupError):
@@ -230,7 +230,10 @@ def restart() -> None:
 
 
 def last_complaint(invocation: str) -> str:
-    """Return the log line on why a start failed, else the last error or warning, or "". Raises Failure."""
+    """Return the log line that explains a failed start.
+
+    Falls back to the last error or warning, or "". Raises Failure.
+    """
     if not invocation:
         return ""
     call("journalctl", "--sync")

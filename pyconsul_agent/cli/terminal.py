@@ -1,6 +1,6 @@
-"""Colors and progress lines, shown only at a terminal.
+"""Colors and progress lines, which are shown only on a terminal.
 
-A pipe, a file, `NO_COLOR` or `TERM=dumb` get the plain bytes that scripts know.
+Output stays plain, as scripts expect, if it goes to a pipe or a file, or if `NO_COLOR` or `TERM=dumb` is set.
 """
 
 from __future__ import annotations

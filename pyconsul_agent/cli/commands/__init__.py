@@ -1,4 +1,4 @@
-"""The commands of the command line, one module for a command or a group of them.
+"""The CLI commands, with one module per command or command group.
 
-`cli.main` maps their names to these modules. `members` is a short example.
+`cli.main` maps command names to these modules. See `members` for a short example.
 """

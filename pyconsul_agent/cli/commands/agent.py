@@ -159,7 +159,10 @@ GONE = (
     "retry-join-gce-tag-value",
     "retry-join-gce-credentials-file",
 )
-"""Flags of 0.5 - 0.7 that take a value; accepted with a warning, without effect. `-atlas-join` takes none."""
+"""Obsolete Consul 0.5-0.7 flags that take a value.
+
+They are ignored with a warning. `-atlas-join` is not listed because it takes no value.
+"""
 
 FLAGS = (
     *(

@@ -1,4 +1,4 @@
-"""`apply`: makes a cluster's keys, config entries, policies and roles equal to the files of a directory."""
+"""`apply`: updates a cluster's keys, config entries, policies and roles to match the files in a directory."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def refuse(context: Context, errors: Sequence[str]) -> int:
 
 @contextmanager
 def reading_cluster(api: API) -> Iterator[None]:
-    """Turn an error of the reads before the first write into a Failure."""
+    """Convert an error while reading the cluster's settings, before any write, into a Failure."""
     try:
         yield
     except APIError as error:
@@ -141,7 +141,7 @@ def _perform(context: Context, plan: Plan, changes: Sequence[Change]) -> int:
 
 
 def _failure_of(step: Step) -> str:
-    """Perform a step. Return what went wrong, or "" if it succeeded."""
+    """Run a step, and return an error message, or "" if it succeeded."""
     what = str(step.changes[0])
     if len(step.changes) > 1:
         what = f"the {len(step.changes)} changes from {what} to {step.changes[-1]}"

@@ -1,4 +1,4 @@
-"""`operator autopilot get-config|set-config|state`."""
+"""The `operator autopilot` commands: get-config, set-config and state."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration, parse_uin
 
 
 def run_get(context: Context, arguments: Sequence[str]) -> int:
-    """Print the settings."""
+    """Print the autopilot configuration."""
     config = context.api().read("Error querying Autopilot configuration", call(Operator.autopilot))
     if context.wants_json():
         context.say_json(config)

@@ -1,4 +1,4 @@
-"""`catalog datacenters|nodes|services`."""
+"""The `catalog` commands, which list datacenters, nodes and services."""
 
 from __future__ import annotations
 

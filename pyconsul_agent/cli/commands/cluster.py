@@ -1,4 +1,4 @@
-"""`cluster`: join tokens, removal and rotations of a cluster that was founded with `agent -init`."""
+"""`cluster`: manages join tokens, machine removal and secret rotation in a cluster created with `agent -init`."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ DATA_DIR = Flag(
 
 
 class TokenReplaced(Failure):
-    """The servers no longer know the token with which they accepted this command."""
+    """Raised when the servers no longer recognize the token that this command started with."""
 
 
 def ask(context: Context, method: str, name: str, body: Mapping[str, object] | None = None) -> Any:
@@ -82,7 +82,7 @@ def ask(context: Context, method: str, name: str, body: Mapping[str, object] | N
 
 @contextmanager
 def _noting_delay(context: Context, *, changes: bool) -> Iterator[None]:
-    """Print a notice if the block takes long, as it does while a server's disk hangs."""
+    """Print a notice if the block takes a long time, for example because a server's disk is unresponsive."""
     notice = (
         f"No response after {SLOW_S:g}s, still waiting. `troubleshoot` shows whether a server's disk is unresponsive."
     )
@@ -98,7 +98,7 @@ def _noting_delay(context: Context, *, changes: bool) -> Iterator[None]:
 
 
 def run_token(context: Context, arguments: Sequence[str]) -> int:
-    """Make a join token, list them, or revoke one."""
+    """Create, list or revoke join tokens."""
     at_most(arguments, 0)
     making = context.given.keys() & {"ephemeral", "retire-after", "server", "ttl", "uses"}
     if bool(making) + context.on("list") + ("revoke" in context.given) > 1:
@@ -128,14 +128,14 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
 
 
 def wants_json_list(context: Context) -> bool:
-    """Return whether -list is to print JSON. Raises Failure if JSON is asked of another form of the command."""
+    """Return whether -list should print JSON. Raises Failure if JSON is requested without -list."""
     if context.wants_json() and not context.on("list"):
         raise Failure("-format=json needs -list")
     return context.wants_json()
 
 
 def _described(token: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a join token as `-format=json` shows it. What does not apply is None."""
+    """Convert a join token to its `-format=json` representation. Fields that do not apply are None."""
     return {
         "ID": token["ID"],
         "Role": token["Role"],
@@ -148,7 +148,7 @@ def _described(token: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _retire_after_s(context: Context) -> int:
-    """Return the time after which the new token's machines are retired; 0 unless it is ephemeral."""
+    """Return how long the new token's machines may be offline before they are retired, or 0 if not ephemeral."""
     if not context.on("ephemeral"):
         if "retire-after" in context.given:
             raise Failure("-retire-after needs -ephemeral")
@@ -162,7 +162,10 @@ def _retire_after_s(context: Context) -> int:
 
 
 def _new_token(context: Context, wanted: Mapping[str, object]) -> Any:
-    """Create a join token, waiting for a newly started first server's port, election and admin.token if necessary."""
+    """Create a join token.
+
+    If the first server has just started, wait for it to open its port, elect itself and write admin.token.
+    """
     deadline, refusals = time.monotonic() + START_S_MAX, 0
     while True:
         try:
@@ -195,7 +198,7 @@ def utc(unix_seconds: int) -> str:
 
 
 def span(duration_s: int) -> str:
-    """Return a duration as a flag takes it, without the units that are zero at its end."""
+    """Format a duration in flag syntax, omitting trailing units that are zero."""
     text = format_duration(duration_s * 10**9)
     return text.replace("m0s", "m").replace("h0m", "h") if duration_s % 60 == 0 else text
 
@@ -219,7 +222,7 @@ def _table(tokens: Sequence[Mapping[str, Any]]) -> str:
 
 
 def run_remove(context: Context, arguments: Sequence[str]) -> int:
-    """Remove a machine, and follow the rotation that this begins."""
+    """Remove a machine, and show the progress of the resulting secret rotation."""
     if len(arguments) != 1:
         return context.misused("Specify exactly one node name")
     with failing("Error", APIError):
@@ -288,7 +291,7 @@ def _removal_plan(context: Context, name: str) -> str:
 
 
 def _is_confirmed(context: Context, name: str) -> bool:
-    """Show the plan on the terminal, and ask."""
+    """Show the removal plan on the terminal, and ask for confirmation."""
     try:
         plan = _removal_plan(context, name)
     except APIError as error:
@@ -313,7 +316,7 @@ def _begin_removal(context: Context, name: str) -> Any:
 
 
 def run_rotate(subject: str, context: Context, arguments: Sequence[str]) -> int:
-    """Begin a rotation, or find it under way, and follow it."""
+    """Start a rotation unless it is already in progress, and show its progress."""
     at_most(arguments, 0)
     with failing("Error", APIError):
         begun = ask(context, "POST", "rotation", {"Subject": subject})
@@ -344,7 +347,7 @@ def run_rotate_admin(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _follow(context: Context, progress: Any) -> None:
-    """Show each stage and the machines that reach it, until there is none. Raises Failure."""
+    """Print each rotation stage and the machines that reach it, until the rotation is complete. Raises Failure."""
     if ended := [each["Name"] for each in progress["Machines"] if each.get("Ends") and not each["Current"]]:
         context.say(
             "Rotation does not update these credential holders, so they need new files from `cluster credentials`: "

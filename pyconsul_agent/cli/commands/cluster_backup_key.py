@@ -1,4 +1,4 @@
-"""`cluster rotate backup`: replaces the key of the backups by one whose private half only the operator has."""
+"""`cluster rotate backup`: replaces the backup key with a new key pair whose private key only the operator has."""
 
 from __future__ import annotations
 

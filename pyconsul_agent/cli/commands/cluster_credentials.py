@@ -1,4 +1,4 @@
-"""`cluster credentials`: files for a Consul client agent, or for a remote user of HTTPS."""
+"""`cluster credentials`: issues credential files for a Consul client agent or a remote HTTPS client."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CONFIGURATION, VARIABLES = "consul.json", "https.env"
 
 
 def run_credentials(context: Context, arguments: Sequence[str]) -> int:
-    """Write the files, or list their holders."""
+    """Write the credential files, or list the holders of issued credentials."""
     as_json = wants_json_list(context)
     if context.on("list"):
         at_most(arguments, 0)
@@ -111,9 +111,9 @@ def _configuration(name: str, issued: Mapping[str, Any], place: Path) -> str:
 
 
 def _variables(issued: Mapping[str, Any], place: Path) -> str:
-    """Return shell exports for HTTPS.
+    """Return shell `export` lines that configure an HTTPS client.
 
-    They require the servers' name, since every client certificate covers `localhost`.
+    They pin the TLS server name, because every client agent's certificate is also valid for `localhost`.
     """
     values = {
         "CONSUL_HTTP_SSL": "true",

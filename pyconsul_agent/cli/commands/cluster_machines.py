@@ -32,7 +32,7 @@ def run_machines(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _described(machine: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a machine as `-format=json` shows it. What is unknown or does not apply is None."""
+    """Convert a machine to its `-format=json` representation. Unknown or inapplicable fields are None."""
     status = "alive" if machine["Alive"] else "absent"
     return {
         "Name": machine["Name"],
@@ -57,7 +57,7 @@ def _table(machines: Sequence[Mapping[str, Any]]) -> str:
 
 
 def run_retire(context: Context, arguments: Sequence[str]) -> int:
-    """Retire each named machine. One that is refused does not keep the others from being retired."""
+    """Retire each named machine, continuing with the rest if one cannot be retired."""
     if not arguments:
         return context.misused("Specify at least one machine name")
     code = 0
@@ -72,7 +72,7 @@ def run_retire(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _retire(context: Context, name: str) -> Any:
-    """Ask the leader, and wait while it cannot tell whether the machine is gone. Raises APIError."""
+    """Ask the leader to retire a machine, retrying until it knows whether the machine is down. Raises APIError."""
     deadline, has_said = time.monotonic() + UNDECIDED_S_MAX, False
     while True:
         try:

@@ -1,4 +1,4 @@
-"""`cluster prepare`: the files with which all machines of a new cluster start at once. It needs no agent."""
+"""`cluster prepare`: creates the files that let all machines of a new cluster start in parallel, without an agent."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ DATACENTER, DOMAIN = patterns.pattern(r"[a-z0-9_-]+"), patterns.pattern(r"[A-Za-
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Write the files that are missing. `init.secret` comes first, since the others follow from it."""
+    """Write any missing files, starting with `init.secret` because the others are derived from it."""
     at_most(arguments, 0)
     datacenter, domain = context.text("datacenter").lower(), context.text("domain").strip(".")
     ttl_s, now = int(seconds(parse_duration(context.text("ttl")))), int(time.time())

@@ -43,7 +43,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _absent(progress: Any, role: str) -> list[str]:
-    """Return the machines of this role that do not show the cluster's current trust."""
+    """Return the machines with this role that have not reported the cluster's current trust record."""
     machines = [each for each in progress["Machines"] if each["Role"] == role]
     return [each["Name"] for each in machines if not each["Current"]]
 

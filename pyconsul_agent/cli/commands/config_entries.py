@@ -1,4 +1,4 @@
-"""`config write|read|list|delete`: central configuration entries."""
+"""The `config write|read|list|delete` commands, which manage central configuration entries."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KINDS = tuple(
     for row in sorted(config_kinds.KINDS.values(), key=lambda row: (bool(row.needs), row.name))
     if row.written_by_users
 )
-"""The kinds that users write, those of Consul 1.10 first."""
+"""The config entry kinds that users can write, starting with the kinds in Consul 1.10."""
 LISTS = {
     "additionalheaders",
     "cidrblocks",
@@ -53,7 +53,7 @@ class BadEntry(Exception):
 
 
 def run_write(context: Context, arguments: Sequence[str]) -> int:
-    """Send one entry, from a file or standard input."""
+    """Write a config entry read from a file or standard input."""
     if len(arguments) != 1:
         return context.complain("Must provide exactly one positional argument to specify the config entry to write")
     with opening("Failed to load data: Failed to read file: "), failing("Failed to load data", DecodeError):
@@ -116,7 +116,7 @@ def _unpacked(key: str, value: Any) -> Any:
 
 
 def run_read(context: Context, arguments: Sequence[str]) -> int:
-    """Print one entry."""
+    """Print one config entry."""
     context.wants_json()  # both formats are JSON
     kind, name = _required(context, "kind"), _required(context, "name")
     entry = context.api().read(f"Error reading config entry {kind}/{name}", call(ConfigEntries.get, kind, name))

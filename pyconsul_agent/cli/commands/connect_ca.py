@@ -1,4 +1,4 @@
-"""`connect ca get-config|set-config`: the configuration of Connect's CA."""
+"""`connect ca get-config|set-config`: read and replace the Connect CA configuration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`connect envoy`: print the bootstrap configuration of a sidecar or gateway, or become Envoy with it."""
+"""`connect envoy`: print the bootstrap configuration of a sidecar or gateway, or exec Envoy with it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`connect expose`: put a service on a listener of an ingress gateway, and let the gateway call it."""
+"""`connect expose`: add a service to an ingress gateway's listener, and allow the gateway to call it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ KIND = "ingress-gateway"
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Write the config entry, then the intention. Either is left as it is when it exists."""
+    """Expose the service in the gateway's config entry, then create the intention. Completed steps are skipped."""
     gateway, service = (context.text(flag).removeprefix("default/") for flag in (KIND, "service"))
     if arguments:
         return context.complain("Should have no non-flag arguments.")

@@ -1,4 +1,4 @@
-"""`connect proxy`: the built-in proxy. It is imported only to be run, so that help and completion stay quick."""
+"""`connect proxy`: runs the built-in proxy, which is imported lazily to keep help and completion fast."""
 
 from __future__ import annotations
 

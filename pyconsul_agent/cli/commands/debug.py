@@ -1,4 +1,4 @@
-"""`debug`: captures an agent's state and log over a period, in a folder or an archive, for support."""
+"""`debug`: records an agent's state and logs over a period of time into a directory or archive, for support."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SECOND_NS = 1_000_000_000
 DURATION_NS_MIN = 10 * SECOND_NS
 INTERVAL_NS_MIN = 5 * SECOND_NS
 GRACE_NS = 2 * SECOND_NS
-"""Added to the duration, so that the last interval is whole."""
+"""Extra time added to the capture duration, so that the last interval can complete."""
 INDEX_VERSION = 1
 LOG_BYTES_MAX = 256 * 1024 * 1024
 

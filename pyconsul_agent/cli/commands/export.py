@@ -39,7 +39,7 @@ INCOMPLETE_TEXT = b"This export is partial or was interrupted. `apply -prune` is
 
 @dataclass
 class Export:
-    """The files to write, by their path in the directory, and what is left out."""
+    """The result of an export: the files to write, keyed by relative path, and the settings that were skipped."""
 
     files: dict[str, bytes] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
@@ -61,7 +61,7 @@ class Export:
 
 
 def run_export(context: Context, arguments: Sequence[str]) -> int:
-    """Make a directory equal to the cluster's settings."""
+    """Update a directory to match the cluster's settings."""
     if not arguments or not arguments[0]:
         return context.complain("Error! Missing DIR argument")
     at_most(arguments, 1, "Error! ")
@@ -95,7 +95,7 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _hidden(api: API) -> list[str]:
-    """Return the kinds of settings of which the token may not read all."""
+    """Return the kinds of settings that the token cannot read in full."""
     sees = {
         "keys": may_read_all(api, "key"),
         "config entries": all(cluster.sees_all_entries(api, kind) for kind in KINDS),

@@ -18,7 +18,7 @@ from pyconsul_agent.env import address_file
 DEFAULT_ADDRESS = "127.0.0.1:8500"
 TIMEOUT_S = 2.0
 REQUEST = b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n"
-"""Needs neither a leader nor a token, so that probes are not logged and counted as refusals."""
+"""The probe request. It needs neither a leader nor a token, so probes are not logged or counted as denials."""
 
 
 def first_line(address: str, timeout_s: float) -> str:

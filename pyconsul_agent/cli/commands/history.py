@@ -1,4 +1,4 @@
-"""`history`, and the commands of keys and config entries that use the journal of changes."""
+"""The `history` command, and the `kv` and `config` subcommands that use the change journal."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
 
 
 def _newest_changes(context: Context, consul: BlockingClient, options: ChangeOptions) -> Changes:
-    """Read the selected changes. Without -kind, restores and `kv forget` are among them."""
+    """Fetch the selected changes. Without -kind, they include snapshot restores and `kv forget` operations."""
     limit = context.number("limit")
     if not context.several("kind"):
         kinds: Sequence[Kind] = (*cast("Sequence[Kind]", options["kind"] or ("kv",)), "restore", "forget")
@@ -252,7 +252,7 @@ def _is_known(actor: str) -> bool:
 
 
 def _show_table(context: Context, versions: Sequence[Version], names: ActorNames) -> None:
-    """Print one line per version. The column of actors is left out if none is known."""
+    """Print one line per version. The actor column is omitted if no actor is known."""
     rows = [["Index", "Time", "Actor", "Flags", "Value"]]
     rows += (
         [str(each.index), _when(each.time), printable(names.of(each.actor)), str(each.flags), _value(each)]
@@ -295,7 +295,7 @@ def _index(text: str, command: str) -> int:
 
 
 def roll_back(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
-    """Write an earlier version again."""
+    """Restore an earlier version of a key, or of all keys under a prefix."""
     key, index = arguments[0].removeprefix("/"), _index(arguments[1], "kv history")
     cas = context.number("modify-index") if "modify-index" in context.given else None
     if context.on("recurse"):
@@ -328,7 +328,7 @@ def _show_plan(context: Context, prefix: str, plan: Rollback) -> int:
 
 
 def forget(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
-    """Erase the values of a key or a tree from all journals."""
+    """Erase the earlier values of a key, or of all keys under a prefix, from every server's journal."""
     key = arguments[0].removeprefix("/")
     if pending := consul.kv.forget(key, recurse=context.on("recurse")):
         context.err.write(
@@ -375,7 +375,7 @@ def show_entry_versions(context: Context, arguments: Sequence[str], consul: Bloc
 
 
 def roll_back_entry(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
-    """Write an earlier version of a config entry again."""
+    """Restore an earlier version of a config entry."""
     (kind, name), index = _entry_name(context), _index(arguments[0], "config history")
     if not consul.config.rollback(kind, name, index):
         return context.complain(f"Error! Did not roll back {kind}/{name}: it was modified concurrently")

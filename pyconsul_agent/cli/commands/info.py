@@ -1,4 +1,4 @@
-"""`info`: the agent's statistics."""
+"""`info`: prints the agent's statistics."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pyconsul_agent.cli.http_api import call
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Print groups and keys in order."""
+    """Print the agent's statistics, sorted by group and key."""
     if address := context.rpc_address():
         if context.wants_json():
             return context.complain("-format=json requires the HTTP API")

@@ -1,7 +1,7 @@
-"""`install`: the agent as a service of systemd, with its user and folders.
+"""`install`: sets up the agent as a systemd service, including its user and directories.
 
-The unit has only the flags that last. Those of the first start go into a drop-in below /run, and their secrets into
-files there that only the service reads; both are deleted when the command ends.
+The unit contains only permanent flags. Flags for the first start go into a drop-in under /run, and their secrets go
+into files there that only the service can read. Both are deleted when the command exits.
 """
 
 from __future__ import annotations
@@ -125,7 +125,11 @@ def _options(context: Context, given: Mapping[str, Value]) -> Options:
 
 
 def _with_piped_token(given: Mapping[str, Value]) -> Mapping[str, Value]:
-    """Read a join token from a pipe, which an enrolled agent would not wait for. It may be that of a promotion."""
+    """Read the join token now if -join-token-file is a pipe.
+
+    An agent that is already enrolled would not wait for the pipe, but the token may be needed to promote it to a
+    server.
+    """
     path = Path(str(given.get("join-token-file", "")))
     if "join-token" in given or not path.is_fifo():
         return given
@@ -144,7 +148,7 @@ def _needed_token(options: Options) -> str:
 
 
 def _program() -> list[str]:
-    """Return the words that start this program."""
+    """Return the command line that starts this program."""
     script = Path(sys.argv[0]).resolve()
     return [str(script)] if script.name in (NAME, "consul") else [sys.executable, "-m", "pyconsul_agent"]
 
@@ -179,7 +183,10 @@ def _make_account() -> None:
 
 
 def require_runnable(program: Sequence[str]) -> None:
-    """Raise Failure unless the service's user can run a program. One below /opt/pyconsul is made readable first."""
+    """Raise Failure unless the service's user can run a program.
+
+    A program under /opt/pyconsul is made readable first.
+    """
     with failing("Error", OSError):
         releases.make_readable(releases.environment_of(program))
     if not _is_run_by_user(program):
@@ -286,7 +293,10 @@ def _forget_first_start() -> None:
 
 
 def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outcome | None:
-    """Replace the installed unit, and restart the agent unless it is stopped, which gives None. Raises Failure."""
+    """Replace the installed unit and restart the agent.
+
+    Returns None without starting the agent if the service is stopped. Raises Failure.
+    """
     earlier, before = systemd.installed_text(), systemd.state()
     has_restarted = False
     try:
@@ -336,9 +346,10 @@ def wait_s(context: Context) -> float:
 
 
 def _awaited(context: Context, options: Options, replaced: str | None) -> Outcome:
-    """Return what `troubleshoot` sees when it finds nothing broken, or the time is over.
+    """Wait until `troubleshoot` finds no problems or the timeout expires, and return its last result.
 
-    `replaced` is the invocation from before the restart, whose end is no failure. Raises Failure if no agent runs.
+    `replaced` is the systemd invocation from before the restart, which is expected to exit. Raises Failure if no agent
+    is running.
     """
     began, invocation, has_spoken = time.monotonic(), "", False
     while True:

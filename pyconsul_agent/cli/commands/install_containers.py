@@ -1,4 +1,4 @@
-"""What the service needs for `-register-containers`: access to Docker's socket, and a token."""
+"""Checks the prerequisites for `install -register-containers`: access to the Docker socket, and an ACL token."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ REFUSAL = "Error: -register-containers would register nothing"
 
 
 def docker_group(options: Options, files: Files) -> str:
-    """Return the group that the service must join; "" if it needs none. Raises Failure if it could not register."""
+    """Return the group that the service must join to use Docker, or "" if none is needed.
+
+    Raises Failure if the service would be unable to register containers.
+    """
     if not options.register_containers:
         return ""
     _require_token(options, files)

@@ -1,4 +1,4 @@
-"""The report at the end of `install`: `troubleshoot`'s view of the new service, and the lines for the operator."""
+"""Prints the final report of `install`: the health of the new service, and next steps for the operator."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ PAUSE_S = 0.25
 TOKEN_HOURS = 24
 TOKEN_VARIABLES = ("CONSUL_HTTP_TOKEN", "CONSUL_HTTP_TOKEN_FILE")
 TOKEN_ATTEMPTS_MAX = 40
-"""admin.token is written a moment after the first election."""
+"""The maximum number of attempts to create a join token.
+
+Retries are needed because admin.token is written shortly after the first election.
+"""
 
 
 def _clients(context: Context, options: Options, token_file: str, *, keeps_token: bool = False) -> Iterator[API]:
@@ -38,12 +41,12 @@ def _clients(context: Context, options: Options, token_file: str, *, keeps_token
 
 
 def operator_client(context: Context, options: Options) -> API:
-    """Return a client of the service with an enrolled server's admin token, or else with the caller's token."""
+    """Return an API client for the service, using admin.token on an enrolled server or else the caller's token."""
     return next(_clients(context, options, ADMIN_FILE, keeps_token=options.enrolled is None))
 
 
 def examined(context: Context, options: Options) -> Outcome:
-    """Run the checks of `troubleshoot` against the service once."""
+    """Run the `troubleshoot` checks against the service once."""
     return examine(_clients(context, options, NAME), dial_member)
 
 

@@ -24,7 +24,10 @@ from pyconsul_agent.errors import ConfigError
 
 POLL_S = 1.0
 REDUNDANT_VOTERS_MIN = 3
-"""Fewer voters lose their quorum at any restart, so waiting would not help."""
+"""The minimum number of voters that can survive a restart.
+
+Smaller clusters always lose quorum, so waiting would not help.
+"""
 
 
 def switch(context: Context, program: Sequence[str], environ: Mapping[str, str]) -> int:
@@ -87,7 +90,7 @@ def _refuse_later_features(context: Context, options: Options) -> None:
 
 
 def _remembered_flags(context: Context, options: Options) -> Iterator[str]:
-    """Yield the flags for what release 0.3.0 does not take from the enrollment."""
+    """Yield flags for the settings that release 0.3.0 does not read from the stored enrollment."""
     yield f"-node={options.node_name}"
     yield f"-datacenter={options.datacenter}"
     yield f"-domain={options.domain}"
@@ -104,7 +107,7 @@ def _store_previous(context: Context, program: Sequence[str]) -> None:
 
 
 def _prepare_server(context: Context, options: Options) -> None:
-    """Wait until the cluster can do without this server, and hand leadership over. Raises Failure."""
+    """Wait until the cluster has a quorum without this server, then transfer leadership. Raises Failure."""
     api = operator_client(context, options)
     deadline = time.monotonic() + install.wait_s(context)
     has_spoken = False

@@ -1,6 +1,6 @@
-"""`intention create|delete|get|list|match|check`: which service may connect to which.
+"""`intention create|delete|get|list|match|check`: control which services may connect to each other.
 
-Servers answer only where `connect.enabled` is set.
+These commands require `connect.enabled` on the servers.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def _from_file(path: str) -> Row:
 
 
 def _replaced(api: API, row: Row) -> bool:
-    """Replace the intention between the same names; False when there is none. Raises Failure."""
+    """Replace the intention with the same source and destination. Returns False if there is none. Raises Failure."""
     source, destination = _name(row, "Source"), _name(row, "Destination")
     names = f"source {quote(source)} and destination {quote(destination)}"
     with failing(f"Error looking up intention for replacement with {names}", APIError):

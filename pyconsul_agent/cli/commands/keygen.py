@@ -1,4 +1,4 @@
-"""`keygen`: a new gossip key."""
+"""`keygen`: generates a gossip encryption key."""
 
 from __future__ import annotations
 

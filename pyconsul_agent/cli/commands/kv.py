@@ -1,4 +1,4 @@
-"""`kv get|put|delete|export`."""
+"""The basic `kv` commands: get, put, delete and export."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ Pair = Mapping[str, Any]
 
 
 def run_get(context: Context, arguments: Sequence[str]) -> int:
-    """Print one value, a tree, or the keys of a tree."""
+    """Print a key's value, all pairs under a prefix, or the key names under a prefix."""
     at_most(arguments, 1)
     key = arguments[0].removeprefix("/") if arguments else ""
     many = context.on("recurse") or context.on("keys")
@@ -79,7 +79,7 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _show_expiries(context: Context, key: str) -> int:
-    """Print when a key expires, or the expiring keys of a tree."""
+    """Print the expiry time of a key, or of all expiring keys under a prefix."""
     read = call(read_expiry, key, {}).with_query({"recurse": context.on("recurse")})
     try:
         rows = context.api().json(read)
@@ -202,7 +202,7 @@ def run_put(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _perform_write(context: Context, write: Call[bool]) -> bool:
-    """Send a write, with the expiry of the flags, and return whether it was done. Raises Failure."""
+    """Send a write with the expiry from -expire-after, and return whether it was applied. Raises Failure."""
     after = context.text("expire-after") if "expire-after" in context.given else None
     try:
         return context.api().body(expiring(write, after)).strip() == b"true"
@@ -227,7 +227,7 @@ def data_of(context: Context, text: str) -> bytes:
 
 
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
-    """Delete a key, or a tree."""
+    """Delete a key, or all keys under a prefix."""
     at_most(arguments, 1, "Error! ")
     key = arguments[0].removeprefix("/") if arguments else ""
     index = context.number("modify-index")
@@ -251,7 +251,7 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_export(context: Context, arguments: Sequence[str]) -> int:
-    """Print a tree as JSON."""
+    """Print all keys under a prefix as JSON."""
     at_most(arguments, 1, "Error! ")
     key = arguments[0].removeprefix("/") if arguments else ""
     context.wants_json()  # both formats are JSON
@@ -273,7 +273,7 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _keys_in_backup(context: Context, prefix: str) -> list[Pair]:
-    """Read the keys with this prefix from the file of -backup, in the form of the HTTP API. Raises Failure."""
+    """Read the keys with this prefix from the -backup file, in the HTTP API's format. Raises Failure."""
     from pyconsul_agent.cli.archives import open_state
     from pyconsul_agent.wire.snapshot_records import keys_in
 

@@ -159,7 +159,7 @@ def _entry(item: object, number: int) -> Entry:
 
 
 def _malformed(key: str, entry: Entry) -> str | None:
-    """Return why no agent would take a key, or None if one may."""
+    """Return why every agent would reject this key, or None if it is well-formed."""
     try:
         from_base64(entry.value)
     except ValueError as error:

@@ -20,7 +20,7 @@ SOURCES = {
 
 
 def run_keep(context: Context, arguments: Sequence[str]) -> int:
-    """Show the setting, or replace it."""
+    """Show or replace the list of prefixes whose earlier values are kept."""
     as_json, body = context.wants_json(), _body(context, arguments)
     api = context.api()
     needed = "operator:read" if body is None else "operator:write"
@@ -50,7 +50,7 @@ def run_keep(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _body(context: Context, arguments: Sequence[str]) -> dict[str, object] | None:
-    """Return the change that the arguments ask for, or None if they ask for none. Raises Failure."""
+    """Return the request body for the requested change, or None if no change is requested. Raises Failure."""
     choices = [bool(arguments), *map(context.on, ("all", "none", "reset"))]
     if sum(choices) > 1:
         raise Failure("Error! Specify only one of PREFIX, -all, -none and -reset")

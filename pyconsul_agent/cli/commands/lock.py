@@ -70,7 +70,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 class _Run:
-    """One run of `lock`. A background thread maintains the hold, while this one polls it, the program and signals."""
+    """A single run of `lock`.
+
+    A background thread keeps the lock alive, while the main thread monitors the lock, the child program and signals.
+    """
 
     def __init__(self, context: Context, api: API, prefix: str, limit: int, terms: Terms) -> None:
         self._context = context

@@ -1,4 +1,4 @@
-"""`lock -show` and `lock -break`: who holds a lock or a semaphore, and how to take it away."""
+"""`lock -show` and `lock -break`: list the holders of a lock or semaphore, and forcibly release it."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def run_holders(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _holders(api: API, prefix: str) -> list[Holder]:
-    """Return the holders of the key that `lock` uses under this prefix, and of a key of exactly this name."""
+    """Return the holders of the lock key under this prefix, and of the key named exactly `prefix`."""
     holders = []
     for key in dict.fromkeys(filter(None, (f"{prefix}/{SEMAPHORE_KEY}".lstrip("/"), prefix))):
         for entry in api.json(call(read_key, key, {}), absent=404) or ():

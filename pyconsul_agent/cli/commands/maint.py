@@ -1,4 +1,4 @@
-"""`maint`: switch maintenance mode of the node or a service; without a switch, list what is in maintenance."""
+"""`maint`: enables or disables maintenance mode for a node or service, or lists what is in maintenance."""
 
 from __future__ import annotations
 

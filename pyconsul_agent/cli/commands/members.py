@@ -22,7 +22,7 @@ STATUS_COLUMN = re.compile(rf"^(.* {{2,}}\S+:\d+ {{2,}})({'|'.join(COLORS)})\b",
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Print the table; exit code 2 when no member is left to show."""
+    """Print the member table. The exit code is 2 if no members match."""
     wanted = _status_test(context.text("status"))
     if address := context.rpc_address():
         if context.text("filter"):

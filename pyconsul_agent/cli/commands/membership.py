@@ -1,4 +1,4 @@
-"""`join`, `leave`, `force-leave`, `reload`: one PUT to the agent each."""
+"""The `join`, `leave`, `force-leave` and `reload` commands, which each send a PUT request to the agent."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def run_leave(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_force_leave(context: Context, nodes: Sequence[str]) -> int:
-    """Turn a failed member into a left one."""
+    """Mark a failed member as having left the cluster."""
     if len(nodes) != 1:
         return context.misused("A single node name must be specified to force leave.")
     if address := context.rpc_address():

@@ -24,14 +24,14 @@ from pyconsul_agent.wire.snapshot import ArchiveReader
 PIECE_BYTES = 64 * 1024
 NAMES_SHOWN = 8
 OF_FLAGS = {"data_dir": "/opt/consul"}
-"""Keys that an agent needs and often gets on its command line, which this check does not see."""
+"""Assumed values for required keys that are often passed as agent flags, which this check cannot see."""
 UNKNOWN = "A snapshot does not show the following, so check them yourself:"
 STOPS = 2
 """The exit code when something would stop working; 1 means that the check could not be made."""
 
 
 def run_check(context: Context, paths: Sequence[str]) -> int:
-    """Read the state and the files, and print the findings."""
+    """Read the cluster state and the configuration files, and print any incompatibilities."""
     if missing := [path for path in paths if not os.path.exists(path)]:
         return context.complain(f"Error reading configuration: {missing[0]} does not exist")
     try:

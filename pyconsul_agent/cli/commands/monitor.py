@@ -1,4 +1,4 @@
-"""`monitor`: the agent's log as it is written."""
+"""`monitor`: streams the agent's log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`notify test`: send a test message to the receivers of notifications."""
+"""`notify test`: send a test message to each notification receiver."""
 
 from __future__ import annotations
 

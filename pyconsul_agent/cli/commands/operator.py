@@ -1,4 +1,4 @@
-"""`operator raft`: its subcommands, and the form of 0.7, `operator raft -list-peers|-remove-peer`."""
+"""The `operator raft` subcommands, and the Consul 0.7 syntax `operator raft -list-peers|-remove-peer`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pyconsul_agent.cli.tables import columnize
 
 
 def run_list_peers(context: Context, arguments: Sequence[str]) -> int:
-    """Print raft's configuration in its own order."""
+    """Print the Raft peers in the order of the Raft configuration."""
     failed = "Error getting peers: Failed to retrieve raft configuration"
     servers = context.api().read(failed, call(Operator.servers))["Servers"]
     if context.wants_json():
@@ -42,7 +42,7 @@ def run_remove_peer(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_transfer_leader(context: Context, arguments: Sequence[str]) -> int:
-    """Hand leadership to the server with `-id`, or to the one whose log is longest."""
+    """Transfer leadership to the server specified by `-id`, or by default to the server with the longest log."""
     if arguments:
         return context.complain("Too many arguments (expected 0): specify the server with -id")
     reply = context.api().read("Error transferring leadership", call(Operator.transfer_leadership, context.text("id")))

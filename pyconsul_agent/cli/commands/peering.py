@@ -1,4 +1,4 @@
-"""`peering generate-token`, `establish`, `list`, `read` and `delete`, and the commands for exports."""
+"""The `peering` commands (generate-token, establish, list, read, delete), and the commands for exporting services."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ FILE_NAME_CHARACTERS_MAX = 255
 
 
 def run_generate(context: Context, arguments: Sequence[str]) -> int:
-    """Print a token, alone on standard output."""
+    """Generate a peering token, and print only the token to standard output."""
     name, exported = _name(context, arguments), names_in(context.text("export"), "export")
     api, as_json = admin_client(context), context.wants_json()
     external = names_in(context.text("server-external-addresses"), "server-external-addresses")
@@ -49,7 +49,7 @@ def run_generate(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_establish(context: Context, arguments: Sequence[str]) -> int:
-    """Peer with the cluster of a token, and print what it exports."""
+    """Peer with the cluster that generated a token, and print the services that it exports."""
     name, exported = _name(context, arguments), names_in(context.text("export"), "export")
     api, as_json = admin_client(context), context.wants_json()
     body = {"PeerName": name, "PeeringToken": _token(context), "Meta": context.pairs("meta")}
@@ -195,7 +195,7 @@ def _details(peering: Row) -> Iterator[str]:
 
 
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
-    """Delete a peering. One that does not exist is no error, as in Consul, but is mentioned."""
+    """Delete a peering. As in Consul, a missing peering is not an error, but a note is printed."""
     name, api = _name(context, arguments), admin_client(context)
     with failing(f"Error deleting peering for {name}", APIError):
         if api.json(command_calls.peering("GET", name), absent=404) is None:

@@ -34,7 +34,10 @@ def as_owner_of(path: str) -> Iterator[None]:
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Show the survivors, ask for confirmation, and write their recovery orders. Return 0 if all were written."""
+    """Show the surviving servers, ask for confirmation, and write their recovery requests.
+
+    Return 0 if all were written.
+    """
     if not arguments:
         return context.complain("Missing DATA_DIR argument: the data directory of each surviving server")
     env = context.make_env()
@@ -109,7 +112,7 @@ def _show(context: Context, survivors: Sequence[Survivor], best: Survivor, *, co
 
 
 def _objection(survivors: Sequence[Survivor], best: Survivor, others: Mapping[str, str]) -> str | None:
-    """Return why this must not be done, or None if it may."""
+    """Return why the recovery must not proceed, or None if it is safe."""
     names = [one.node_id for one in survivors]
     if len(set(names)) < len(names):
         return "Two of these directories have the same node ID, so one is a copy. Specify only the one that ran last"

@@ -1,4 +1,4 @@
-"""`rtt`: the estimated round trip between two nodes, from their network coordinates."""
+"""`rtt`: estimates the round-trip time between two nodes from their network coordinates."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Found = Mapping[str, Any] | None
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Print the estimate."""
+    """Print the estimated round-trip time."""
     if len(arguments) not in (1, 2):
         return context.misused("One or two node names must be specified")
     api, names, wan = context.api(), list(arguments), context.on("wan")

@@ -1,4 +1,4 @@
-"""`services register|deregister`: services of this agent, from files in the agent's own form or from flags."""
+"""`services register|deregister`: manage this agent's services, defined by agent configuration files or by flags."""
 
 from __future__ import annotations
 

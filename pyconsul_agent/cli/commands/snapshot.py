@@ -1,4 +1,4 @@
-"""`snapshot save|restore|inspect|decode|decrypt`."""
+"""The `snapshot` commands: save, restore, inspect, decode and decrypt."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ CA_FLAGS_CONFLICT = "-ca-in-clear cannot be used with -ca-key-file"
 
 
 def run_save(context: Context, arguments: Sequence[str]) -> int:
-    """Save to the named file."""
+    """Save a snapshot to the given file."""
     path = _file_of(arguments)
     if context.on("ca-in-clear") and context.text("ca-key-file"):
         return context.complain(CA_FLAGS_CONFLICT)
@@ -148,7 +148,7 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_decrypt(context: Context, arguments: Sequence[str]) -> int:
-    """Write the archive that a backup holds."""
+    """Decrypt a backup and write the snapshot archive that it contains."""
     if len(arguments) != 2 or not context.text("backup-key-file"):
         return context.misused("Specify -backup-key-file, a backup and the name of a new file")
     path, out = arguments
@@ -180,7 +180,7 @@ def run_decode(context: Context, arguments: Sequence[str]) -> int:
 def _with_state(
     context: Context, arguments: Sequence[str], show: Callable[[Context, SnapshotMeta, Iterator[bytes]], int]
 ) -> int:
-    """Verify the whole archive, then hand its state to `show`."""
+    """Verify the whole archive, then pass its state to `show`."""
     with open_state(context, _file_of(arguments)) as (meta, state):
         return show(context, meta, state)
 

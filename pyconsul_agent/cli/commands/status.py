@@ -1,4 +1,4 @@
-"""`status`: the overview of the cluster or of one service, in a terminal."""
+"""`status`: prints a health overview of the cluster or of one service."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _watch(context: Context, api: API, service: str, *, as_json: bool) -> int:
-    """Print the overview whenever it changes, until interrupted. An agent that restarts does not end the command."""
+    """Print the overview whenever it changes, until interrupted. The command keeps running if the agent restarts."""
     previous: Row | str | None = None
     while True:
         try:

@@ -1,4 +1,4 @@
-"""`tls ca create` and `tls cert create`: an authority for agents' certificates, and certificates of it."""
+"""`tls ca create` and `tls cert create`: create a CA for agents, and certificates signed by that CA."""
 
 from __future__ import annotations
 

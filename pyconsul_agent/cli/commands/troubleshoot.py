@@ -1,7 +1,7 @@
-"""`troubleshoot`: what is wrong with this agent and its cluster, where, since when, and what to do.
+"""`troubleshoot`: reports problems with this agent and its cluster, when they started, and how to fix them.
 
-The findings are the agent's. `faults_of` adds why it is not in its cluster, from what only the command can see: it
-dials the members that the agent was told to join, and reads the catalog with the caller's token.
+The findings come from the agent. `faults_of` also explains why an agent has not joined its cluster, using checks that
+only the command can run: it dials the configured join addresses, and reads the catalog with the caller's token.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ PAUSE_S = 0.25
 SETTLE_S = 6.0
 PASSING_KINDS = ("agent-silent", "not-observed")
 NO_CALLS = ("certificate-refused", "servers-unreachable")
-"""The findings under which an agent would block each further request for several seconds."""
+"""The finding kinds which indicate that the agent would block each further request for several seconds."""
 UDP = "udp://"
 CONNECTION_ENDED = ("connection reset by peer", "broken pipe", "EOF")
 ASK_ELSEWHERE = (
@@ -66,14 +66,14 @@ class Seen(Record):
     """Serf's numeric status of each member, by name."""
     leader: str
     reason: str
-    """Why there is no leader, in the agent's words."""
+    """The agent's explanation of why there is no leader."""
     catalog: Mapping[str, str]
     """The node ID of each catalog node, by name."""
     health: str
-    """State of this node's serfHealth, "" without one."""
+    """The status of this node's serfHealth check, or "" if there is no such check."""
     join_error: str = ""
     name_taken_by: str = ""
-    """Address of another node that goes by this one's name."""
+    """The address of another node that has the same name as this node."""
     dialled: Mapping[str, str] = field(default_factory=dict)
     """The problem with each configured join address, or "" if it accepts connections."""
     dns: str = ""
@@ -224,7 +224,7 @@ def look(api: API, dial: Callable[[str, int], str]) -> Seen:
 
 
 def _leader(api: API) -> tuple[str, str]:
-    """Return the leader's address if the agent knows one, and the error if a rate limit refused the question."""
+    """Return the leader's address if the agent knows one, and the error if a rate limit rejected the request."""
     try:
         return api.json(call(Operator.leader)) or "", ""
     except APIError as error:
@@ -271,7 +271,7 @@ def dial_member(address: str, port: int) -> str:
 
 
 def dns_fault(seen: Seen) -> str | None:
-    """Return why its DNS does not know the agent itself, or None when it does."""
+    """Return why the agent's DNS server cannot resolve the agent's own name, or None if it can."""
     host, _, port = seen.dns.rpartition(":")
     if not host:
         return None
@@ -371,7 +371,10 @@ def _tell_json(context: Context, outcome: Outcome) -> int:
 
 
 def _awaited(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
-    """Poll until nothing is broken, then briefly for results that are unknown only because an agent just started."""
+    """Poll until there are no critical problems.
+
+    Then wait briefly for results that are still unknown because an agent has just started.
+    """
     deadline = time.monotonic() + wait_s
     while True:
         outcome = examine(apis(), dial_member)

@@ -22,14 +22,14 @@ FAILED_FLAGS = ("failed_outlier_check", "failed_active_health_check")
 
 @dataclass(frozen=True)
 class Result:
-    """One check. It has failed if there is an `action` to take."""
+    """The result of one check. A non-empty `action` means that the check failed."""
 
     message: str
     action: str = ""
 
 
 def certificates(listed: Json, config: EnvoyConfig, now: datetime) -> Iterator[Result]:
-    """Check the response of `/certs`."""
+    """Check the certificates listed by Envoy's `/certs` endpoint."""
     contexts = listed.get("certificates") or ()
     if not contexts:
         if config.listeners and not config.uses_tls():
@@ -154,7 +154,7 @@ def _admin(context: Context) -> EnvoyAdmin:
 
 
 def run_proxy(context: Context, arguments: Sequence[str]) -> int:
-    """Print the checks. As in Consul, one that fails leaves the exit code 0."""
+    """Run the proxy checks and print the results. As in Consul, the exit code is 0 even if a check fails."""
     if arguments:
         return context.complain("Too many arguments (expected 0)")
     identifier, address = context.text("upstream-envoy-id"), context.text("upstream-ip")
@@ -188,7 +188,7 @@ def run_proxy(context: Context, arguments: Sequence[str]) -> int:
 
 
 def run_upstreams(context: Context, arguments: Sequence[str]) -> int:
-    """Print the values that `troubleshoot proxy` takes."""
+    """Print the upstream IDs and addresses that can be passed to `troubleshoot proxy`."""
     if arguments:
         return context.complain("Too many arguments (expected 0)")
     as_json = context.wants_json()
@@ -211,7 +211,10 @@ def run_upstreams(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _is_virtual(path: Path) -> bool:
-    """compat: Consul shows whether the protocol is HTTP. Here it is whether the addresses stand for a service."""
+    """Return whether the path's addresses are virtual IPs that represent a service.
+
+    compat: Consul reports whether the protocol is HTTP instead.
+    """
     return bool(path.clusters) and not any(
         name.startswith(("passthrough~", "destination.", "original-destination")) for name in path.clusters
     )

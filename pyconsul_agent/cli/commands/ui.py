@@ -1,4 +1,4 @@
-"""`ui`: the address of the web interface, with a code that logs one browser in."""
+"""`ui`: prints the URL of the web interface, including a single-use login code."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CURE = "run this as root on a server, or provide a token with acl:write"
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Print the address alone on standard output."""
+    """Print only the login URL to standard output."""
     at_most(arguments, 0)
     with failing("Error", APIError):
         api, told = _accepted(context)
@@ -50,7 +50,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _person(context: Context) -> str:
-    """Return the name of the person who runs this command, also under sudo."""
+    """Return the name of the person who runs this command, even under sudo."""
     names = (
         context.environ.get(variable, "") for variable in ("SUDO_USER", "DOAS_USER", "LOGNAME", "USER", "USERNAME")
     )

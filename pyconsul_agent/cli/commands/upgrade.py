@@ -49,7 +49,7 @@ def _local(source: str) -> str:
 
 
 def _active() -> Path | None:
-    """Return the environment of the service, or else that of the command. Raises Failure."""
+    """Return the virtual environment used by the service, or else by the `pyconsul` command. Raises Failure."""
     unit = systemd.installed_unit()
     return releases.environment_of(unit.program) if unit else releases.linked()
 

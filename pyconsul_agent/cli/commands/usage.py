@@ -1,4 +1,4 @@
-"""`operator usage instances`: how many nodes, services and instances there are."""
+"""`operator usage instances`: counts nodes, services and service instances."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from pyconsul_agent.cli.tables import tab_stops
 from pyconsul_agent.version import first_with
 
 Usage = Mapping[str, Mapping[str, Any]]
-"""The counts of each datacenter."""
+"""The usage counts, keyed by datacenter."""
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
-    """Print the tables."""
+    """Print the usage tables."""
     if arguments:
         return context.complain("Too many arguments (expected 0)")
     if context.on("billable") and context.on("connect"):

@@ -39,7 +39,10 @@ def judged(context: Context, paths: Sequence[str], config_format: str, **assumed
 
 
 def run(context: Context, paths: Sequence[str]) -> int:
-    """Report whether the files are valid. A missing path that another machine may have leaves the exit code at 0."""
+    """Report whether the configuration files are valid.
+
+    A reference to a missing path does not affect the exit code, because the path may exist on the target machine.
+    """
     from pyconsul_agent.config.validate import NO_START
 
     if not paths:

@@ -1,4 +1,4 @@
-"""`watch`: print the first result of a query, or run a program at the first and at each new one."""
+"""`watch`: prints the current result of a query, or runs a program initially and whenever the result changes."""
 
 from __future__ import annotations
 
@@ -69,7 +69,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _filter_refusal(api: API) -> str | None:
-    """compat: 1.10.11 has no `-filter` here, and its servers would ignore one for the type `services`."""
+    """Return an error message if the agent's version does not support `-filter`, or None if it does.
+
+    compat: Consul 1.10.11 has no `watch -filter`, and its servers would ignore a filter on a `services` watch.
+    """
     hint = f"-filter needs an agent with present_version {first_with('watch_filter')} or later."
     try:
         shown = api.json(call(LocalAgent.version), absent=404) or {}

@@ -36,14 +36,14 @@ Written = dict[str, tuple[File, Document]]
 
 @dataclass
 class AccessFiles:
-    """The policies and roles of a directory."""
+    """The policies and roles defined in a settings directory."""
 
     policies: Written = field(default_factory=dict)
     roles: Written = field(default_factory=dict)
 
 
 def read_files(directory: Directory, errors: list[str]) -> AccessFiles:
-    """Parse the files. Those that cannot be used add to `errors`."""
+    """Parse the policy and role files, adding a message to `errors` for each invalid file."""
     found = AccessFiles()
     metas = [file for file in directory.files[POLICIES] if file.name.endswith(META_SUFFIX)]
     _read_each([file for file in directory.files[POLICIES] if file not in metas], _policy, found.policies, errors)
@@ -77,7 +77,7 @@ def _policy(file: File, name: str) -> Document:
 
 
 def _document(file: File) -> Document:
-    """Return a file's object. Its keys may be spelled as `ServiceName` or as `service_name`."""
+    """Parse a file into an object. Its keys may be spelled as `ServiceName` or as `service_name`."""
     doubts: list[str] = []
     document = documents.read(file.text(), "hcl", doubts)
     if doubts or not isinstance(document, dict):
@@ -110,7 +110,7 @@ def _role(file: File, name: str) -> Document:
 
 
 def canonical_role(given: Document) -> Document:
-    """Return a role as it is exported and compared, with its policies by name. Raises ValueError and RPCError."""
+    """Normalize a role for export and comparison, referring to its policies by name. Raises ValueError or RPCError."""
     document = _without_underscores(given)
     if isinstance(links := document.get("policies"), list):
         document["policies"] = [{"name": link} if isinstance(link, str) else link for link in links]
@@ -131,7 +131,7 @@ def canonical_role(given: Document) -> Document:
 
 
 def stored_role(role: Document) -> Document:
-    """Return the `canonical_role` of a role that the cluster has. Raises APIError."""
+    """Normalize a role read from the cluster with `canonical_role`. Raises APIError."""
     try:
         return canonical_role({name: role.get(name) for name in ROLE_FIELDS})
     except BAD_FILE as error:
@@ -139,7 +139,7 @@ def stored_role(role: Document) -> Document:
 
 
 def policy_meta(policy: Document) -> Document:
-    """Return the fields of a policy that are not in the file with its rules, as far as they are set."""
+    """Return the non-empty policy fields that are stored separately from the rules file."""
     return {name: policy[name] for name in META_FIELDS if policy.get(name)}
 
 
@@ -243,7 +243,10 @@ def _links(token: Document) -> list[Document]:
 
 
 def _perform(api: API, change: Change, body: Document | None, stored: Document | None) -> None:
-    """Write or delete one object. The API has no check-and-set for ACLs, so its index is read again just before."""
+    """Write or delete one object.
+
+    The API has no check-and-set for ACLs, so the object's index is rechecked just before the write.
+    """
     try:
         if stored is None:
             api.body(command_calls.acl_object("PUT", change.kind, "", body))

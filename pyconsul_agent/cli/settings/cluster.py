@@ -21,9 +21,9 @@ Document = dict[str, Any]
 
 AGENT_PREFIXES = (EXTERNAL_CHECKS.decode(), "_rexec/")
 BUILTIN_IDS = (RESERVED_IDS, "7079636f-6e73-456c-8000-")
-"""How the IDs of Consul's and of enrollment's own policies start."""
+"""The ID prefixes of the built-in policies, both Consul's and those created by enrollment."""
 SEPARATE_READS_MAX = 32
-"""With more top-level names than this, one read of all keys is faster."""
+"""The maximum number of top-level names to read separately. Above this, a single read of all keys is faster."""
 
 
 def read_keys(api: API, roots: Sequence[str]) -> dict[str, Document]:
@@ -36,7 +36,10 @@ def read_keys(api: API, roots: Sequence[str]) -> dict[str, Document]:
 
 
 def expiring_keys(api: API) -> set[str]:
-    """Return the names of the keys that expire. An agent or a leader that does not support expiry knows of none."""
+    """Return the names of the keys that expire.
+
+    The result is empty if the agent or the leader does not support expiry.
+    """
     try:
         return {each["Key"] for each in api.json(command_calls.key_expiries())}
     except APIError as error:
@@ -93,5 +96,5 @@ def read_roles(api: API) -> list[Document]:
 
 
 def is_builtin(policy: Document) -> bool:
-    """Return whether the servers maintain a policy."""
+    """Return whether a policy is built in, and therefore maintained by the servers."""
     return str(policy["ID"]).startswith(BUILTIN_IDS)

@@ -21,7 +21,7 @@ FILE_BYTES_MAX = 64 * 1024 * 1024
 DEPTH_MAX = 400
 DOCUMENT_SUFFIXES = (".hcl", ".json")
 KEEP_FILES = frozenset({".gitkeep", ".keep", ".gitignore"})
-"""The files with which people keep an empty directory in version control."""
+"""The placeholder files that are commonly used to keep an empty directory in version control."""
 
 
 @dataclass(frozen=True)
@@ -37,14 +37,17 @@ class File:
         return text_of(self.data).replace("\r\n", "\n")
 
     def error(self, reason: object) -> str:
-        """Return an error message that starts with the file and the line that it is about."""
+        """Return an error message that starts with the relevant file name and line number."""
         text = " ".join(str(reason).split())
         if place := re.search(r"(?:At (\d+):\d+|\bline (\d+)): ", text):
             return f"{self.shown}:{place[1] or place[2]}: {text.replace(place[0], '', 1)}"
         return f"{self.shown}:{self._line_about(text)}: {text}"
 
     def _line_about(self, reason: str) -> int:
-        """Return the first line with a word that the reason quotes or ends with, or else line 1."""
+        """Guess which line an error refers to.
+
+        This is the first line containing a word that `reason` quotes or ends with, or line 1 if there is none.
+        """
         try:
             lines = self.text().rstrip("\n").lower().replace("_", "").split("\n")
         except DecodeError:
@@ -63,23 +66,23 @@ class File:
 
 @dataclass
 class Directory:
-    """The content of a settings directory, and what is wrong with it."""
+    """The contents of a settings directory, and any problems found while reading it."""
 
     root: Path
     files: dict[str, list[File]] = field(default_factory=lambda: {section: [] for section in SECTIONS})
     key_prefixes: list[str] = field(default_factory=list)
-    """The directories directly in `kv/`, each with a slash at its end."""
+    """The immediate subdirectories of `kv/`, each with a trailing slash."""
     errors: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
     @property
     def is_incomplete(self) -> bool:
-        """Whether it is the result of a partial or interrupted export."""
+        """Whether the directory is the result of a partial or interrupted export."""
         return os.path.lexists(self.root / INCOMPLETE)
 
 
 def read_directory(root: Path) -> Directory:
-    """Read all files of the sections. Raises OSError."""
+    """Read all files in a settings directory's sections. Raises OSError."""
     found = Directory(root)
     for entry in _listed(root):
         if entry.name in SECTIONS and entry.is_dir(follow_symlinks=False):
@@ -129,7 +132,7 @@ def _files(found: Directory, section: str, path: Path, prefix: str) -> Iterator[
 
 
 def _add_key_prefix(found: Directory, entry: os.DirEntry[str], *, has_keys: bool) -> None:
-    """Count a directory in `kv/` as a prefix, unless it only has leftovers.
+    """Record a directory in `kv/` as a key prefix, unless it contains only ignored files.
 
     When a commit removes a directory, git leaves it in place for an untracked file such as `.DS_Store` or `color~`.
     Pruning it would delete all keys of that prefix, but only from this one checkout.
@@ -144,7 +147,7 @@ def _add_key_prefix(found: Directory, entry: os.DirEntry[str], *, has_keys: bool
 
 
 def write_file(root: Path, name: str, data: bytes) -> None:
-    """Replace a file in one step. Only its owner can read it, because it may hold a secret. Raises OSError."""
+    """Replace a file atomically. Only its owner can read it, because it may contain a secret. Raises OSError."""
     for parent in parents(name):
         if (root / parent).is_symlink():
             raise NotADirectoryError(f"{root / parent} is a symbolic link")

@@ -30,16 +30,16 @@ from pyconsul_agent.wire.go import gojson
 
 DERIVED = ("CreateIndex", "ModifyIndex", "Hash", "Status")
 FIRST_KINDS = ("mesh", "proxy-defaults", "service-defaults", "service-resolver", "service-splitter", "service-router")
-"""Entries mostly depend on those of earlier kinds, so this order needs the fewest tries."""
+"""The kinds to write first. Entries mostly depend on earlier kinds, so this order needs the fewest attempts."""
 
 Identity = tuple[str, str]
-"""The kind, and the name in lower case, as servers compare it."""
+"""A config entry's kind and lowercase name, which is how servers identify it."""
 Written = dict[Identity, tuple[File, Document]]
 
 
 @dataclass(frozen=True)
 class _Write:
-    """A change of one entry. `entry` and `file` are None for a deletion. `index` is that of the stored entry."""
+    """A change to one config entry. `entry` and `file` are None for a deletion. `index` is the stored entry's index."""
 
     change: Change
     document: Document
@@ -52,7 +52,7 @@ class _Write:
 
 
 def identity(document: Document) -> Identity:
-    """Return what makes two documents the same entry."""
+    """Return the kind and lowercase name that identify a config entry."""
     return document["Kind"], str(document["Name"]).lower()
 
 
@@ -62,7 +62,7 @@ def exported(document: Document) -> Document:
 
 
 def read_files(directory: Directory, errors: list[str]) -> Written:
-    """Parse the files. Those that are not config entries add to `errors`."""
+    """Parse the config entry files, adding a message to `errors` for each invalid file."""
     found: Written = {}
     for file in directory.files[CONFIG]:
         doubts: list[str] = []
@@ -96,14 +96,14 @@ def _parsed(document: Document) -> ConfigEntry | None:
 
 
 def is_same(document: Document, stored: Document) -> bool:
-    """Return whether writing a document would leave a stored entry as it is."""
+    """Return whether writing a document would leave a stored entry unchanged."""
     if has_hidden_key(stored):  # only one key fits a certificate, so the certificates decide
         stored = {**stored, "PrivateKey": getattr(_parsed(document), "private_key", HIDDEN_KEY)}
     return document == exported(stored) or _comparable(document) == _comparable(stored)
 
 
 def _comparable(document: Document) -> bytes:
-    """Return an entry with its defaults filled in, or as it is if this version cannot read it."""
+    """Return an entry with its defaults filled in, or unchanged if this version cannot read it."""
     try:
         entry = config_entry.content(checked(entry_of(exported(document))))
     except (ValueError, RPCError):
@@ -186,7 +186,10 @@ def _needed_right(document: Document) -> tuple[str, str, str]:
 
 
 def _in_valid_order(stored: Sequence[Document], writes: list[_Write]) -> tuple[list[_Write], list[tuple[_Write, str]]]:
-    """Return the writes in an order in which each is valid, and those that never are, with the reason."""
+    """Order the writes so that each is valid when applied.
+
+    Also return the writes that are invalid in any order, each with the reason.
+    """
     store = Store()
     for document in stored:
         with suppress(ValueError), store.begin(1) as txn:  # an entry of a later version is left out

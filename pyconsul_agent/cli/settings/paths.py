@@ -1,4 +1,4 @@
-"""Decides which file names hold settings, and which names can be written as files. Pure."""
+"""Decides which files contain settings, and which setting names can be used as file names. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from pyconsul_agent.patterns import pattern
 
 NAME_BYTES_MAX = 255
 PATH_BYTES_MAX = 768
-"""This leaves room for the directory's own path within the 1,024 bytes that macOS allows."""
+"""The maximum length of a relative path.
+
+It leaves room for the directory's own path within the 1,024 bytes that macOS allows.
+"""
 TOOL_FILES = frozenset(
     {".git", ".gitattributes", ".gitignore", ".gitkeep", ".gitmodules", ".keep", ".hg", ".svn", ".idea", ".vscode"}
     | {".editorconfig", ".ds_store", "thumbs.db", "desktop.ini", "__macosx"}
 )
-"""Files and directories of version control, editors and file managers, in lower case."""
+"""The lowercase names of files and directories created by version control, editors and file managers."""
 BACKUP_PATTERNS = ("*~", "#*#", ".#*", "._*", ".*.sw[a-p]", "*.swp", "*.bak", "*.orig", "*.rej", "*.tmp", "~$*", ".~*")
 _BACKUP = pattern("|".join(map(translate, BACKUP_PATTERNS)))
 _NOT_ON_WINDOWS = pattern(r'[\\:*?"<>|]|[. ]$')
@@ -28,7 +31,7 @@ def is_tool_file(name: str) -> bool:
 
 
 def is_backup(name: str) -> bool:
-    """Return whether a name is that of an editor's backup or temporary file."""
+    """Return whether a name belongs to an editor's backup or temporary file."""
     return _BACKUP.match(name.lower()) is not None
 
 
@@ -62,7 +65,7 @@ def parents(path: str) -> Iterator[str]:
 
 
 def _folded(path: str) -> str:
-    """Return the form in which macOS and Windows compare names."""
+    """Normalize a path the way macOS and Windows do when comparing names."""
     return unicodedata.normalize("NFD", path).casefold()
 
 
@@ -82,7 +85,10 @@ class Tree:
             self._spellings.setdefault(_folded(each), each)
 
     def problem(self, path: str) -> str | None:
-        """Return why a file cannot be added, or None if it can. Add the files in a directory before its namesake."""
+        """Return why a file cannot be added, or None if it can.
+
+        Add a directory's files before a file with the same name as that directory.
+        """
         if problem := name_problem(path):
             return problem
         if path in self._directories:

@@ -1,4 +1,4 @@
-"""The plan of `apply`: changes, the requests that perform them, and the errors that prevent them."""
+"""The plan that `apply` executes: changes, the requests that perform them, and the errors that prevent them."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ CREATE, UPDATE, DELETE = "create", "update", "delete"
 
 
 class Conflict(Exception):
-    """A setting was changed after it was read. The text names it."""
+    """Raised when a setting changed after it was read. The message names the setting."""
 
 
 @dataclass(frozen=True)
 class Change:
-    """A change of one setting. `old` and `new` are what a diff compares."""
+    """A change to one setting. `old` and `new` are the two sides of its diff."""
 
     action: str
     kind: str
@@ -41,14 +41,14 @@ class Step:
 
 @dataclass
 class Plan:
-    """The steps in order. `deletions` are performed after all `writes`."""
+    """The ordered steps to apply. `deletions` are performed after all `writes`."""
 
     writes: list[Step] = field(default_factory=list)
     deletions: list[Step] = field(default_factory=list)
     unchanged: int = 0
     errors: list[str] = field(default_factory=list)
     denials: list[str] = field(default_factory=list)
-    """Missing permissions to write. They prevent the changes, but not a dry run."""
+    """Errors about missing write permissions. They block a real run, but not a dry run."""
     notes: list[str] = field(default_factory=list)
 
     @property
@@ -58,5 +58,5 @@ class Plan:
 
 
 def json_file(document: Any) -> bytes:
-    """Return a document as it is exported and compared."""
+    """Serialize a document as JSON in the form used for export and comparison."""
     return f"{json.dumps(document, indent=2, ensure_ascii=False)}\n".encode(errors="backslashreplace")

@@ -1,4 +1,4 @@
-"""`acl set-agent-token`: the tokens that an agent uses itself."""
+"""The `acl set-agent-token` command, which sets the tokens that an agent uses for its own requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`acl auth-method create|read|list|update|delete`."""
+"""The `acl auth-method` commands: create, read, list, update and delete."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`acl binding-rule create|read|list|update|delete`."""
+"""The `acl binding-rule` commands: create, read, list, update and delete."""
 
 from __future__ import annotations
 

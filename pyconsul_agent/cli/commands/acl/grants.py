@@ -1,4 +1,4 @@
-"""The policies, roles, identities and templated policies of a token or role: their flags, merging and printing."""
+"""Parses, merges and prints grants: the policies, roles, identities and templated policies of a token or role."""
 
 from __future__ import annotations
 
@@ -86,7 +86,10 @@ def _node(text: str) -> Row:
 
 
 def templates(context: Context, name_flag: str, file_flag: str) -> list[Row]:
-    """Return the templated policy from `name_flag`, with the -var variables, and those in the file from `file_flag`."""
+    """Return the templated policies specified on the command line.
+
+    `name_flag` selects one by name, with the variables from -var. `file_flag` names a file that defines more.
+    """
     rows = []
     if name := context.text(name_flag):
         if bad := [text for text in context.several("var") if ":" not in text]:

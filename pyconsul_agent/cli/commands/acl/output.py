@@ -1,4 +1,4 @@
-"""Prints ACL objects: as labelled lines, or as JSON with the fields and the order of Consul's Go client."""
+"""Prints ACL objects as labeled lines, or as JSON with the same fields and field order as Consul's Go client."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Layout(Record):
         context.say(self._text(context, row) if pretty else json_text(self._plain(row)))
 
     def show_all(self, context: Context, rows: Sequence[Row]) -> None:
-        """Print a list."""
+        """Print a list of objects."""
         if context.text("format") == "json":
             context.say(json_text([self._plain(row) for row in rows]))
         elif rows:
@@ -78,7 +78,7 @@ def metadata(row: Row, wanted: bool) -> list[tuple[str, object]]:
 
 
 def time_text(stamp: str | None) -> str | None:
-    """A time of JSON as Go prints it.
+    """Format a JSON timestamp as Go prints it.
 
     >>> time_text("2026-01-02T03:04:05.6Z"), time_text("2026-01-02T03:04:05-07:30")
     ('2026-01-02 03:04:05.6 +0000 UTC', '2026-01-02 03:04:05 -0730 -0730')

@@ -1,4 +1,4 @@
-"""`acl policy create|read|list|update|delete`."""
+"""The `acl policy` commands: create, read, list, update and delete."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`acl role create|read|list|update|delete`."""
+"""The `acl role` commands: create, read, list, update and delete."""
 
 from __future__ import annotations
 

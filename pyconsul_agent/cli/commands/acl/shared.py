@@ -1,4 +1,4 @@
-"""Helpers of the ACL commands: requests, look-up by ID prefix, input and errors."""
+"""Shared helpers for the ACL commands: requests, lookup by ID prefix, input and error handling."""
 
 from __future__ import annotations
 
@@ -94,7 +94,10 @@ def data_of(context: Context, source: str, failed: str) -> str:
 
 
 def filled_data_of(context: Context, source: str, failed: str) -> str:
-    """Read like `data_of`, but reject an empty file or pipe, since the step that should have filled it has failed."""
+    """Read input like `data_of`, but reject an empty file or pipe.
+
+    Empty input usually means that the command that should have produced it failed.
+    """
     text = data_of(context, source, failed)
     if (source == "-" or source.startswith("@")) and not text.strip():
         name = "standard input" if source == "-" else source[1:]

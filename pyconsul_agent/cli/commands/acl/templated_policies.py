@@ -1,4 +1,4 @@
-"""`acl templated-policy list|read|preview`."""
+"""The `acl templated-policy` commands: list, read and preview."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`acl bootstrap` and `acl token create|read|list|update|clone|delete`."""
+"""The `acl bootstrap` command, and the `acl token` commands: create, read, list, update, clone and delete."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
 
 
 def _is_later(context: Context) -> bool:
-    """Whether the agent presents a later version than 1.10. Consul 1.10 itself lacks the route."""
+    """Return whether the agent reports a Consul version later than 1.10. Consul 1.10 has no version endpoint."""
     with failing("Error querying Consul agent", APIError):
         answer = context.api().reply(call(LocalAgent.version))
         return answer.status == 200 and not decoded(answer.body).get("HumanVersion", "1.10.").startswith("1.10.")
