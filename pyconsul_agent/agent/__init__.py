@@ -1,5 +1,5 @@
-"""The work of every agent, server or client: local services and checks, anti-entropy, the cache, joins, watches.
+"""Functionality common to server and client agents: services, checks, anti-entropy, caching, joins and watches.
 
-Begin with `registry`, which keeps services and checks in `local`, from where `antientropy` syncs them to the catalog.
-The cluster is reached through `delegate`. `app.compose` connects the parts.
+Start with `registry`, which stores services and checks in `local`. `antientropy` syncs them from there to the catalog.
+The cluster is reached through `delegate`, and `app.compose` wires the parts together.
 """

@@ -93,7 +93,8 @@ class AntiEntropy:
     ) -> None:
         """Set up the task.
 
-        `owns_node` blocks until this agent may write its node's rows, which a clone of another agent never may.
+        `owns_node` blocks until this agent may write its node's catalog entries. On a clone of another agent, it blocks
+        forever.
         """
         self._owns_node = owns_node
         self._state = state
@@ -106,19 +107,19 @@ class AntiEntropy:
         self._asked = asyncio.Event()
         self._paused = 0
         self._next_ended = asyncio.Event()
-        """Set at the end of the sync that begins next."""
+        """An event that is set when the next sync to start has finished."""
         self._latest_ended: asyncio.Event | None = None
-        """Set at the end of the sync that carries the latest change."""
+        """An event that is set when the sync that includes the latest change has finished."""
         self._is_stalled = self._is_leaving = False
         self.has_compared = False
-        """Whether a comparison has succeeded.
+        """Whether the local state has been successfully compared with the catalog at least once.
 
         The first one reads from the leader, because a server that started together with this agent may not have applied
         its log yet.
         """
         self._refusals: dict[Entry, str] = {}
         self.is_node_denied = False
-        """Whether the last write of the node was refused for its token."""
+        """Whether ACLs denied the last attempt to register the node."""
 
     def refusals(self) -> dict[str, str]:
         """Return the servers' error for each item (`service "web"`, `its node`) whose last write was refused."""
@@ -182,7 +183,10 @@ class AntiEntropy:
         self._ask_for_full()
 
     def note_leaving(self) -> None:
-        """Expect refusals from now on: the servers remove the node, and a service's token may not create it again."""
+        """Record that the agent is leaving, so rejected writes are expected.
+
+        The servers remove the node, and a service's token is not allowed to recreate it.
+        """
         self._is_leaving = True
 
     def pause(self) -> None:

@@ -22,7 +22,10 @@ ReadEntry = Callable[[str, str], Answer[ConfigEntryResponse]]
 
 
 def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> APIGateway | None:
-    """Return what the gateway serves, or None while its own two entries are unknown. `read` takes kind and name."""
+    """Return the gateway's configuration, or None until both of its own config entries are known.
+
+    `read` looks up a config entry by kind and name.
+    """
 
     def referenced(reference: ResourceReference) -> ConfigEntry | None:
         answer = read(reference.kind, reference.name)

@@ -59,7 +59,7 @@ CONNECTED_S = 31.0
 REFRESH_PAUSE_S = 1.0
 """The pause before the next refresh if the last one returned immediately and without a change."""
 PREFETCH_RETRY_S = (0.1, 60.0)
-"""The first and the longest pause between attempts."""
+"""The initial and maximum delay between prefetch attempts."""
 WAIT_DEFAULT_S = 300.0
 SNAPSHOT_TIMEOUT_S = 10.0
 """How long a subscription may take to deliver its snapshot before the cache falls back to an RPC."""
@@ -124,7 +124,7 @@ class _Slot:
     def __init__(self, entry: Entry, rights: Authorizer | None) -> None:
         self.entry = entry
         self.rights = rights
-        """The rights that the token had when the entry was created. None if ACLs are disabled."""
+        """The permissions that the token had when the entry was created. None if ACLs are disabled."""
         self.task: asyncio.Task[None] | None = None
         self.fetches = Notifier()
         self.hurry = asyncio.Event()
@@ -166,7 +166,7 @@ class Cache:
 
     @property
     def bytes_kept(self) -> int:
-        """An estimate of the memory that the entries take."""
+        """An estimate of the memory that the entries use."""
         return self._table.bytes_kept
 
     def limit(self, rate: float, burst: int) -> None:
@@ -265,7 +265,7 @@ class Cache:
                 return Cached(await self._caller.call(kind.method, request), hit=False)
 
     async def _rights(self, tokens: TokenResolver, key: bytes, secret: str) -> Authorizer | None:
-        """Return the secret's current rights, and evict an entry that was created under different ones.
+        """Return the token's current permissions, and evict an entry that was created under different ones.
 
         Returns None for a secret that is unknown here. The queried servers then decide, since they may belong to
         another datacenter.
@@ -436,7 +436,7 @@ class Cache:
 
 
 def _may_keep(who: ResolvedToken, rights: Authorizer | None) -> bool:
-    """Return whether this caller may still use an entry that was created under `rights`."""
+    """Return whether this caller may still use an entry that was created with the permissions in `rights`."""
     return who.authorizer is rights or who.down_policy == "allow"
 
 

@@ -1,4 +1,4 @@
-"""The entries of the agent's cache, with the rules for freshness, expiry and size. Pure.
+"""The entries of the agent's cache, with the rules for freshness, expiry and size. Performs no I/O.
 
 The rules are those of Consul 1.10. Entries that are refreshed in the background are always fresh; others are fresh for
 the caller's `max-age`. An unused entry expires after three days. Unlike in Consul, the number of entries and their
@@ -121,7 +121,10 @@ class Table:
         self._limits = limits
         self._entries: OrderedDict[bytes, Entry] = OrderedDict()
         self._highest_indexes = BoundedCache[bytes, int](limits.entries_max)
-        """The highest indexes of evicted entries, kept for their successors, since a restore can also evict one."""
+        """The highest index of each evicted entry, kept in case the entry is recreated.
+
+        This is needed because a snapshot restore can also cause an eviction.
+        """
         self.bytes_kept = 0
 
     def __len__(self) -> int:

@@ -25,14 +25,17 @@ from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAYS
 from pyconsul_agent.version import REFERENCE, Presented
 
 FIRST_ANSWER_WAIT_S = 2.0
-"""How long a registration waits. compat: Consul refuses it when the servers do not answer."""
+"""How long a registration waits for its defaults.
+
+compat: Consul rejects the registration if the servers do not respond.
+"""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
 LOGOUT_FAILURES = 7
 """The number of reads (about 20 s) that may fail with an unknown token before a warning is logged."""
 
 
 class _Registration:
-    """A proxy as it was registered. Until `is_current`, `defaults` are those of its previous registration."""
+    """A proxy as it was registered. Until `is_current` is set, `defaults` come from its previous registration."""
 
     def __init__(self, service: NodeService, defaults: ServiceConfigResponse | None) -> None:
         self.service = service

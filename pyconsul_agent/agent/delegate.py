@@ -90,13 +90,16 @@ class Delegate(Caller, Snapshotter, Protocol):
     async def join_wan(self, addresses: Sequence[str]) -> int: ...
 
     async def force_leave(self, node: str, *, prune: bool = False, wan: bool = False) -> None:
-        """Mark a failed member as left, with `wan` only in the WAN pool. Raises RPCError for an unknown name."""
+        """Mark a failed member as left.
+
+        If `wan` is set, only the WAN pool is affected. Raises RPCError for an unknown name.
+        """
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         """Ask the leader to transfer leadership to another server. Raises RPCError."""
 
     async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """Like `call`, but for a peering method. Consul servers offer these only over gRPC."""
+        """Call a peering method. This is separate from `call` because Consul servers offer these only over gRPC."""
 
     async def leave(self) -> None:
         """Leave gracefully. Return when the cluster has removed this agent or the timeout has expired."""
@@ -111,7 +114,10 @@ class Delegate(Caller, Snapshotter, Protocol):
         """Return gauges as (name, value, labels). Called once per metrics interval."""
 
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:
-        """Explain why there is no leader, using local knowledge only. `brief` omits divergence."""
+        """Explain why there is no leader, using local knowledge only.
+
+        If `brief` is set, omit the report on data divergence between servers.
+        """
 
     async def shutdown(self) -> None:
         """Stop without leaving the cluster."""

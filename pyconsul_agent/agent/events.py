@@ -1,7 +1,7 @@
-"""Filters and buffers the user events (`consul event`) that an agent receives. Pure: knows no gossip and no HTTP.
+"""Filters and buffers the user events (`consul event`) that an agent receives. Performs no I/O.
 
-On the wire an event is a `wire.serf.ConsulEvent`. An agent keeps the last 256 that are meant for it:
-the filters are regular expressions on its node name, and on id and tags of its services.
+On the wire, an event is a `wire.serf.ConsulEvent`. An agent keeps the last 256 events whose filters match it. The
+filters are regular expressions on its node name, and on the IDs and tags of its services.
 """
 
 from __future__ import annotations

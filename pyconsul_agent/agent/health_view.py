@@ -1,4 +1,4 @@
-"""A materialized view of a service's health: applies the events of a subscription and answers a query. Pure."""
+"""A materialized view of a service's health, built from subscription events to serve a query. Performs no I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Joining at start: `-join` for some seconds, `-retry-join` until it works or its attempts are used up."""
+"""Joins the cluster at startup.
+
+`-join` is tried for a few seconds, and `-retry-join` until it succeeds or runs out of attempts.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,11 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.wire.cloud_join import without_secrets
 
 FIRST_JOIN_S = 10.0
-"""How long somebody has to be there for `-join`. compat: Consul tries once; but containers that are started one after
-the other are up before the first one listens."""
+"""How long `-join` keeps trying to reach a member.
+
+compat: Consul tries only once. But when containers are started in sequence, later ones can be up before the first is
+listening.
+"""
 FIRST_JOIN_INTERVAL_S = 0.5
 NAME_ATTEMPTS = 10
 NAME_INTERVAL_S = 1.0
@@ -156,9 +162,10 @@ async def join_when_stranded(
     rng: random.Random,
     log: Log,
 ) -> None:
-    """Until cancelled: join the LAN again while this agent has no servers, with pauses that grow from the interval.
+    """Rejoin the LAN pool whenever this agent has no servers, backing off from the retry interval, until cancelled.
 
-    compat: Consul asks a cloud until the first join. But a server may find only itself then, and all may be replaced.
+    compat: Consul queries the cloud provider only until the first successful join. But a server may find only itself at
+    that point, and all servers may later be replaced.
     """
     first_s, attempts = max(rules.interval_s, FIRST_PAUSE_S), 0
     while True:

@@ -1,9 +1,9 @@
-"""Leaf certificates of services: one for each datacenter, token, service and set of DNS names, in memory only.
+"""Manages service leaf certificates in memory, one per datacenter, token, service and set of DNS names.
 
-The key is made here and only a CSR travels. As in Consul, a leaf is renewed while somebody asks for it: between 60 and
-90 % of its life, and when the root has changed.
+The private key is generated locally, and only a CSR is sent to the servers. As in Consul, a leaf is renewed as long as
+it is being requested: at 60 to 90% of its lifetime, and when the root changes.
 
-A leader whose clock is ahead signs leaves that are not valid yet, and every peer refuses them. Such a leaf does not
+A leader whose clock is ahead signs leaves that are not valid yet, which every peer rejects. Such a leaf does not
 replace a better one, and is requested again until the clocks agree.
 """
 
@@ -31,13 +31,13 @@ from pyconsul_agent.telemetry.log_limits import OnceLog
 from pyconsul_agent.wire.spiffe import MESH_GATEWAY, Identity
 
 LEAVES_MAX = 4096
-"""The maximum number of leaves. Beyond it, the least recently used one is evicted."""
+"""The maximum number of cached leaf certificates. Beyond it, the least recently used one is evicted."""
 RENEW_FROM, RENEW_UNTIL = 0.6, 0.9
 SPREAD_S = 30.0
 """The period over which renewals are spread after a rotation or a failure."""
 RETRY_S = 1.0
 KEEP_MARGIN_S = 180.0
-"""An old leaf is preferred to one from the future only while it has this long left by the CA's clock."""
+"""The remaining lifetime, by the CA's clock, that an old leaf needs to be preferred over a not-yet-valid leaf."""
 RATE_ATTEMPTS_MAX = 10
 WAIT_MIN_S = 0.001
 ROOTS_WAIT_S = 30.0
@@ -47,7 +47,10 @@ _Key = tuple[str, str, str, tuple[str, ...]]
 
 
 class _Entry(MutableRecord):
-    """`renew_at` is in seconds since 1970; `roots_index` is of the roots that the leaf was last compared with."""
+    """A cached leaf certificate and its renewal state.
+
+    `renew_at` is a Unix timestamp. `roots_index` is the index of the CA roots that the leaf was last checked against.
+    """
 
     dns_names: tuple[str, ...] = ()
     leaf: IssuedCert | None = None
@@ -56,10 +59,13 @@ class _Entry(MutableRecord):
     roots_index: int = 0
     renew_at: float = 0.0
     due_at: float = 0.0
-    """The point in the leaf's life at which to renew it. Unlike `renew_at`, it does not depend on this clock."""
+    """The point in the leaf's lifetime at which to renew it.
+
+    Unlike `renew_at`, it does not depend on the local clock.
+    """
     fetched_at: float = 0.0
     outdated: bool = False
-    """Whether another root is active, and no renewal has been tried since."""
+    """Whether the active CA root has changed since the last renewal attempt."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     renewals: Notifier = field(default_factory=Notifier)
 
@@ -77,7 +83,7 @@ class LeafCertificates:
         self._entries = BoundedCache[_Key, _Entry](LEAVES_MAX)
 
     async def get(self, service: str, asked: DCSpecificRequest, dns_names: tuple[str, ...] = ()) -> Cached[IssuedCert]:
-        """Return a leaf with its key. Without `service`, it is that of a mesh gateway. Raises ConsulError.
+        """Return a leaf certificate and key for `service`, or for a mesh gateway if it is empty. Raises ConsulError.
 
         If the request has the leaf's own index, this waits for the next leaf.
         """
@@ -166,14 +172,17 @@ class LeafCertificates:
         return entry.leaf
 
     def _latest_renewal(self, entry: _Entry) -> float:
-        """Return when to renew the leaf at the latest. A wrong clock must not cause renewals without a pause."""
+        """Return the latest time to renew the leaf.
+
+        It is always in the future, so that a wrong clock cannot cause a tight renewal loop.
+        """
         now = self._now()
         if entry.leaf is not None and entry.leaf.valid_after.unix_seconds > now:
             return now + SPREAD_S
         return max(entry.due_at, now + SPREAD_S)
 
     def _is_better(self, old: IssuedCert, new: IssuedCert) -> bool:
-        """Return whether the new leaf is from the future, and the old one is usable whichever clock is right."""
+        """Return whether the new leaf is not valid yet, and the old one is usable whichever clock is right."""
         now, begin = self._now(), new.valid_after.unix_seconds
         is_from_future = begin > now and begin >= old.valid_after.unix_seconds
         return is_from_future and old.valid_before.unix_seconds > begin + KEEP_MARGIN_S

@@ -1,9 +1,10 @@
 """The agent's local state: its services and checks, and whether each is in sync with the catalog.
 
-Pure: no clock, no I/O. A change marks an entry out of sync; `compare` takes what the servers hold and marks the
-difference; `plan` says which registrations would bring the catalog in line; the driver performs them and reports back.
+This module uses no clock and performs no I/O. A local change marks an entry as out of sync. `compare` marks the entries
+that differ from the servers' catalog, and `plan` returns the registrations that would update it. The caller sends them
+and reports back.
 
-A removed entry stays, marked deleted, until the servers have confirmed its removal.
+A removed entry is kept, marked as deleted, until the servers have confirmed its removal.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from pyconsul_agent.structs.virtual_ip import without_assigned
 
 SERVER_SERVICE = "consul"
 SERF_CHECK = "serfHealth"
-"""The leader owns this service and this check, so an agent never removes them."""
+"""The IDs of the service and the check that the leader manages. An agent never removes them."""
 
 
 class NodeInfo(Record):
-    """This node as it registers itself."""
+    """The details that this node registers in the catalog."""
 
     name: str
     id: str
@@ -50,7 +51,7 @@ class ServiceEntry(MutableRecord):
     has_new_tags: bool = False
     """Whether the local tags must overwrite those in the catalog."""
     refused: bool = False
-    """Whether it is marked in sync only because the servers denied it. Registering it again resends it."""
+    """Whether the service is marked in sync only because the servers denied it. Registering it again resends it."""
 
     @property
     def follows_tags(self) -> bool:
@@ -81,12 +82,12 @@ class Write(Record):
 
     @property
     def removes(self) -> bool:
-        """Whether it is a deregistration."""
+        """Whether this write is a deregistration."""
         return isinstance(self.request, DeregisterRequest)
 
 
 class LocalState:
-    """Services and checks of this node. `changed` is called when something has fallen out of sync."""
+    """This node's services and checks. `changed` is called whenever an entry becomes out of sync."""
 
     def __init__(
         self,
@@ -167,7 +168,7 @@ class LocalState:
         self._notify(identity)
 
     def remove_service(self, identity: str) -> bool:
-        """Mark a service and its checks for removal; False if there is none."""
+        """Mark a service and its checks for removal. Return False if the service does not exist."""
         entry = self.services.get(identity)
         if entry is None or entry.deleted:
             return False
@@ -179,9 +180,9 @@ class LocalState:
         return True
 
     def add_check(self, check: HealthCheck, token: str = "", *, from_config: bool = False, now: float = 0.0) -> None:
-        """Add or replace a check; its node and, from its service, name and tags are filled in.
+        """Add or replace a check, filling in the node name and its service's name and tags.
 
-        Raises ValueError when it names a service that is not here.
+        Raises ValueError if the check refers to an unknown service.
         """
         check = replace(check, node=self.node.name)
         if check.service_id:
@@ -198,7 +199,7 @@ class LocalState:
         self._notify(check.service_id)
 
     def remove_check(self, identity: str) -> bool:
-        """Mark a check for removal; False if there is none."""
+        """Mark a check for removal. Return False if the check does not exist."""
         entry = self.checks.get(identity)
         if entry is None or entry.deleted:
             return False
@@ -303,7 +304,7 @@ class LocalState:
     # --- against the catalog ----------------------------------------------------------------------------------
 
     def compare(self, node: Node | None, services: Sequence[NodeService], checks: Sequence[HealthCheck]) -> None:
-        """Mark what differs from the servers' view of this node."""
+        """Mark the entries that differ from the servers' view of this node as out of sync."""
         self._compared = True
         self.node_in_sync = node is not None and (
             node.id == self.node.id
@@ -518,6 +519,6 @@ def _normal_check(check: HealthCheck, ignore_output: bool) -> HealthCheck:
 def _borrows_token(entry: CheckEntry) -> bool:
     """Return whether a check is written with its service's or node's token.
 
-    A maintenance check that an operator's order created has no token of its own.
+    A maintenance check created by a remote operator request has no token of its own.
     """
     return not entry.token and entry.check.type == MAINTENANCE_TYPE

@@ -1,4 +1,4 @@
-"""Follows what a mesh gateway routes to: local services, other datacenters, cluster peers and their servers."""
+"""Watches a mesh gateway's destinations: local services, other datacenters, cluster peers and their servers."""
 
 from __future__ import annotations
 
@@ -67,7 +67,10 @@ class MeshGatewayWatch:
         self._report = report
 
     def snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
-        """Add the routes. Returns None until the local services and the peers are known."""
+        """Add the gateway's routes to the `base` snapshot.
+
+        Returns None until the local services and the peers are known.
+        """
         if (base.service.meta or {}).get(WAN_FEDERATION_KEY) == "1":
             self._report(Unsupported.WAN_FEDERATION.refusal())
         services, known = self._services(), self._sites.trusts()
@@ -186,7 +189,7 @@ class MeshGatewayWatch:
         )
 
     def _peering_servers(self, base: ProxySnapshot) -> dict[str, PeeringServers]:
-        """Return the servers of the peers that this cluster dials, and its own, by their server name."""
+        """Return this cluster's servers and those of the peers that it dials, keyed by TLS server name."""
         if base.mesh.peering is None or not base.mesh.peering.peer_through_mesh_gateways:
             return {}
         found, answer = {}, self._sites.peerings()

@@ -1,4 +1,4 @@
-"""Fetches and performs the orders that operators give this agent from other machines."""
+"""Fetches and executes orders: requests that operators send to this agent from other machines."""
 
 from __future__ import annotations
 
@@ -24,15 +24,18 @@ from pyconsul_agent.structs.orders import (
 from pyconsul_agent.wire.go.gotypes import quote
 
 PAUSE_S = 0.1
-"""Any member can announce orders, so this limits the calls that it can cause."""
+"""The minimum delay between fetches. Any member can announce orders, so this limits the RPCs that it can trigger."""
 
 
 class OrderRefused(Exception):
-    """The order does not fit this agent's services."""
+    """Raised when an operator's request cannot be applied to this agent's services."""
 
 
 class OrderTaker:
-    """Asks the leader for orders whenever a packet announces some. `resync` starts a full sync with the catalog."""
+    """Fetches operator requests (orders) from the leader whenever a packet announces them.
+
+    `resync` starts a full sync with the catalog.
+    """
 
     def __init__(
         self, registry: Registry, caller: Caller, agent_token: Callable[[], str], resync: Callable[[], None], log: Log
@@ -45,11 +48,11 @@ class OrderTaker:
         self._announced = asyncio.Event()
 
     def announce(self) -> None:
-        """Note that the leader has orders for this agent."""
+        """Record that the leader has pending operator requests for this agent."""
         self._announced.set()
 
     async def run(self) -> None:
-        """Perform orders until cancelled."""
+        """Fetch and execute operator requests until cancelled."""
         node = self._registry.state.node
         while True:
             await self._announced.wait()
@@ -79,7 +82,7 @@ class OrderTaker:
         await self._caller.call(ORDER_FINISH, replace(report, token=self._agent_token()))
 
     def _apply(self, order: Order) -> str:
-        """Change the registry, and return a note for the operator. Raises OrderRefused."""
+        """Apply an operator's request to the registry, and return a note for the operator. Raises OrderRefused."""
         registry, node = self._registry, self._registry.state.node.name
         if order.action not in (ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DEREGISTER):
             raise OrderRefused(

@@ -32,7 +32,7 @@ FILE_BYTES_MAX = 4 * 1024 * 1024
 SET_ASIDE = ".corrupt"
 """The suffix that is appended to the name of a corrupt file. Such files are never read again."""
 LOCAL, REMOTE = "local", "remote"
-"""Where a definition came from: the agent itself or its configuration, or HTTP."""
+"""The sources of a definition: local (the agent or its configuration) or remote (the HTTP API)."""
 LOCK_FILE = "agent.lock"
 STATUSES_FILE = "check-statuses.json"
 """The file of saved statuses.
@@ -97,7 +97,7 @@ def node_id(env: Env, data_dir: str, configured: str, *, of_host: bool = False) 
 
 
 def checked_node_id(text: str) -> str:
-    """Return `text` if it is a UUID. Otherwise, raise ConfigError with Consul's text."""
+    """Return `text` if it is a UUID. Otherwise, raise ConfigError with Consul's error message."""
     if len(text) != 36:
         raise ConfigError("failed to setup node ID: specified NodeID is invalid: uuid string is wrong length")
     if not _UUID.match(text):
@@ -116,7 +116,7 @@ class SavedService(Record):
 
 
 class SavedCheck(Record):
-    """A persisted check; no definition means that it has no runner (maintenance)."""
+    """A persisted check. A check without a definition, such as a maintenance check, has no runner."""
 
     check: HealthCheck
     definition: CheckType | None

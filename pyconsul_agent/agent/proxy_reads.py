@@ -49,12 +49,12 @@ class Answer(MutableRecord, Generic[T]):
 
     @property
     def is_pending(self) -> bool:
-        """Whether a first value may still come soon."""
+        """Whether the read is still waiting for its first value."""
         return self.value is None and self.failures < FAILURES_MAX
 
 
 class ProxyReads:
-    """The reads of one proxy. Calls `changed` when a result changes.
+    """Manages the reads that one proxy's configuration depends on. Calls `changed` when a result changes.
 
     A round takes time in proportion to its reads, and a transparent proxy may have thousands. If each result started a
     round, the agent would do nothing else, so changes are batched for a while after a large round.
@@ -103,11 +103,11 @@ class ProxyReads:
 
     @property
     def is_complete(self) -> bool:
-        """Whether nothing that is needed in this round is pending."""
+        """Whether all reads required in this round have finished."""
         return not any(is_needed and self._watches[key][0].is_pending for key, is_needed in self._asked.items())
 
     def missing(self) -> list[str]:
-        """Name the needed reads of this round that have no value, each with its last error."""
+        """List the required reads in this round that have no value, each with its last error."""
         answers = (self._watches[key][0] for key, is_needed in self._asked.items() if is_needed)
         return [f"the {each.what} ({each.error or 'no response yet'})" for each in answers if each.value is None]
 

@@ -1,4 +1,4 @@
-"""Follows what one sidecar or gateway needs through the agent's cache, and joins it into a snapshot."""
+"""Watches the data that a sidecar or gateway needs through the agent's cache, and combines it into a snapshot."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class ProxyWatch:
         await self._reads.close()
 
     def missing(self) -> list[str]:
-        """Name the data that the last snapshot needed and has never received, each with its last error."""
+        """List the data that the last snapshot needed and has never received, each with its last error."""
         return self._reads.missing()
 
     def snapshot(self, service: NodeService) -> ProxySnapshot | None:
@@ -217,7 +217,7 @@ class ProxyWatch:
         )
 
     def _jwt_providers(self, intentions: Sequence[Intention]) -> dict[str, JWTProviderConfigEntry] | None:
-        """Return the providers that the intentions name and that can be read. None while some are pending."""
+        """Return the readable JWT providers that the intentions refer to, or None while any is pending."""
         reads = {name: self._entry(kinds.JWT_PROVIDER, name) for name in sorted(required_providers(intentions))}
         if any(each.is_pending for each in reads.values()):
             return None

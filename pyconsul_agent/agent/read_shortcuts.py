@@ -39,12 +39,12 @@ ResultT = TypeVar("ResultT")
 
 
 class Reads(Protocol):
-    """The fast path of a server node or a client node."""
+    """The read fast path, implemented by both server and client nodes."""
 
     datacenter: str
 
     def forwards(self, stale: bool) -> bool:
-        """Return whether such a read should be passed to `forward` now."""
+        """Return whether a read with this consistency mode should be passed to `forward` now."""
 
     def forward(self, name: str, body: bytes, stale: bool, answered: Answered) -> None:
         """Call a server. `answered` is invoked once, in a later callback."""
@@ -59,14 +59,14 @@ class Reads(Protocol):
         """Return the reply from this server's state, or None if that would require waiting or forwarding."""
 
     def stale_stamp(self, part: str) -> Hashable | None:
-        """Like `Delegate.stamp`, for stale reads. The stamp does not cover `LastContact`."""
+        """Return a state version like `Delegate.stamp`, but for stale reads. It does not cover `LastContact`."""
 
     def last_contact(self) -> int:
         """Return the `LastContact` for replies from this server, in nanoseconds."""
 
 
 class NotPlain(Exception):
-    """The request needs the general path."""
+    """Raised when a request cannot use the fast path and needs the general handler."""
 
 
 class _Call:
@@ -116,7 +116,7 @@ class PlainRead(Generic[ResultT]):
         return self._body
 
     def forward(self, reads: Reads, answered: Answered) -> bool:
-        """Send the RPC if such reads are being forwarded now, and return whether it was sent."""
+        """Send the RPC if this kind of read is currently forwarded, and return whether it was sent."""
         if not reads.forwards(self.request.allow_stale):
             return False
         reads.forward(self.method.name, self._body or self.encoded(), self.request.allow_stale, answered)

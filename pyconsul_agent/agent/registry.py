@@ -1,4 +1,4 @@
-"""The registry of this agent's services and checks: registers, runs, persists and removes them; maintenance mode."""
+"""Registers, runs, persists and removes this agent's services and checks, and implements maintenance mode."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ T = TypeVar("T")
 
 
 class NotTTL(ValueError):
-    """A TTL update for a check that has no TTL."""
+    """Raised when a TTL update targets a check that has no TTL."""
 
 
 class CheckSettings(Record):
@@ -67,9 +67,12 @@ class CheckSettings(Record):
     update_interval_s: float = 300.0
     output_bytes_max: int = 4096
     shows_timing: bool = False
-    """Whether the checks in a service's definition include their interval and timeout, as in later versions."""
+    """Whether the checks in a service's definition include their interval and timeout, as in later Consul versions."""
     reworded_errors: bool = False
-    """See `Presented.reworded_registration_errors`."""
+    """Whether registration errors use the wording of Consul 1.13 and later.
+
+    See `Presented.reworded_registration_errors`.
+    """
 
 
 class PreReloadState(Record):
@@ -81,7 +84,7 @@ class PreReloadState(Record):
 
 
 class Registry:
-    """Services and checks of this agent. Runners live in a task group between `start` and `stop`."""
+    """Manages this agent's services and checks. Check runners run in a task group between `start` and `stop`."""
 
     def __init__(
         self,
@@ -121,7 +124,7 @@ class Registry:
     # --- life -------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Remove services that are critical for too long, until cancelled."""
+        """Remove services that have been critical for too long, until cancelled."""
         while True:
             await self._persistence.kept(self._persistence.queued)  # what was changed for no caller
             await sleep(REAP_INTERVAL_S)
@@ -185,7 +188,7 @@ class Registry:
         replace_checks: bool = False,
         persist: bool = True,
     ) -> None:
-        """Add or replace a service with its checks; present status of its checks is kept. Raises ValueError."""
+        """Add or replace a service and its checks. Existing checks keep their current status. Raises ValueError."""
         service = complete_service(service)
         sidecar = self.sidecar_of(service, token)
         service = sidecars.without_sidecar(service)
@@ -240,7 +243,7 @@ class Registry:
         return present.port if present is not None and 0 < lowest <= present.port <= highest else 0
 
     def remove_service(self, identity: str) -> bool:
-        """Remove a service, its checks and its sidecar; False if there is none."""
+        """Remove a service, its checks and its sidecar. Return False if the service does not exist."""
         self._rollbacks.settle(("service", identity))
         for check in self.state.checks_of(identity):
             self._rollbacks.settle(("check", check.check_id))
@@ -256,7 +259,7 @@ class Registry:
     # --- checks -----------------------------------------------------------------------------------------------
 
     def add_check(self, check: CheckType, *, service_id: str = "", token: str = "", from_config: bool = False) -> None:
-        """Add or replace a check of the node or of a service; an unchanged one keeps its status. Raises ValueError."""
+        """Add or replace a node or service check. An unchanged check keeps its status. Raises ValueError."""
         self._admit(check, from_config)
         if service_id and self.state.service(service_id) is None:
             raise ValueError(f'ServiceID "{service_id}" does not exist')
@@ -310,7 +313,7 @@ class Registry:
                 self._start_runner(identity, replace(check, check_id=identity), token, saved)
 
     def remove_check(self, identity: str) -> bool:
-        """Remove a check; False if there is none."""
+        """Remove a check. Return False if the check does not exist."""
         self._rollbacks.settle(("check", identity))
         self.kept.forget(identity)
         self._stop_runner(identity)
@@ -358,11 +361,11 @@ class Registry:
     # --- maintenance ------------------------------------------------------------------------------------------
 
     def set_node_maintenance(self, enable: bool, reason: str, token: str) -> None:
-        """Put the node in or out of maintenance; a second enable keeps the first reason."""
+        """Enable or disable node maintenance mode. Enabling it again keeps the original reason."""
         self._maintain("", enable, reason, token)
 
     def set_service_maintenance(self, service_id: str, enable: bool, reason: str, token: str) -> None:
-        """Put a service in or out of maintenance. Raises KeyError when it is not here."""
+        """Enable or disable maintenance mode for a service. Raises KeyError if the service is unknown."""
         if self.state.service(service_id) is None:
             raise KeyError(service_id)
         self._maintain(service_id, enable, reason, token)
@@ -380,7 +383,7 @@ class Registry:
     # --- reload -----------------------------------------------------------------------------------------------
 
     def admit_all(self, checks: Iterable[CheckType]) -> None:
-        """Raise ValueError if one of these checks of the configuration may not run here."""
+        """Raise ValueError if any of these configured checks is not allowed to run on this agent."""
         for check in checks:
             self._admit(check, from_config=True)
 

@@ -1,4 +1,4 @@
-"""Loads the services and checks of the configuration at the start, and replaces them at a reload."""
+"""Loads the configured services and checks at startup, and replaces them on reload."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Definitions(Record):
 
 @contextmanager
 def _naming(what: str) -> Iterator[None]:
-    """Name the definition that a ValueError is about."""
+    """Add the definition's name to any ValueError raised inside the block."""
     try:
         yield
     except ValueError as error:

@@ -46,7 +46,7 @@ Write = Callable[[str, bytes], Awaitable[None]]
 
 
 class Job(Record):
-    """What to run: a command for the shell, a program with arguments, or a script."""
+    """A remote exec job: a shell command, a program with arguments, or a script."""
 
     command: str
     arguments: tuple[str, ...]

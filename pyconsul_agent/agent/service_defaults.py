@@ -1,4 +1,4 @@
-"""Fills in the default values of a service at its registration. Pure."""
+"""Fills in a service's default values when it is registered. Performs no I/O."""
 
 from __future__ import annotations
 

@@ -41,7 +41,10 @@ ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
 class SiteReads:
-    """Reads with the proxy's token. Call `begin` in each round first. A method returns None while a read is pending."""
+    """Reads cross-datacenter and peering data with the proxy's token.
+
+    Call `begin` at the start of each round. Methods return None while a read is pending.
+    """
 
     def __init__(
         self, reads: ProxyReads, call: CallPeering, datacenter: str, token: str, report: Callable[[str], None]
@@ -54,7 +57,11 @@ class SiteReads:
         self._own_name = self._own_domain = ""
 
     def begin(self, own_name: str, trust_domain: str) -> None:
-        """Set the name that the token may write, which Consul's servers ask for, and this cluster's trust domain."""
+        """Start a round of reads.
+
+        `own_name` is a service that the token may write, which Consul servers require in requests. `trust_domain` is
+        this cluster's trust domain.
+        """
         self._own_name, self._own_domain = own_name, trust_domain
 
     def gateways(self, datacenter: str, *, is_needed: bool = True) -> Instances | None:
@@ -66,7 +73,7 @@ class SiteReads:
         return None if answer.is_pending else (answer.value.nodes if answer.value else None) or ()
 
     def imported(self, peer: str, service: str) -> Instances | None:
-        """Return the instances by which a peer offers a service of its mesh: one for each of its gateways."""
+        """Return the instances of a mesh service imported from a peer. There is one for each of the peer's gateways."""
         asked = ServiceSpecificRequest(
             datacenter=self._here, token=self._token, service_name=service, peer_name=peer, connect=True
         )
@@ -74,11 +81,11 @@ class SiteReads:
         return None if answer.is_pending else (answer.value.nodes if answer.value else None) or ()
 
     def peerings(self) -> Answer[IndexedPeerings]:
-        """Return the peerings, which needs `peering:read`."""
+        """Return the cluster's peerings. Requires `peering:read`."""
         return self._follow("peerings", methods.PEERING_STATES, DCSpecificRequest(token=self._token))
 
     def trusts(self, service: str = "") -> tuple[dict[str, PeerTrust], dict[str, str]] | None:
-        """Return `peers.trusts` of the peers that may call a service, or of all peers."""
+        """Return the trust information (see `peers.trusts`) for the peers that may call a service, or for all peers."""
         kind = "" if service else MESH_GATEWAY_KIND
         asked = ServiceSpecificRequest(
             token=self._token, service_name=service or self._own_name, service_kind=kind, allow_stale=True
@@ -90,7 +97,10 @@ class SiteReads:
         return peers.trusts(map(TRUST_BUNDLE.decode, messages or ()), self._own_domain)
 
     def _follow(self, what: str, method: Method[Any, ReplyT], asked: QueryOptions) -> Answer[ReplyT]:
-        """Repeat a blocking query. The cache cannot, because Consul's servers offer these methods only by gRPC."""
+        """Keep a result up to date with blocking queries.
+
+        The cache cannot be used, because Consul servers offer these methods only over gRPC.
+        """
 
         async def after(last: ReplyT | None) -> ReplyT:
             index = 0 if last is None else last.index
@@ -126,7 +136,7 @@ class SiteReads:
     def resolved(
         self, upstream: Upstream, chain: CompiledDiscoveryChain, *, is_needed: bool
     ) -> ResolvedUpstream | None:
-        """Return an upstream with what its targets at peers need, and with the gateways that are known so far."""
+        """Resolve an upstream, adding the data for its targets in peer clusters and the gateways known so far."""
         targets = dict(chain.targets or {})
         at_peers = [each for each in targets.values() if each.peer]
         imports = {each.id: self.imported(each.peer, each.service) for each in at_peers}
@@ -149,7 +159,10 @@ class SiteReads:
         )
 
     def at_peer(self, upstream: Upstream) -> ResolvedUpstream | None:
-        """Return an upstream with `DestinationPeer`. Its discovery chain is applied by the peer. Raises ValueError."""
+        """Resolve an upstream that sets `DestinationPeer`.
+
+        Its discovery chain is applied by the peer. Raises ValueError.
+        """
         instances, known = self.imported(upstream.destination_peer, upstream.destination_name), self.trusts()
         trust = known[0].get(upstream.destination_peer.lower()) if known else None
         meta = peers.imported_meta(instances or (), trust)
@@ -160,7 +173,7 @@ class SiteReads:
     def _named(
         self, target: DiscoveryTarget, instances: Instances, usable: dict[str, PeerTrust], refused: dict[str, str]
     ) -> DiscoveryTarget:
-        """Give a target at a peer the name of its cluster, and report why it cannot be called."""
+        """Set the Envoy cluster name of a target in a peer cluster, and report any reason that it is unreachable."""
         about, trust = f"service {target.service} at peer {target.peer}", usable.get(target.peer.lower())
         if trust is None:
             self._report(f"{about}: {refused.get(target.peer.lower(), peers.NO_BUNDLE)}")

@@ -1,6 +1,6 @@
 """`<data_dir>/acl-tokens.json`: the agent's own tokens that were set over HTTP (`acl.enable_token_persistence`).
 
-The file uses the names of Consul 1.10, so that the software that ran here before can read it. `recovery.token` is in
+The file uses Consul 1.10's field names, so that a previously installed agent can still read it. `recovery.token` is in
 the same directory.
 """
 

@@ -1,4 +1,4 @@
-"""Follows what a transparent sidecar may call: services by intention, imported services, and destinations."""
+"""Watches a transparent sidecar's upstreams: services allowed by intentions, imported services and destinations."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class TransparentWatch:
         *,
         passes_through: bool,
     ) -> Transparent:
-        """Return what is known so far. `resolve` looks up the chains and instances of upstreams."""
+        """Return the upstreams known so far. `resolve` looks up the chains and instances of upstreams."""
         own = proxy.destination_service_name
         allowed = self._allowed("upstreams", ALLOWED_SERVICES, own)
         local = [("", name) for name in allowed]
@@ -62,7 +62,7 @@ class TransparentWatch:
         return sorted(each.name for each in reply.services or ()) if reply else []
 
     def _imported(self) -> list[Peered]:
-        """Return all imported services of the mesh: only their own cluster knows their intentions."""
+        """Return all imported mesh services, unfiltered, because only the exporting cluster knows their intentions."""
         asked = DCSpecificRequest(datacenter=self._datacenter, token=self._token)
         reply = self._reads.cached("imported services", IMPORTED_SERVICES, asked).value
         return sorted((each.peer, each.service_name.name) for each in reply.services or ()) if reply else []

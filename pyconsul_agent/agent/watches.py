@@ -72,7 +72,7 @@ def parse_watches(
 ) -> tuple[Definition, ...]:
     """Parse the `watches` of a configuration. Raises ConfigError, naming the invalid watch."""
     if len(blocks) > WATCHES_MAX:
-        raise ConfigError(f"watches: more than {WATCHES_MAX} watches are defined")
+        raise ConfigError(f"watches: more than {WATCHES_MAX} are defined")
     found = []
     for number, block in enumerate(blocks):
         given = {key.lower(): value for key, value in block.items()}
@@ -95,7 +95,7 @@ def parse_watches(
 
 
 class Watches:
-    """Runs watches between `exchange` and `stop`."""
+    """Runs the configured watches. `exchange` starts or replaces them, and `stop` stops them."""
 
     def __init__(self, fetch: Fetch, process: Process, poster: Poster, environ: Mapping[str, str], log: Log) -> None:
         self._fetch = fetch

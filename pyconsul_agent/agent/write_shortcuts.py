@@ -24,15 +24,15 @@ from pyconsul_agent.wire.read_shortcuts import Answered
 
 
 class Writes(Protocol):
-    """The shortcut of a server node or a client node."""
+    """The write fast path, implemented by both server and client nodes."""
 
     datacenter: str
 
     def is_open(self) -> bool:
-        """Return whether plain writes are accepted now."""
+        """Return whether the fast path currently accepts simple KV writes."""
 
     def write(self, body: bytes, answered: Answered) -> bool:
-        """Start the call `KVS.Apply` with this encoded request, right after `is_open`. False: nothing was done.
+        """Start a `KVS.Apply` call with this encoded request. Return False if nothing was done.
 
-        `answered` is called once, in a later callback of the event loop.
+        Call this immediately after `is_open`. `answered` is called once, in a later event loop callback.
         """

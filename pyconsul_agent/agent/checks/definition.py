@@ -1,4 +1,4 @@
-"""Derives a check's ID, name and catalog row from its definition at registration. Pure."""
+"""Derives a check's ID, name and catalog row from its definition at registration. Performs no I/O."""
 
 from __future__ import annotations
 

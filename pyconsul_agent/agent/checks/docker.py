@@ -66,7 +66,7 @@ class Frames:
 
 
 class Docker:
-    """Runs the commands of checks at the Engine of `DOCKER_HOST`."""
+    """Runs check commands through the Docker Engine at `DOCKER_HOST`."""
 
     def __init__(self, client: Client, host: str = "") -> None:
         self._client, self._host = client, host
@@ -74,7 +74,7 @@ class Docker:
         """The API version that this Engine speaks, as a path prefix."""
 
     def probe(self, check: CheckType, *, output_bytes_max: int) -> Probe:
-        """Run the check's command in its container; the exit code is the status."""
+        """Run the check's command in its container, and map the exit code to a status."""
         container = check.docker_container_id
         begun = ""
 

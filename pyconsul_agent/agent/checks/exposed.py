@@ -1,4 +1,4 @@
-"""Checks that run through their service's proxy (`expose.checks`), each by a port of its own."""
+"""Checks that run through their service's proxy (`expose.checks`), each on a dedicated port."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class ExposedChecks:
         self._proxies: dict[str, tuple[str, str]] = {}
         """Maps the ID of each proxy that exposes checks to its service's ID and the proxy's host."""
         self._places: dict[str, tuple[str, int]] = {}
-        """Host and port by check ID; the port is 0 if none was free."""
+        """The proxy host and port for each check ID. The port is 0 if no port was free."""
         state.watch(self.refresh)
 
     def refresh(self, service_id: str) -> None:

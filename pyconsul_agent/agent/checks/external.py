@@ -126,7 +126,7 @@ class ExternalChecks:
     # --- the group ------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Stay in the group until cancelled."""
+        """Participate in the group of agents that run external checks, until cancelled."""
         loop = asyncio.get_running_loop()
         self._tasks.start(self._write_results(), "external results")
         self._tasks.start(self._publish_reports(), "external reports")
@@ -205,7 +205,7 @@ class ExternalChecks:
     # --- the share ------------------------------------------------------------------------------------------------
 
     async def _follow(self, agents: Sequence[str]) -> None:
-        """Run the share that this agent has among `agents`, as the catalog changes."""
+        """Watch the catalog, and run the checks that are assigned to this agent out of `agents`."""
         index, known, is_first = 0, dict[str, bool](), True
         await paced(self._share([each.row for each in self._running.values()], agents, known))
         while True:
@@ -257,7 +257,7 @@ class ExternalChecks:
     ) -> Steps[dict[str, bool]]:
         """Run exactly those `rows` that are assigned to this agent.
 
-        Return which nodes it owns, in the form of `known`.
+        Return which nodes this agent owns, in the same format as `known`.
         """
         is_own: dict[str, bool] = {}
         kept: set[Key] = set()

@@ -1,4 +1,4 @@
-"""One external check assigned to this agent: the probe for its catalog row, and which results to write back. Pure."""
+"""Tracks one external check assigned to this agent, and decides which results to write back. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class SharedCheck:
         self.ran_unix_s = 0
         self.result: Result | None = None
         self.is_refused = False
-        """Whether the servers refused its last write."""
+        """Whether the servers rejected this check's last write."""
         self.critical_since: float | None = None
         self.output_due = 0.0
         """The earliest time at which a result is written if only its output has changed."""

@@ -1,4 +1,4 @@
-"""H2PING checks: whether an HTTP/2 server answers a PING."""
+"""H2PING checks, which test whether an HTTP/2 server responds to a PING frame."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An HTTP/2 connection for the checks that speak it."""
+"""An HTTP/2 client connection for gRPC and H2PING checks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Health checks of operating system services (`os_service`). Consul has them since 1.15, for Windows only."""
+"""Health checks for operating system services (`os_service`). Consul added them in 1.15, for Windows only."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
 
 
 def os_service_probe(check: CheckType, process: Process) -> Probe:
-    """Create a probe that queries a systemd unit. It runs no user-supplied command, so no option has to allow it."""
+    """Create a probe that queries a systemd unit.
+
+    It runs no user-supplied command, so it does not need to be enabled.
+    """
     timeout_s = seconds(check.timeout) or TIMEOUT_S
 
     async def probe() -> Result:

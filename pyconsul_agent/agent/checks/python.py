@@ -1,4 +1,4 @@
-"""Checks that are Python functions."""
+"""Health checks implemented as Python functions."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""One run of a Python check: `python_worker.py module:function`. Started by the agent, never imported by it.
+"""Runs a Python check once: `python_worker.py module:function`. The agent executes this file and never imports it.
 
-The function takes nothing and may be `async`. What it returns is the check's result:
+The function takes no arguments and may be `async`. Its return value determines the check's result:
 
 | returned                        | status                                    | output      |
 |---------------------------------|-------------------------------------------|-------------|
@@ -10,8 +10,8 @@ The function takes nothing and may be `async`. What it returns is the check's re
 | `(status, text)`                | `"passing"`, `"warning"` or `"critical"`  | the text    |
 | an exception                    | critical                                  | its text    |
 
-What it prints comes before the text. The exit code is a script's: 0, 1, 2. Imports nothing of the agent, so that a
-check cannot reach into it, and starts soon.
+Anything that the function prints precedes the text in the output. As for a script check, the exit code is 0, 1 or 2.
+This module imports nothing from the agent, so it starts quickly and a check cannot access the agent's internals.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Alias checks that mirror the health of another node, or of a service there, as the servers know it."""
+"""Alias checks that mirror the health of another node, or of a service on that node, as recorded in the catalog."""
 
 from __future__ import annotations
 

@@ -115,10 +115,10 @@ async def run_probe(
 
 
 class DetachedProbes:
-    """Probes whose checks are being registered or loaded again, within one turn of the loop.
+    """Holds running probes while their checks are re-registered or reloaded, within one event loop iteration.
 
-    One whose definition comes back unchanged runs on, with its counts, its schedule and the run that is under way.
-    compat: Consul starts it anew, so that its first failure counts at once.
+    If a check's definition is unchanged, its probe keeps running with the same counters, schedule and in-progress run.
+    compat: Consul restarts the probe, so its first failure takes effect immediately.
     """
 
     def __init__(self) -> None:
@@ -138,7 +138,7 @@ class DetachedProbes:
         return None
 
     def cancel(self) -> None:
-        """Cancel the probes that were not taken back."""
+        """Cancel the probes that were not reclaimed with `take`."""
         while self._tasks:
             self._tasks.popitem()[1][1].cancel()
 
@@ -149,7 +149,7 @@ def output_limit(check: CheckType, agent_limit: int) -> int:
 
 
 def host_and_port(target: str) -> tuple[str, int]:
-    """Split `host:port` or `[v6]:port`. Raises ValueError with Go's text."""
+    """Split `host:port` or `[v6]:port`. Raises ValueError with Go's error message."""
     host, colon, port = target.rpartition(":")
     if not colon:
         raise ValueError(f"address {target}: missing port in address")

@@ -41,7 +41,10 @@ def digest(check: CheckType, row: HealthCheck) -> str:
 
 
 class SavedStatuses:
-    """Saves and restores the check statuses of one registry, whose `definitions` of running checks it reads."""
+    """Saves and restores the check statuses of one registry.
+
+    `definitions` is the registry's table of running checks.
+    """
 
     def __init__(
         self, state: LocalState, definitions: Mapping[str, CheckType], persistence: Persistence, clock: Clock
@@ -56,7 +59,7 @@ class SavedStatuses:
         """The digest and restored status of each check that has not produced a result yet."""
         self._loaded_at = 0.0
         self._confirmed: dict[str, tuple[CheckType, str]] = {}
-        """The definition, with its digest, under which each check gave its last result."""
+        """The definition, and its digest, that produced each check's last result."""
         self._written: dict[str, str] = {}
         self._changed = asyncio.Event()
 

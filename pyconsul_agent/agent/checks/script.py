@@ -1,4 +1,4 @@
-"""Script checks: a command whose exit code is the status."""
+"""Script checks, which run a command and map its exit code to a status."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def script_probe(check: CheckType, process: Process, *, output_bytes_max: int = 
 
 
 def command_probe(check: CheckType, arguments: Sequence[str], process: Process, *, output_bytes_max: int) -> Probe:
-    """Like `script_probe`, but with explicit arguments."""
+    """Create a probe that runs `arguments` with the same rules as `script_probe`."""
     timeout_s = seconds(check.timeout) or SCRIPT_TIMEOUT_S
 
     async def probe() -> Result:

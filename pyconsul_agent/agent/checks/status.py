@@ -1,4 +1,4 @@
-"""Turns a check's results into its status and output: success and failure thresholds, and truncation. Pure."""
+"""Derives a check's status and output from its results by applying thresholds and truncation. Performs no I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""UDP checks, as Consul has them since 1.13."""
+"""UDP health checks, which Consul added in 1.13."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The provider `azure`: the private addresses of the network interfaces that have a tag, or belong to a scale set."""
+"""The `azure` auto-join provider, which finds the private addresses of network interfaces by tag or scale set."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pyconsul_agent.record import Record
 
 API = Service(name="Azure Resource Manager")
 API_VERSION = "2018-10-01"
-"""The version in which Azure offers the interfaces of scale sets."""
+"""The Azure API version that supports listing the network interfaces of scale sets."""
 LOGIN = Service(name="Microsoft Entra ID")
 METADATA = Service(name="the instance metadata service", is_metadata=True, transient=TRANSIENT | {404, 410})
 """The instance metadata service, which responds with 404 or 410 while it is being updated."""
@@ -27,7 +27,7 @@ VARIABLES = {
 }
 """The environment variables that each key falls back to, in order of precedence."""
 UNSUPPORTED_VARIABLES = ("AZURE_CERTIFICATE_PATH", "AZURE_USERNAME")
-"""Variables that Consul would log in with.
+"""Environment variables for login methods that Consul supports but this agent does not.
 
 They are rejected, because silently using the managed identity would hide the mistake.
 """
@@ -85,7 +85,7 @@ class Interfaces:
         return Cloud(api=(settings.get("endpoint") or known.api).rstrip("/"), login=login.rstrip("/"))
 
     async def _token(self, settings: Settings, cloud: Cloud) -> str:
-        """Return a new access token: by the client secret if there is one, or else by the managed identity."""
+        """Return a new access token, using the client secret if there is one, or else the managed identity."""
         client, secret = self._value(settings, "client_id"), self._value(settings, "secret_access_key")
         if not secret:
             return await self._token_of_managed_identity(client, cloud)

@@ -1,4 +1,4 @@
-"""`exec=COMMAND`: the addresses that a program of the operator prints, as in Nomad."""
+"""Auto-join with `exec=COMMAND`, which reads addresses from the output of an operator's program, as in Nomad."""
 
 from __future__ import annotations
 
@@ -14,12 +14,15 @@ from pyconsul_agent.hostport import split
 COMMAND_S = 60.0
 OUTPUT_BYTES_MAX = 1024 * 1024
 SECRET_CHARS_MIN = 8
-"""An argument of this length may be a secret, and is removed from the program's error message."""
+"""The minimum length at which an argument is treated as a possible secret and redacted from error messages."""
 PORT_MAX = 65535
 
 
 async def printed_addresses(process: Process, environ: Mapping[str, str], settings: Settings) -> list[str]:
-    """Run the command without a shell, and return the addresses on its standard output. A `discovery.Provider`."""
+    """Run the command without a shell, and return the addresses on its standard output.
+
+    Implements `discovery.Provider`.
+    """
     program, *arguments = settings["command"].split()
     try:
         result = await process.run(

@@ -1,4 +1,4 @@
-"""The provider `gce`: the private addresses of the Compute Engine instances that have a network tag."""
+"""The `gce` auto-join provider, which finds the private addresses of Compute Engine instances by network tag."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ QUERY = {
     "fields": "nextPageToken,unreachables,items/*/instances(status,tags/items,networkInterfaces/networkIP)",
 }
 NOT_RUNNING = ("STOPPING", "STOPPED", "SUSPENDING", "SUSPENDED", "TERMINATED")
-"""compat: Consul also tries to join these."""
+"""The states of instances that are skipped. compat: Consul also tries to join instances in these states."""
 
 
 class Instances:

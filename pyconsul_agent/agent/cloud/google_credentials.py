@@ -26,7 +26,10 @@ TOKEN_URL = "https://oauth2.googleapis.com/token"  # noqa: S105  (a URL)
 SCOPE = "https://www.googleapis.com/auth/compute.readonly"
 JWT_GRANT = "urn:ietf:params:oauth:grant-type:jwt-bearer"
 ASSERTION_S, BACKDATED_S = 3600, 10
-"""Google accepts an assertion that is valid for an hour at most, and none that is dated in the future."""
+"""The lifetime of a JWT assertion, and how far it is backdated.
+
+Google rejects assertions that are valid for more than an hour or dated in the future.
+"""
 GCLOUD_FILE = ".config/gcloud/application_default_credentials.json"
 
 
@@ -88,7 +91,7 @@ def _text(document: Document, key: str, default: str = "") -> str:
 
 
 def _login_call(document: Document, now: int) -> Call:
-    """Return the OAuth request for the credentials of a file. Raises ValueError."""
+    """Return the OAuth request for the credentials in a file. Raises ValueError."""
     kind, url = _text(document, "type"), _text(document, "token_uri", TOKEN_URL)
     if kind == "service_account":
         assertion = _assertion(document, url, now)

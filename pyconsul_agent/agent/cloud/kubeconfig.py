@@ -35,7 +35,7 @@ BRACES_MAX = 1000
 """The maximum number of positions in a plugin's output that are tried as the start of its ExecCredential."""
 UNSUPPORTED = ("auth-provider", "as", "as-uid", "as-groups", "proxy-url")
 OMITTED = ("DATA+OMITTED", "REDACTED")
-"""What `kubectl config view` prints for certificates and secrets."""
+"""The placeholders that `kubectl config view` prints for certificates and secrets."""
 
 Entry = dict[str, Any]
 """A context's cluster and user merged into one dict, with the keys of a kubeconfig."""

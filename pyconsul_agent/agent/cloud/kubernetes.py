@@ -1,4 +1,4 @@
-"""The provider `k8s`: the addresses of the running, ready pods that selectors find."""
+"""The `k8s` auto-join provider, which finds the addresses of running, ready pods that match the selectors."""
 
 from __future__ import annotations
 

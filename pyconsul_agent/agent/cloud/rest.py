@@ -1,4 +1,7 @@
-"""Sends the HTTP requests of `gce` and `azure`: waits when throttled, follows no redirect, and quotes no secret."""
+"""Sends HTTP requests for the `gce` and `azure` providers.
+
+It backs off when throttled, never follows redirects, and keeps secrets out of error messages.
+"""
 
 from __future__ import annotations
 
@@ -22,16 +25,19 @@ RESPONSE_BYTES_MAX = 16 * 1024 * 1024
 PAGES_MAX = 1000
 RETRIES_MAX = 5
 FIRST_PAUSE_S, PAUSE_S_MAX = 2.0, 30.0
-"""The pauses of one request add up to at least a minute, after which Google has refilled a quota."""
+"""The initial and maximum retry delay.
+
+The delays for one request add up to at least a minute, which is how long Google takes to refill a quota.
+"""
 WAIT_S_MAX = 60.0
 """The longest `Retry-After` that a lookup waits for.
 
-With a longer one, this and later lookups fail while more than this much of it remains.
+If the requested delay is longer, lookups fail immediately until the remaining delay drops to this value.
 """
 RETRY_AFTER_S_MAX = 3600.0
 TRANSIENT = frozenset({408, 429, 500, 502, 503, 504})
 RATE_LIMITS = ("rateLimitExceeded", "userRateLimitExceeded")
-"""Google reports these reasons with the status 403."""
+"""The error reasons with which Google reports rate limiting in a 403 response."""
 MALFORMED = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 """The exceptions raised by reading a JSON document with an unexpected structure."""
 
@@ -39,7 +45,7 @@ Document = dict[str, Any]
 
 
 class Refused(NetError):
-    """A service has responded with an error."""
+    """Raised when a cloud service responds with an error."""
 
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message)
@@ -51,12 +57,15 @@ class Service(Record, kw_only=True):
 
     name: str
     is_metadata: bool = False
-    """A metadata service is never reached through a proxy."""
+    """Whether this is an instance metadata service, which is never accessed through a proxy."""
     transient: frozenset[int] = TRANSIENT
 
 
 class Call(Record, kw_only=True):
-    """A GET, or with `form` a POST. `secrets` are removed from errors, in case the service repeats them."""
+    """A GET request, or a POST request if `form` is set.
+
+    `secrets` are removed from errors, in case the service repeats them.
+    """
 
     url: str
     headers: tuple[tuple[str, str], ...] = field(default=(), repr=False)
@@ -136,7 +145,7 @@ class Rest:
 
 
 class Session:
-    """The requests of one lookup to a cloud's API. `log_in` returns a new access token."""
+    """Sends the cloud API requests for a single lookup. `log_in` returns a new access token."""
 
     def __init__(self, rest: Rest, service: Service, log_in: Callable[[], Awaitable[str]]) -> None:
         self._rest = rest
@@ -179,7 +188,10 @@ def _is_rate_limit(status: int, body: bytes) -> bool:
 
 
 def _reason(body: bytes, secrets: Iterable[str]) -> str:
-    """Return the message in an error of OAuth, Google or Azure, after a colon; "" for any other body."""
+    """Extract the message from an OAuth, Google or Azure error body, prefixed with a colon.
+
+    Returns "" for any other body.
+    """
     try:
         document = json.loads(body)
         reason = document.get("error_description") or document["error"]

@@ -1,4 +1,4 @@
-"""Parses and validates the settings of a cloud auto-join string, as go-discover reads them. Errors quote no secret."""
+"""Parses and validates cloud auto-join strings in go-discover syntax. Error messages never include secrets."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def _validate_azure(settings: Settings) -> None:
 
 
 def zone_matcher(settings: Settings) -> Callable[[str], bool]:
-    """Return the test of a zone's name for `provider=gce`. The whole name must match. Raises ValueError."""
+    """Return a predicate that matches zone names for `provider=gce`. The whole name must match. Raises ValueError."""
     pattern = settings.get("zone_pattern") or ".*"
     try:
         compile_regexp(pattern)  # so that an error quotes only what the operator wrote

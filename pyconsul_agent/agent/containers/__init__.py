@@ -1,4 +1,4 @@
 """Registers the Docker containers of this host as services.
 
-`description` reads a container's labels and environment; `registration` follows the Docker Engine.
+`description` reads a container's labels and environment; `registration` watches the Docker Engine.
 """

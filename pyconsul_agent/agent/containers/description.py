@@ -1,4 +1,4 @@
-"""Derives service definitions from a container's labels and environment, by registrator's conventions. Pure.
+"""Derives service definitions from a container's labels and environment, following registrator. Performs no I/O.
 
 `SERVICE_NAME`, `SERVICE_TAGS` and so on apply to all ports of a container, and `SERVICE_80_NAME` to one. A label
 overrides a variable, and a port-specific setting overrides a general one. Unknown fields become service metadata, which

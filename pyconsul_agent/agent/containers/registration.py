@@ -32,7 +32,7 @@ RETRY_MIN_S, RETRY_MAX_S = 1.0, 30.0
 
 
 class Engine(Protocol):
-    """The Docker Engine's API, as `outgoing.docker_engine` offers it. Both methods raise NetError."""
+    """The Docker Engine's API, as implemented by `outgoing.docker_engine`. Both methods raise NetError."""
 
     async def get(self, path: str) -> Any: ...
     def stream(self, path: str) -> AbstractAsyncContextManager[AsyncIterator[Any]]: ...
@@ -125,7 +125,7 @@ class Containers:
         """The last error for each container, so that it is logged only once."""
 
     async def run(self) -> None:
-        """Follow the engine until cancelled."""
+        """Watch the Docker Engine and keep the services in sync, until cancelled."""
         failures, was_there = 0, False
         while True:
             try:

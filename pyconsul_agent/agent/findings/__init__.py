@@ -1,5 +1,5 @@
-"""Findings, the agent's diagnosis of problems in itself or its cluster. Pure; `app.findings` brings the observations.
+"""Findings: the problems that an agent diagnoses in itself or its cluster.
 
-A new finding is a row of `kinds.KINDS` and a rule in `rules.RULES`, which reads a field of `Observations`. `ledger`
-tracks findings over time.
+This package performs no I/O; `app.findings` collects the observations. To add a finding, add a row to `kinds.KINDS` and
+a rule to `rules.RULES` that reads a field of `Observations`. `ledger` tracks findings over time.
 """

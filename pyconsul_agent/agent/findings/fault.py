@@ -6,9 +6,10 @@ from pyconsul_agent.record import Record
 
 
 class Fault(Record):
-    """A finding without its history.
+    """A problem detected in one observation, before it is tracked over time as a finding.
 
-    `subject` distinguishes several of one kind and node. `age_s` is how long another agent has known it.
+    `subject` distinguishes faults with the same kind and node. `age_s` is how long another agent has known about the
+    fault.
     """
 
     kind: str

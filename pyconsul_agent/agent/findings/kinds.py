@@ -1,4 +1,4 @@
-"""The table of the kinds of findings (diagnosed problems) with their remedies, causes before their effects.
+"""Lists each kind of finding (diagnosed problem) with its remedy. Causes are listed before their effects.
 
 See docs/guides/troubleshooting.md#findings.
 """

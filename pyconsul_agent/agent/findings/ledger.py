@@ -1,4 +1,4 @@
-"""Tracks one agent's findings over time: when each began, which are reported, and those of other agents."""
+"""Tracks when each of an agent's findings began and which to report, and merges in other agents' findings."""
 
 from __future__ import annotations
 
@@ -131,7 +131,10 @@ def _merged(own: Sequence[Fault], seen: Observations) -> list[Fault]:
 
 
 def _nobody_leads(seen: Observations) -> bool:
-    """Return whether every live server reports no leader. A silent one may have a leader behind a broken link."""
+    """Return whether every live server reports no leader.
+
+    A server that does not respond may still have a leader behind a broken link.
+    """
     servers = [peer for peer in seen.peers if peer.is_server]
     living = [peer.report for peer in servers if peer.status is MemberStatus.ALIVE]
     return bool(seen.is_server or servers) and all(

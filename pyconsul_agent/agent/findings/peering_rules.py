@@ -14,7 +14,10 @@ LISTED_MAX = 10
 
 
 def peerings(seen: Observations) -> Iterator[Fault]:
-    """Yield the faults. They are warnings, because this cluster works, and serves its imports as it last saw them."""
+    """Report problems with cluster peerings.
+
+    These are only warnings, because this cluster still works and serves the last known state of its imported services.
+    """
     yield from islice(_of_streams(seen), LISTED_MAX)
     for peer, user in islice(seen.server.unknown_peers.items(), LISTED_MAX):
         yield Fault(

@@ -1,4 +1,4 @@
-"""The rules that check whether work gets done: commits, links, disk writes, and the requests of applications."""
+"""Diagnostic rules that check for progress in commits, server connections, disk writes and application requests."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def commits(seen: Observations) -> Iterator[Fault]:
 
 
 def logs(seen: Observations) -> Iterator[Fault]:
-    """Report servers with the log of another cluster, and damaged logs that were set aside.
+    """Report servers whose Raft log belongs to another cluster, and damaged logs that were moved aside.
 
-    Both sides of a refusal see the other one as foreign. The side that has a leader names the other, and a side that
-    has none names itself, so that an operator is not sent to a healthy server.
+    When logs do not match, each side considers the other foreign. A side with a leader blames the other side, and a
+    side without a leader blames itself, so that the operator is not sent to a healthy server.
     """
     foreign = seen.server.foreign_servers
     if seen.server.is_stray:
@@ -97,7 +97,7 @@ def disk_writes(seen: Observations) -> Iterator[Fault]:
 
 
 def applications(seen: Observations) -> Iterator[Fault]:
-    """Report an agent that refuses or delays its applications, or that will stop serving them."""
+    """Report an agent that is rejecting or delaying application requests, or that is about to stop serving them."""
     if seen.lacks_descriptors:
         summary = "The agent has too many open files, and refuses new connections."
         yield Fault("descriptors-exhausted", CRITICAL, seen.node, summary)
@@ -144,7 +144,7 @@ def applications(seen: Observations) -> Iterator[Fault]:
 
 
 def proxies(seen: Observations) -> Iterator[Fault]:
-    """Report the Envoys of this agent that lack some or all of their configuration."""
+    """Report this agent's Envoy proxies that lack some or all of their configuration."""
     for kind, form in PROXY_SUMMARIES.items():
         faults = [each for each in seen.proxy_faults if each.kind == kind]
         for each in faults[:PROXY_FAULTS_MAX]:

@@ -181,7 +181,7 @@ def _tolerance(seen: Observations) -> Iterator[Fault]:
 
 
 def _missing_servers(seen: Observations) -> Iterator[Fault]:
-    """Report the servers that Raft should have and does not. Autopilot removes a dead one within seconds."""
+    """Report expected servers that are missing from Raft. Autopilot removes a dead server within seconds."""
     server = seen.server
     if not server.judged or seen.is_trial:  # the servers that a trial lacks are running in production
         return
@@ -366,7 +366,7 @@ def faults_of_peers(seen: Observations) -> list[Fault]:
 
 
 def _unconfirmed_commits(seen: Observations) -> Iterator[Fault]:
-    """Report that no leader vouches for the cluster, unless another finding already explains why."""
+    """Report that no leader has confirmed that writes are committed, unless another finding already explains why."""
     if seen.has_leader_report or seen.leaderless or seen.call_errors:
         return
     if all(peer.report for peer in seen.peers if peer.is_server and peer.status is MemberStatus.ALIVE):

@@ -1,4 +1,4 @@
-"""Remembers the recent moments at which an agent failed its applications."""
+"""Tracks recent signs of overload: event loop delays, file descriptor exhaustion and rejected requests."""
 
 from __future__ import annotations
 
@@ -7,20 +7,23 @@ from collections import deque
 from collections.abc import Mapping
 
 REFUSAL_SHOWN_S = 20.0
-"""How long a refused request or a lack of file descriptors stays a finding."""
+"""How long a refused request or a lack of file descriptors continues to be reported as a finding."""
 LATE_S = 1.0
 LATE_COUNT_MIN = 3
-"""The number of delays needed for a finding. A single pause, such as a VM migration, is over before it is read."""
+"""The number of delays needed for a finding.
+
+A single pause, such as a VM migration, would be over before anyone saw the finding.
+"""
 LATE_WINDOW_S = 60.0
 LATE_SHOWN_S = 20.0
 
 
 class Strain:
-    """Takes samples of the process and the counters of its limits. All times are monotonic seconds."""
+    """Samples the process's load and the rejection counters of its limits. All times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._late: deque[tuple[float, float]] = deque(maxlen=LATE_COUNT_MIN)
-        """The time and the delay of the last late timers."""
+        """The firing time and delay of the most recent timers that fired late."""
         self._out_of_descriptors_at = -math.inf
         self._refusals: dict[str, tuple[int, float]] = {}
         """The total number of refusals and the time of its last increase, by configuration key."""
@@ -33,7 +36,7 @@ class Strain:
             self._out_of_descriptors_at = now
 
     def loop_late_s(self, now: float) -> float:
-        """Return the longest recent delay of the event loop if it is late repeatedly, else 0."""
+        """Return the longest recent event loop delay if the loop has been delayed repeatedly, otherwise 0."""
         if len(self._late) < LATE_COUNT_MIN:
             return 0.0
         (first_at, _), (last_at, _) = self._late[0], self._late[-1]
@@ -46,7 +49,10 @@ class Strain:
         return now - self._out_of_descriptors_at < REFUSAL_SHOWN_S
 
     def limits_reached(self, totals: Mapping[str, int], now: float) -> tuple[str, ...]:
-        """Return the keys of the limits that have recently refused a request. `totals` counts since the start."""
+        """Return the keys of the limits that have recently refused a request.
+
+        `totals` contains the counts since startup.
+        """
         for key, total in totals.items():
             if key not in self._refusals or self._refusals[key][0] != total:
                 self._refusals[key] = total, now

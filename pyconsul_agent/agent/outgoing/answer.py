@@ -1,6 +1,6 @@
-"""Parses HTTP responses as leniently as Go's client does, since mostly only the status matters. Pure.
+"""Parses HTTP responses as leniently as Go's client does, since usually only the status matters. No I/O.
 
-llhttp refuses heads that Go takes, whatever its leniencies: a repeated `Content-Length`, a space in a header's name,
+Even in lenient mode, llhttp rejects headers that Go accepts: a repeated `Content-Length`, a space in a header's name,
 two spaces before the status code, HTTP/1.2. conformance/test_checks.py compares this reader with Consul.
 """
 

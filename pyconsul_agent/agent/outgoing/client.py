@@ -58,7 +58,10 @@ class Client:
         self._tls = tls
 
     async def ask(self, request: Request, body: Body, *, timeout_s: float) -> Answer:
-        """Send a request, follow redirects, and feed the final body to `body`. Raises NetError with Go's text."""
+        """Send a request, follow redirects, and feed the final body to `body`.
+
+        Raises NetError with Go's error message.
+        """
         end = asyncio.get_running_loop().time() + timeout_s
         with ExitStack() as connection:
             answer, reader = await self.begin(request, body, connection, timeout_s=timeout_s)
@@ -67,7 +70,10 @@ class Client:
     async def begin(
         self, request: Request, body: Body, connection: ExitStack, *, timeout_s: float
     ) -> tuple[AnswerReader, asyncio.StreamReader]:
-        """Like `ask`, but return once the headers have arrived. The caller reads the rest and closes `connection`."""
+        """Send a request like `ask`, but return once the headers have arrived.
+
+        The caller reads the rest and closes `connection`.
+        """
         end = asyncio.get_running_loop().time() + timeout_s
         verb, asked = request.method.capitalize(), request.url
         try:

@@ -38,7 +38,7 @@ class _Unread(bytearray):
 
 
 class DockerEngine:
-    """The engine at `host`, written as in DOCKER_HOST. Every method raises NetError."""
+    """A client for the Docker Engine at `host`, which has the format of DOCKER_HOST. Every method raises NetError."""
 
     def __init__(self, client: Client, host: str = "") -> None:
         self._client = client
@@ -51,7 +51,10 @@ class DockerEngine:
         return f"/v{offered}" if offered.replace(".", "").isdecimal() else ""
 
     async def ask(self, method: str, path: str, body: Body, content: Any = None, timeout_s: float = ANSWER_S) -> Answer:
-        """Return the response, whatever its status. `content` is sent as JSON. Errors use the texts of Go's client."""
+        """Send a request and return the response, whatever its status.
+
+        `content` is sent as JSON. Errors use the wording of Go's client.
+        """
         return await self._client.ask(self._request(method, path, content, follows=True), body, timeout_s=timeout_s)
 
     async def get(self, path: str) -> Any:

@@ -1,4 +1,4 @@
-"""Sends the requests of auth methods to identity providers, and of the Connect CA to Vault.
+"""Sends HTTP requests to identity providers for auth methods, and to Vault for the Connect CA.
 
 Such a server may hang, send bad data or redirect, so time and size are bounded and redirects must stay on TLS.
 """
@@ -17,7 +17,7 @@ from pyconsul_agent.env.tls import AgentTLS, CheckTLS, Contexts, TLSMaterial, TL
 from pyconsul_agent.errors import NetError
 
 USER_AGENT = "pyconsul"
-"""Common firewall rules, such as those of AWS, refuse a request without one."""
+"""The User-Agent header. Common firewall rules, such as those on AWS, reject requests that lack one."""
 TIMEOUT_S = 10.0
 REPLY_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 300
@@ -46,7 +46,7 @@ class Providers:
     async def request(
         self, method: str, url: str, headers: Sequence[tuple[str, str]], body: bytes, *, tls: AgentTLS, verify: bool
     ) -> tuple[int, bytes]:
-        """Implements `server.protocols.HTTPCall`."""
+        """Send an HTTP request and return the response. Implements `server.protocols.HTTPCall`."""
         named = (("User-Agent", USER_AGENT), *headers)
         request = Request(url=url, method=method, headers=named, body=body, keeps_tls=True, skip_verify=not verify)
         found = Head(REPLY_BYTES_MAX)

@@ -1,4 +1,4 @@
-"""Encodes outgoing HTTP requests, and derives the next request after a redirect. Pure."""
+"""Encodes outgoing HTTP requests, and derives the next request after a redirect. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Request(GoStruct):
     follows: bool = True
     """Whether to follow redirects."""
     keeps_tls: bool = False
-    """Refuse a redirect from https to http."""
+    """Whether to refuse redirects from https to http."""
     skip_verify: bool = False
     server_name: str = ""
     """The TLS server name to use instead of the URL's host."""

@@ -1,4 +1,4 @@
-"""Parses the URL of an outgoing request as Go's client does, with its error texts. Pure."""
+"""Parses the URL of an outgoing request as Go's client does, with the same error messages. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pyconsul_agent.record import Record
 PORTS = {"http": 80, "https": 443}
 _CONTROL = patterns.pattern(r"[\x00-\x1f\x7f]")
 _KEPT = "!#$%&'()*+,/:;=?@[]~"
-"""Characters of a request's target that are sent as they are."""
+"""The characters that are not percent-encoded in a request target."""
 
 
 class BadURL(ValueError):
@@ -28,7 +28,7 @@ class URL(Record):
     authority: str
     """The host and port as written in the URL, for the Host header."""
     target: str
-    """Path and query."""
+    """The request target: the path and the query string."""
     credentials: str
     """The Authorization header for the URL's user and password, or "" if it has none."""
 
