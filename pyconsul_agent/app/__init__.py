@@ -1,7 +1,7 @@
-"""The composition of an agent: from options and an `Env` to a running agent, and the process around it.
+"""Builds a running agent from its options and an `Env`, and manages the process around it.
 
-Begin with `process.run`, then `compose`, which starts and stops what `factories` makes. Work that spans several parts
-is here too: `reload`, `findings`, `enrollment` and `restore`.
+Start with `process.run`, then `compose`, which starts and stops the components that `factories` creates. Features that
+span several components also live here: `reload`, `findings`, `enrollment` and `restore`.
 """
 
 from pyconsul_agent.app.process import run

@@ -1,4 +1,4 @@
-"""Validates `backup.s3`, and turns it into the settings of a bucket. No error quotes a secret."""
+"""Validates `backup.s3` and converts it to bucket settings. Error messages never include secrets."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ PREFIX_BYTES_MAX = 512
 
 
 def copies_backups(options: Options) -> bool:
-    """Whether `backup.s3` applies. An enrolled client may share the servers' files, and ignores it."""
+    """Return whether `backup.s3` applies. An enrolled client ignores it, so it can share the servers' configuration."""
     return options.backup.s3 != S3Options() and (options.server or options.enrolled is None)
 
 
 def check_s3(options: Options) -> None:
-    """Raise ConfigError if no copy can be made with `backup.s3`."""
+    """Raise ConfigError if the `backup.s3` settings are unusable."""
     if not copies_backups(options):
         return
     s3 = options.backup.s3
@@ -76,7 +76,7 @@ def ca_file_problem(options: Options, files: Files) -> str | None:
 
 
 def check_ca_file(options: Options, files: Files) -> None:
-    """Raise ConfigError if `backup.s3.ca_file` cannot be used. A start calls this before it uses its join token."""
+    """Raise ConfigError if `backup.s3.ca_file` cannot be used. This runs at startup, before the join token is used."""
     if problem := ca_file_problem(options, files):
         raise ConfigError(problem)
 

@@ -1,4 +1,4 @@
-"""Builds an enrolled server's backups from its options."""
+"""Builds an enrolled server's backup manager from its options."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pyconsul_agent.server.enrollment.backups import Backups
 
 
 def make_backups(options: Options, core: Core, identity_store: IdentityStore) -> Backups:
-    """Return the backups of a server. Nothing runs yet."""
+    """Create a server's backup manager without starting it."""
     backup = options.backup
     path = backup.path or f"{options.data_dir}/backups"
     retention = Retention(retain=backup.retain, interval_s=backup.interval)

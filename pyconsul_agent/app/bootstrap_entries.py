@@ -33,7 +33,7 @@ def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
 
 
 def _single(value: Any) -> Any:
-    """Unwrap the one-element lists that HCL makes of blocks. Other lists remain lists.
+    """Unwrap the one-element lists that HCL produces for blocks. Other lists remain lists.
 
     A real list of one block is unwrapped too, but the decoder turns it back into a list.
     """

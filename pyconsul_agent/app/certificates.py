@@ -1,4 +1,4 @@
-"""Inspects the agent's own TLS certificates: faults for which peers would refuse them, and expiry, weeks ahead."""
+"""Checks the agent's TLS certificates for problems that would make peers reject them, and for upcoming expiry."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ OVERDUE_SHARE = 0.09
 """The fraction of its lifetime remaining at which an `auto_encrypt` certificate should have been renewed."""
 
 Finding = tuple[bool, str, Mapping[str, object]]
-"""Whether it is an error, its message, and the pairs of its log line."""
+"""A certificate problem: whether it is an error, its message, and the key-value pairs to log."""
 
 
 class CertificateInspector:
-    """Examines the certificates in use. `server_name` is what other servers expect of this one; empty for a client."""
+    """Examines the certificates in use.
+
+    `server_name` is the name that other servers expect in this server's certificate, and is empty on a client.
+    """
 
     def __init__(self, tls: AgentTLS, wall_ns: Callable[[], int], *, server_name: str) -> None:
         self._tls = tls
@@ -81,7 +84,7 @@ class CertificateInspector:
         return self._of_contexts()[0]
 
     def unfit(self) -> list[str]:
-        """Return the reasons, other than time, for which peers would refuse a certificate."""
+        """Return the reasons, other than its validity period, why peers would refuse a certificate."""
         return self._of_contexts()[1]
 
     def _of_contexts(self) -> tuple[list[Lifetime], list[str]]:

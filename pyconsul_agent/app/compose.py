@@ -67,15 +67,15 @@ START_AGAIN = -1
 REMOVED = 78
 """The exit code of a removed or copied machine, which the systemd unit does not restart."""
 CLEAN_STOP = "PYCONSUL_CLEAN_STOP"
-"""An environment variable.
+"""An environment variable that makes exit codes suitable for a service manager.
 
-If it is 1, exit code 1 means only a failure that a restart may fix: a stop by signal exits with 0, and a copied agent
-with 78.
+If it is set to 1, exit code 1 is reserved for failures that a restart may fix. Stopping on a signal then exits with 0,
+and a cloned agent exits with 78.
 """
 
 
 class Agent:
-    """A whole agent. `finished` is set, with `exit_code`, when it wants its process to end."""
+    """A complete agent. When the process should exit, it sets `exit_code` and the `finished` event."""
 
     _pipeline: Pipeline
     _http: HTTPServer
@@ -241,7 +241,10 @@ class Agent:
     # --- life -------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start everything, join. Raises ConsulError when the agent cannot run; call `stop` then."""
+        """Start all components and join the cluster.
+
+        Raises ConsulError if the agent cannot run, in which case the caller must call `stop`.
+        """
         options = self.options
         self._log.info(options.presented.summary)
         with locating(options.origins):
@@ -352,7 +355,7 @@ class Agent:
         yield from self._certificates.gauges()
 
     async def _on_disk(self) -> object:
-        """Return what a reload would read, for comparison only."""
+        """Return the current contents of the files that a reload would read, to detect changes."""
         rpc, https, _ = tls_settings(self.options)
         return await self._reloader.on_disk(), contents(self._env.files, rpc, https, grpc_tls_settings(self.options))
 
@@ -417,13 +420,19 @@ class Agent:
             self.finished.set()
 
     async def leave(self) -> None:
-        """Leave the cluster gracefully, before `stop`. A copy does not leave, since that would remove the original."""
+        """Leave the cluster gracefully, before `stop`.
+
+        A cloned agent does not leave, since that would remove the original.
+        """
         if not self.delegate.lan.is_id_contested:
             self._sync.note_leaving()
             await self.delegate.leave()
 
     async def stop(self, *, silently: bool = False) -> None:
-        """Stop everything in order; nothing is left afterwards. Idempotent. `silently`: as `HTTPServer.stop`."""
+        """Stop all components in order and release their resources. Idempotent.
+
+        In-flight HTTP requests get a 500 response unless `silently` is set.
+        """
         self._log.event("shutdown_requested")
         await self._tasks.close()
         await self._watches.stop()
@@ -460,11 +469,11 @@ class Agent:
         asyncio.get_running_loop().call_soon(self.finished.set)
 
     async def reload(self) -> None:
-        """`/v1/agent/reload`: read the configuration again. Raises ConfigError, with nothing changed."""
+        """Reload the configuration, for `/v1/agent/reload`. On ConfigError, nothing is changed."""
         await self._reloader.reload()
 
     def request_reload(self) -> None:
-        """SIGHUP and the legacy RPC: reload soon; an error is logged."""
+        """Schedule a reload, for SIGHUP and the legacy RPC. Errors are logged."""
         self._reloader.request()
 
     def _take_over(self, fresh: Options) -> None:
@@ -543,7 +552,7 @@ class Agent:
     # --- callbacks --------------------------------------------------------------------------------------------
 
     def _tokens_changed(self) -> None:
-        """Refresh everything that depends on the agent's tokens, since a new token may have different rights."""
+        """Refresh everything that depends on the agent's tokens, since a new token may have different permissions."""
         self._pipeline.forget_answers()
         self._dns.reload(dns_config(self.options, self._own_tokens))
         self._sync.tokens_changed()

@@ -1,4 +1,4 @@
-"""Notices configuration files that the agent could not restart with, before anyone reloads or restarts it."""
+"""Detects configuration files that would prevent a restart, before anyone reloads or restarts the agent."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ INTERVAL_S = 10.0
 class ConfigCheck:
     """Reads the configuration and TLS files regularly, and validates them when they have changed. It applies nothing.
 
-    `reread` and `load_tls` do what a start does, and raise ConfigError. The files are read in a thread of their own,
-    so a hung file system delays nothing else.
+    `reread` and `load_tls` load the files as startup does, and raise ConfigError. The files are read in a dedicated
+    thread, so a hung file system delays nothing else.
     """
 
     def __init__(
@@ -31,10 +31,13 @@ class ConfigCheck:
         self._reread = reread
         self._load_tls = load_tls
         self.error = ""
-        """Why the files that are on disk now would be refused; empty if they are valid."""
+        """The reason why the files currently on disk are invalid, or "" if they are valid."""
 
     async def run(self) -> None:
-        """Check until cancelled. Returns at once if the agent has no configuration files that can be read twice."""
+        """Check the files periodically until cancelled.
+
+        Returns immediately if there are no files that can be reread.
+        """
         if not self._is_repeatable(self._options.origins):
             return
         worker = self._env.blocking.worker("configuration check")
@@ -54,7 +57,7 @@ class ConfigCheck:
                 self.error = ""
 
     def _is_repeatable(self, origins: Origins) -> bool:
-        """Return whether there are paths, and none is a pipe, as with `-config-file /dev/stdin`."""
+        """Return whether there are configuration paths and all can be reread, unlike a pipe such as /dev/stdin."""
         files = self._env.files
         return bool(origins.paths) and all(files.is_file(path) or files.is_dir(path) for path in origins.paths)
 

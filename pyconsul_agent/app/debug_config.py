@@ -1,4 +1,4 @@
-"""The configuration as `/v1/agent/self` shows it under `DebugConfig`. Pure.
+"""Builds the `DebugConfig` section of `/v1/agent/self` from the configuration. Performs no I/O.
 
 The keys are those of Consul's runtime configuration, so that programs that look one up find it. Secrets are shown as
 `hidden`, even if empty. Settings that this agent does not use are shown with their effective values.

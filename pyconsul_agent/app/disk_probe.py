@@ -18,7 +18,7 @@ from pyconsul_agent.telemetry.stopwatch import Stopwatch
 PROBE_FILE = "disk-probe"
 PROBE_BYTES_MAX = 512
 WRITE_INTERVAL_S = 9.0
-"""Just under two intervals of the findings, so that every second check writes."""
+"""The minimum time between test writes. It is just under two diagnosis intervals, so every second check writes."""
 PATIENCE_S = 1.5
 NOT_THE_DISK = (errno.EMFILE, errno.ENFILE)
 
@@ -35,7 +35,7 @@ class Inspection(Record):
 class DiskProbe:
     """Inspects the data directory at each check, and regularly appends a byte to a file and syncs it.
 
-    It has a thread of its own and at most one job in flight. So a hung disk blocks neither the findings nor the shared
+    It has a dedicated thread and at most one job in flight, so a hung disk blocks neither the findings nor the shared
     thread, and no jobs pile up behind it.
     """
 
@@ -53,7 +53,7 @@ class DiskProbe:
         self._found = Inspection()
 
     async def observe(self, seen: Observations) -> Observations:
-        """Return `seen` with the state of the disk. Waits at most `PATIENCE_S`."""
+        """Return the observations in `seen` with the disk's state added. Waits at most `PATIENCE_S`."""
         if not self._tasks:
             inspection = self._tasks.start_task(self._inspect(), "disk inspection")
             await asyncio.wait([inspection], timeout=PATIENCE_S)

@@ -1,4 +1,4 @@
-"""Detects servers of an earlier cluster, to which a founder gives way."""
+"""Detects servers of an existing cluster, so that `-init` does not create a second cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LOOK_S = 5.0
 
 
 async def refuse_living_servers(census: Census, name: str) -> None:
-    """Raise ConfigError if `-retry-join` names a running server, since `-init` would found a second cluster."""
+    """Raise ConfigError if `-retry-join` names a running server, since `-init` would create a second cluster."""
     if servers := (await census.take([], with_seeds=True)).foreign:
         raise ConfigError(
             f"-init: a cluster already exists, with a server at {servers[0]}: to join it, use a join token instead of "
@@ -24,7 +24,11 @@ async def refuse_living_servers(census: Census, name: str) -> None:
 
 
 async def give_way(identity_store: IdentityStore, census: Census, fatal: Callable[[ConsulError], None]) -> None:
-    """Stop a founder that is still the only server if an older cluster, which was down at its first start, appears."""
+    """Stop a server that created a new cluster if an older cluster reappears.
+
+    This applies only while it is still the sole server. The older cluster may have been down when this server first
+    started.
+    """
     identity = identity_store.identity
     voucher = authorities_in(identity_store.trust.succession[:1])
     while len(identity_store.trust.servers) == 1 and any(
@@ -38,7 +42,7 @@ async def give_way(identity_store: IdentityStore, census: Census, fatal: Callabl
 
 
 def founded_already(server: str, name: str) -> str:
-    """Return the message that explains why a server does not found a prepared cluster, and how to fix it."""
+    """Return the message that explains why a server refuses to create a prepared cluster, and how to fix it."""
     return (
         f"the cluster for this init.secret already exists, with a server at {server}: run `cluster retire {name}` "
         "there, and start this machine with an empty data directory and a new join token instead of -init"

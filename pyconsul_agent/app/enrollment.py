@@ -49,7 +49,10 @@ STORED_POLL_S = 0.5
 
 
 class Enrollment:
-    """An agent's enrollment. `show` receives each certificate, the first immediately. Raises ConfigError."""
+    """Manages an agent's enrollment.
+
+    `show` is called with the current certificate immediately, and then with each new one. Raises ConfigError.
+    """
 
     def __init__(
         self,
@@ -118,18 +121,18 @@ class Enrollment:
         return BackupStatus() if self._backups is None else self._backups.status()
 
     def takeover_status(self) -> TakeoverStatus:
-        """Return what the findings say about a takeover that has not completed."""
+        """Return the status of an incomplete takeover, for reporting as findings."""
         status = TakeoverStatus()
         if self._reunion is not None and self._service is not None:
             status = self._reunion.status(self._service.is_client_name)
         return replace(status, waits_for=self._survivor.waits_for if self._survivor else "")
 
     def renewal_error(self) -> str:
-        """Return why no server renews this client's enrollment; empty if one does."""
+        """Return why this client cannot renew its enrollment with any server, or "" if it can."""
         return "" if self._renewal is None else self._renewal.error
 
     def start(self, tasks: TaskOwner, node: Node, find: Find, fatal: Callable[[BaseException], None]) -> None:
-        """Start the background work, once the node's gossip pool runs."""
+        """Start the background tasks. The node's gossip pool must already be running."""
         options, env, identity_store, log = self._options, self._env, self._identity_store, self._log
         self._lan = lan = node.lan
         fatal = recording_stops(env.files, options.data_dir, log, fatal)
@@ -156,10 +159,10 @@ class Enrollment:
             tasks.start(self._backups.run(), "backups")
 
     async def _complete_promotion(self, fatal: Callable[[BaseException], None]) -> None:
-        """Restart this client as a server, once a renewal has brought a server's grant and that is on disk.
+        """Restart this client as a server once a renewal has returned server credentials and they are saved to disk.
 
-        The servers record a promotion before the machine does. If it misses their response and then starts without
-        the token, they count it as a server, and it holds a server's secrets.
+        The servers record a promotion before the machine does. If it misses their response and then starts without the
+        token, they count it as a server, and it holds a server's secrets.
         """
         own = self._identity_store
         await own.changed.until(lambda: own.identity.grant.role == SERVER)

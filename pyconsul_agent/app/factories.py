@@ -77,7 +77,7 @@ if TYPE_CHECKING:  # only the agents that have these parts import them
 
 
 class Enrollment(Protocol):
-    """What the cluster side needs of `app.enrollment.Enrollment`."""
+    """The subset of `app.enrollment.Enrollment` that server and client nodes use."""
 
     is_founding: bool
 

@@ -47,7 +47,10 @@ def log_sinks(options: Options, logs: LogStream, wall_ns: Callable[[], int]) -> 
 
 @contextlib.contextmanager
 def pid_file(path: str, log: Log) -> Iterator[None]:
-    """Keep the process ID in `path`, unless that is "", within this context. Raises ConfigError with Consul's text."""
+    """Maintain a PID file at `path` for the duration of the context, unless `path` is empty.
+
+    Raises ConfigError with Consul's error message.
+    """
     if not path:
         yield
         return
@@ -89,7 +92,7 @@ def tell_address(options: Options, environ: Mapping[str, str]) -> None:
 def socket_owner(options: Options) -> tuple[int, tuple[int, int]]:
     """Return (mode, (user, group)) for Unix sockets; -1 means the process's own.
 
-    Raises ConfigError with Consul's text.
+    Raises ConfigError with Consul's error message.
     """
     given = options.unix_sockets
     try:

@@ -51,11 +51,14 @@ INTERVAL_S = 5.0
 QUICK_INTERVAL_S = 1.0
 """The interval during a start or an election, so that other agents do not see those findings long after they end."""
 MEMBERS_PER_INTERVAL = 64
-"""The pauses grow by their base length for each group of this many members, which bounds a server's packet rate."""
+"""The number of members per step of the polling interval.
+
+The interval grows by its base length for every this many members, which bounds a server's packet rate.
+"""
 RECENT_INTERVALS = 3
 """The number of intervals for which another agent's report stays valid."""
 VALID_INTERVALS = 4
-"""For this many intervals other agents receive the result of a check."""
+"""The number of intervals for which a diagnosis result is served to other agents."""
 REUSED_S = 1.0
 """How long the result of a check is reused for requests."""
 WIDE_S = 60.0
@@ -65,13 +68,16 @@ RECHECK_S = 10.0
 refused writes.
 """
 PATIENCE_S = 1.5
-"""The timeout for each call."""
+"""The timeout for each RPC made during diagnosis."""
 CATCH_UP_S = 20.0
 """The time within which an enrolled machine with an old gossip key fetches the new one or learns of its removal."""
 
 
 class FindingSources(Record, kw_only=True):
-    """The parts of an agent that the findings examine. Functions stand for values that change or are created later."""
+    """The parts of an agent that the findings examine.
+
+    Callables are used for values that change or are created later.
+    """
 
     certificates: CertificateInspector
     tokens: OwnTokens
@@ -235,7 +241,11 @@ class Findings:
     # --- observations that take time --------------------------------------------------------------------------------
 
     async def _with_leader(self, seen: Observations) -> Observations:
-        """Call the servers in use and those that a client doubts, and the others unless one names a leader."""
+        """Ask the servers for the leader, and add the results to `seen`.
+
+        The servers in use and any recently unreachable servers are asked first. The rest are asked only if none of
+        those reports a leader.
+        """
         node = self._node
         servers = node.servers_to_call()
         doubted = self._doubted_servers()
@@ -266,9 +276,10 @@ class Findings:
         return replace(seen, leaderless=reason, call_errors={} if leaders else dict(sorted(errors.items())))
 
     def _doubted_servers(self) -> set[str]:
-        """Return the names of the servers that a client or the leader could not reach lately.
+        """Return the names of the servers that a client or the leader could not reach recently.
 
-        Any failed call can make such a server the client's first, so the client checks it before that happens.
+        Any failed call can make such a server the client's preferred server, so the client checks it before that
+        happens.
         """
         if not isinstance(self._node, ClientNode):
             return set()

@@ -35,7 +35,10 @@ from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
 
 
 async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Options], RaftStorage]) -> None:
-    """Found, restore or join a cluster, unless this machine is enrolled. Raises ConfigError with the fix."""
+    """Create, restore or join a cluster, unless this machine is already enrolled.
+
+    Raises ConfigError with a message that explains the fix.
+    """
     path = f"{options.data_dir}/{IDENTITY_FILE}"
     if options.enrolled is None:
         return
@@ -83,7 +86,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
 
 
 async def _later_start(options: Options, env: Env, log: Log) -> None:
-    """Do what must precede Raft on a machine that is enrolled already. Raises ConfigError or Removed."""
+    """Run the steps needed before Raft starts on an already enrolled machine. Raises ConfigError or Removed."""
     refuse_if_stopped(env.files, options.data_dir)
     if not reenrollment.is_due(options, env.files):
         _report_unused_token(options, env, log)
@@ -100,7 +103,10 @@ async def _later_start(options: Options, env: Env, log: Log) -> None:
 
 
 def _report_unused_token(options: Options, env: Env, log: Log) -> None:
-    """Log that a join token has no effect. Containers get theirs at every start, so only a mismatch is a warning."""
+    """Log that a join token has no effect.
+
+    Containers receive the token on every start, so only a mismatch is a warning.
+    """
     if options.enrolled is None or options.enrolled.unused_token is None:
         return
     if mismatch := _token_mismatch(options.enrolled.unused_token, env.files, options.data_dir):
@@ -196,7 +202,7 @@ async def _founded_as_prepared(
 
 
 async def _joined(options: Options, env: Env, log: Log, key: issuing.Key, token: JoinToken) -> Identity:
-    """Enroll with a join token, retrying as `retry_join` does, until a server responds or all of them are unfit."""
+    """Enroll with a join token, retrying as `retry_join` does, until a server responds or all prove unusable."""
     seeds, exchange = seeds_of(options, env, finder(options, env, log)), exchange_of(options, env, key)
     for attempt in itertools.count(1):
         failures: dict[str, ConsulError] = {}
@@ -214,7 +220,7 @@ async def _joined(options: Options, env: Env, log: Log, key: issuing.Key, token:
 
 
 def _port_advice(options: Options) -> str:
-    """Explain which port is dialed, if a join address names one of its own."""
+    """Explain which port enrollment connects to, if a join address includes a port."""
     for text in (*options.retry_join, *options.start_join):
         port = split(text, Ports().serf_lan)[1]
         if not is_cloud(text) and port.isdecimal() and int(port) != Ports().serf_lan:

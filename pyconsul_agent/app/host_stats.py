@@ -1,6 +1,6 @@
 """Host and runtime statistics for `consul info` and `/v1/agent/host`.
 
-Everything comes from /proc and the system's own calls; what is not there is left out or zero.
+All values come from /proc and system calls. Unavailable values are omitted or reported as zero.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ MEMORY = {
     "committedas": "Committed_AS",
     "commitlimit": "CommitLimit",
 }
-"""Maps our keys to the kernel's."""
+"""Maps the memory fields in the response to their names in /proc/meminfo."""
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "i686": "386"}
 """Maps the kernel's architecture names to Consul's, which scripts expect."""
 

@@ -1,4 +1,4 @@
-"""`retry_join` and `retry_join_wan` of an agent, with cloud auto-join where they ask for it."""
+"""Implements `retry_join` and `retry_join_wan`, including cloud auto-join."""
 
 from __future__ import annotations
 
@@ -17,11 +17,14 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.wire.cloud_join import is_cloud
 
 Find = Callable[[Sequence[str]], Awaitable[Sequence[str]]]
-"""Replaces cloud auto-join strings by the addresses that they find. Raises NetError."""
+"""A function that replaces cloud auto-join strings with the addresses that they resolve to. Raises NetError."""
 
 
 class Joins:
-    """An agent's retrying joins. The constructor raises ConfigError for an invalid cloud auto-join string."""
+    """Joins the LAN and WAN pools with retries.
+
+    The constructor raises ConfigError for an invalid cloud auto-join string.
+    """
 
     def __init__(self, options: Options, env: Env, node: Delegate, log: Log) -> None:
         self._options = options

@@ -1,4 +1,4 @@
-"""`DebugConfig` with the keys of Consul 1.16.4: those of ACLs and TLS are grouped, and some are new. Pure."""
+"""Converts `DebugConfig` to the Consul 1.16.4 layout, which groups the ACL and TLS keys and adds new keys."""
 
 from __future__ import annotations
 

@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 POLL_S = 1.0
 CALL_S_MAX = 1.5
 MEMBERS_PER_POLL = 16
-"""A client's interval grows by POLL_S for each so many members, which bounds the servers' load."""
+"""The number of members that add POLL_S to a client's polling interval. This bounds the load on the servers."""
 SERVERS_CALLED_MAX = 3
 
 
 class LeaderPolls:
-    """A server reads its own Raft state. A client calls a server."""
+    """Polls for a leader. A server reads its own Raft state, and a client asks a server."""
 
     def __init__(self, node: Node, datacenter: str, record: LeaderRecord) -> None:
         self._node = node
@@ -38,7 +38,10 @@ class LeaderPolls:
             await sleep(POLL_S * (1 + members // MEMBERS_PER_POLL))
 
     async def _keeps_leader(self, node: Node) -> bool:
-        """Read a server's leader twice. One that resumes after a pause still names its old leader for a moment."""
+        """Return whether this server knows a leader in two consecutive polls.
+
+        A server that resumes after a pause briefly still reports its old leader.
+        """
         if not node.stats()["consul"]["leader_addr"]:
             return False
         await sleep(POLL_S)

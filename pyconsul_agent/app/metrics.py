@@ -26,7 +26,7 @@ Gauges = Callable[[], Iterable[tuple[str, float, Mapping[str, str]]]]
 
 
 class Metrics:
-    """Owns the registry. `run` reads the gauges in each interval, until cancelled."""
+    """Owns the metrics registry. `run` reads the gauges in each interval, until cancelled."""
 
     def __init__(
         self, options: TelemetryOptions, env: Env, log: Log, *, node: str, version: str = CONSUL_VERSION
@@ -63,7 +63,7 @@ class Metrics:
             outlet.put(kind, key, value)
 
     async def run(self, gauges: Gauges, diagnosis: Callable[[], Diagnosis] = Diagnosis) -> None:
-        """Measure the loop each second, read the gauges once in an interval, feed the sinks."""
+        """Measure event loop lag every second, read the gauges once per interval, and feed the sinks."""
         async with asyncio.TaskGroup() as group:
             for outlet in self._outlets:
                 group.create_task(outlet.run())

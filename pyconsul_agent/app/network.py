@@ -15,7 +15,7 @@ REMINDER_S = 30.0
 
 
 async def wait_for_network(options: Options, reread: Reread, env: Env, log: Log) -> None:
-    """Return when the options, read again, have an address. Raises ConfigError."""
+    """Reread the options until they yield a usable network address. Raises ConfigError."""
     remind_at = env.clock.monotonic()
     while reason := options.resolved.missing_network:
         if env.clock.monotonic() >= remind_at:

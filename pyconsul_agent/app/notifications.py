@@ -13,7 +13,7 @@ RESPONSE_BYTES_READ = 1024
 
 
 async def post_notification(client: Client, url: str, message: Message) -> str:
-    """Send a message. Return why it failed, or an empty text. The result never contains the URL or the response.
+    """Send a notification, and return an error message or "". The error never contains the URL or the response.
 
     A redirect counts as a failure: following it would turn the POST into a GET, and lose the message.
     """

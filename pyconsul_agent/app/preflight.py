@@ -31,7 +31,7 @@ from pyconsul_agent.errors import ConfigError
 
 
 def judge(options: Options, environ: Mapping[str, str]) -> None:
-    """Raise ConfigError, with the place in the files, if no agent starts with these options."""
+    """Raise ConfigError, including the file and line, if these options would prevent any agent from starting."""
     with locating(options.origins):
         if options.node_id:
             checked_node_id(options.node_id)
@@ -49,7 +49,7 @@ def judge(options: Options, environ: Mapping[str, str]) -> None:
 
 
 def warnings_of_start(options: Options, env: Env) -> list[str]:
-    """Return the warnings that a start would log in addition to the configuration's own.
+    """Return the warnings that startup would log in addition to the configuration's own.
 
     Raises ConfigError for a damaged TLS file and, as Consul does, for a `data_dir` that is a file. Problems that
     startup flags or a different machine could fix are only warnings.
@@ -64,7 +64,7 @@ def warnings_of_start(options: Options, env: Env) -> list[str]:
 
 
 def _of_folders(options: Options, files: Files) -> Iterator[str]:
-    """Yield a warning for each missing directory that a start does not create."""
+    """Yield a warning for each missing directory that the agent does not create at startup."""
     paths = [("log_file", options.log_file), ("pid_file", options.pid_file)]
     for name in ("http", "https", "grpc", "grpc_tls", "rpc"):
         used = getattr(options.resolved, name) if getattr(options.ports, name) > 0 else ()

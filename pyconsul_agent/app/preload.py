@@ -1,7 +1,7 @@
-"""Loads the rest of the program soon after the start, so that a running agent needs nothing from its package on disk.
+"""Imports the remaining modules soon after startup, so that a running agent does not depend on its files on disk.
 
-A start imports only what it needs. But `pip install` or a package manager may replace the files at any time, and a
-feature that is first used after that would find them missing, or get code of another release.
+Startup imports only what it needs. But `pip install` or a package manager may replace the files at any time, and a
+feature first used after that would find them missing or load code from a different release.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 
 VARIABLE = "PYCONSUL_PRELOAD"
-"""With 0, features are loaded at their first use. That saves memory where the files never change."""
+"""The environment variable that disables preloading when set to 0.
+
+Features are then loaded on first use, which saves memory where the files never change.
+"""
 DELAY_S = 1.0
 ROOT = "pyconsul_agent"
 NOT_IN_AGENTS = ("__main__", "api", "cli", "embed", "proxy", "pytest_plugin", "sim", "sync")
@@ -64,7 +67,7 @@ LIBRARIES = (
 
 
 async def preload(options: Options, log: Log) -> None:
-    """Load every module and file that this agent can use, one in each turn of the event loop."""
+    """Load every module and file that this agent can use, one per event loop iteration."""
     await sleep(DELAY_S)
     try:
         for name in package_files.needed_by_agents():

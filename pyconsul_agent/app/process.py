@@ -223,7 +223,7 @@ def _warnings(options: Options, log: Any, wall_ns: int) -> None:
 async def _wait_for_network(
     options: Options, reread: Reread, env: Env, signals: asyncio.Queue[str], logs: LogStream
 ) -> bool:
-    """Wait until an enrolled machine has its address. False when a signal cut it short."""
+    """Wait until an enrolled machine has its address. Return False if a signal interrupted the wait."""
     from pyconsul_agent.app.network import wait_for_network
 
     logs.release()
@@ -231,7 +231,7 @@ async def _wait_for_network(
 
 
 async def _enroll(options: Options, env: Env, signals: asyncio.Queue[str], logs: LogStream) -> bool:
-    """Found or join a cluster at the first start. Return False if a signal interrupted it."""
+    """Create or join a cluster on first start. Return False if a signal interrupted it."""
     from pyconsul_agent.app.first_start import enroll
 
     if options.enrolled is not None and options.enrolled.join_token:

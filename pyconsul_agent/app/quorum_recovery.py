@@ -28,7 +28,7 @@ class Survivor(Record):
     last_index: int
     voters: Mapping[str, str]
     recovering: bool
-    """Whether it has already applied a recovery request, and has had no leader since."""
+    """Whether the server has already applied a recovery request, and has had no leader since."""
     is_enrolled: bool
 
     @property
@@ -70,6 +70,6 @@ async def examine(env: Env, data_dir: str, log: Log) -> Survivor:
 
 
 def request_recovery(env: Env, data_dir: str, servers: Mapping[str, str]) -> None:
-    """Ask a server to form a cluster of `servers` (raft ID to address) alone. Raises OSError."""
+    """Write a request for a server to form a cluster of only `servers` (Raft ID to address). Raises OSError."""
     rows = [{"id": name, "address": at, "non_voter": False} for name, at in sorted(servers.items())]
     env.files.write_atomic(f"{data_dir}/raft/peers.json", json.dumps(rows, indent=2).encode())

@@ -1,7 +1,7 @@
-"""The start of an enrolled server after `operator recover`: separates it from the servers that were given up.
+"""Prepares an enrolled server's first start after `operator recover`, isolating it from the servers declared lost.
 
-As after `-restore`, it gets a new CA before Raft starts. So the given-up servers cannot overwrite its log if they
-return, and it cannot overwrite theirs if they were only unreachable.
+As with `-restore`, the server gets a new CA before Raft starts. The lost servers therefore cannot overwrite its log if
+they return, and it cannot overwrite their logs if they were only unreachable.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def is_requested(files: Files, data_dir: str) -> bool:
 
 
 async def prepare(options: Options, env: Env, log: Log, key: issuing.Key, census: Census) -> None:
-    """Store the trust of the recovered cluster, or cancel a needless recovery. Raises ConfigError.
+    """Store the recovered cluster's trust record, or cancel an unnecessary recovery. Raises ConfigError.
 
     `peers.json` is removed later, so a crash in between repeats this step, which is harmless.
     """

@@ -1,4 +1,4 @@
-"""Enrolls a machine again before its agent is made: a client that is promoted, or a retired ephemeral machine."""
+"""Re-enrolls a promoted client or a retired ephemeral machine, before the agent is created."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from pyconsul_agent.structs.enrollment import NEXT_KEY_FILE, SERVER, GrantReply,
 from pyconsul_agent.wire.join_token import parse_join_token
 
 TOKEN_FILE = "enrollment.token"  # noqa: S105  (a file name)
-"""The join token of an ephemeral machine, which is usually given only at the first start."""
+"""The file that stores an ephemeral machine's join token, which is usually provided only on first start."""
 PROMOTION_ATTEMPTS_MAX = 12
-"""The machine runs no agent in the meantime, so it does not wait for servers forever."""
+"""The maximum number of promotion attempts. No agent runs in the meantime, so the wait for servers must be bounded."""
 
 
 def keep_token(files: Files, data_dir: str, identity: Identity, token: str) -> None:
@@ -50,7 +50,7 @@ def is_due(options: Options, files: Files) -> bool:
 async def enroll_again(
     options: Options, env: Env, log: Log, seeds: Seeds, exchange_of: Callable[[issuing.Key], Exchange]
 ) -> None:
-    """Ask the servers for a new grant, and save it. Raises ConfigError.
+    """Ask the servers for new enrollment credentials, and save them. Raises ConfigError.
 
     The file with the next key is deleted last. After a crash, the next start thus repeats the request with the same
     key, which the servers then know.
@@ -87,7 +87,7 @@ async def enroll_again(
 
 
 def _token(options: Options, files: Files) -> str:
-    """Return the join token of this start, or else the saved one."""
+    """Return the join token provided for this start, falling back to the saved token."""
     given = options.enrolled and (options.enrolled.join_token or options.enrolled.unused_token)
     if given and role_of_token(given):
         return given
@@ -119,7 +119,7 @@ def _failure(options: Options, cause: str) -> str:
 async def _ask_until_answered(
     options: Options, log: Log, seeds: Seeds, exchange: Exchange, identity: Identity, request: GrantRequest
 ) -> GrantReply:
-    """Ask the servers that the machine saw last, and those of `retry_join`, until one grants or refuses."""
+    """Send the request to the last known servers and the `retry_join` servers, until one accepts or rejects it."""
     trust = identity.grant.trust
     attempts_max = PROMOTION_ATTEMPTS_MAX if options.server else options.retry_max
     for attempt in itertools.count(1):

@@ -1,4 +1,4 @@
-"""Reloads the configuration of a running agent: validates all of it first, then applies it at once.
+"""Reloads the configuration of a running agent: validates all of it first, then applies it atomically.
 
 SIGHUP, `PUT /v1/agent/reload` and the legacy RPC all lead here. Nothing is awaited between validating the new options
 and applying them, so no other task sees a partial update.
@@ -49,7 +49,7 @@ class Reloader:
         self._lock = asyncio.Lock()
         self._wanted = asyncio.Event()
         self.error = ""
-        """Why the configuration files were refused at the last reload; empty after a reload that succeeded."""
+        """The error from the last reload, or "" if it succeeded."""
 
     def request(self) -> None:
         """Schedule a reload. Requests that arrive before it starts are merged."""
@@ -75,7 +75,7 @@ class Reloader:
                 continue
 
     async def reload(self) -> None:
-        """Reload now. Raises ConfigError, after logging it, with nothing changed."""
+        """Reload the configuration now. A ConfigError is logged and raised, and leaves everything unchanged."""
         async with self._lock:
             self._notices.reloading()
             try:

@@ -1,6 +1,6 @@
-"""Prepares data directories for `-init -restore`: that of the new first server, and that of a surviving one.
+"""Prepares data directories for `-init -restore`, on the new first server and on surviving servers.
 
-Both happen before the agent is made (docs/internals/decisions/0019-backups.md).
+Both happen before the agent is created (docs/internals/decisions/0019-backups.md).
 """
 
 from __future__ import annotations
@@ -31,25 +31,30 @@ from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotime import format_time
 
 NEXT_FILE = "enrollment.next"
-"""The identity with which a surviving server starts next."""
+"""The file that contains the identity for a surviving server's next start."""
 AWAITED_S = 7 * 86400
 CLOCK_TOLERANCE_MS = 60_000
 SETTLE_S = 3.0
-"""A follower names a dead leader for up to two seconds. Machines would take that for a leader after the restore."""
+"""How long to wait before querying the surviving servers.
+
+A follower keeps reporting a dead leader for up to two seconds, which other machines would mistake for a leader that
+existed after the restore.
+"""
 
 
 class Awaited(GoStruct):
-    """The contents of RESTORE_FILE: the archive's machines that have not returned, their hosts, and `until` when to
-    call them.
+    """The contents of RESTORE_FILE.
+
+    It lists the archive's machines that have not rejoined, their hosts, and the deadline (`until`) for contacting them.
     """
 
     until: int = wire("Until", default=0)
     names: tuple[str, ...] = wire("Names", default=())
     hosts: tuple[str, ...] = wire("Hosts", default=())
     has_followers: bool = wire("Followers", default=False)
-    """Whether any machine has come over from the earlier cluster."""
+    """Whether any machine has joined from the earlier cluster."""
     is_unlisted: bool = wire("Unlisted", default=False, json_omit=True)
-    """After `operator recover`: the machines have yet to be read from the catalog."""
+    """Whether the machine list still has to be read from the catalog, as is the case after `operator recover`."""
 
 
 async def restored(
@@ -131,7 +136,7 @@ async def _read(env: Env, asked: Enrolled) -> SavedCluster:
 
 @contextmanager
 def _naming(flag: str, path: str) -> Iterator[None]:
-    """Turn the errors of reading a file into a ConfigError that names the file and its flag."""
+    """Convert file read errors into a ConfigError that names the file and its flag."""
     try:
         yield
     except OSError as error:
@@ -145,7 +150,8 @@ def _naming(flag: str, path: str) -> Iterator[None]:
 async def _survivors(saved: SavedCluster, census: Census) -> tuple[list[str], bool]:
     """Return the cluster's servers that respond, and whether those that might be running are too few for a quorum.
 
-    Raises ConfigError if they need no restore, or could not follow this one.
+    Raises ConfigError if the cluster still has a quorum, or if its servers would be unable to join the restored
+    cluster.
     """
     await sleep(SETTLE_S)
     servers = saved.meta.configuration.servers or ()

@@ -1,6 +1,7 @@
-"""A restored or recovered server's side of a takeover: calls the earlier machines, and stops if their cluster lives.
+"""Implements a takeover on the restored or recovered server.
 
-`survivor` is the other side.
+The server contacts the previous cluster's machines, and stops if that cluster is still running. `survivor` implements
+the other side.
 """
 
 from __future__ import annotations
@@ -42,16 +43,25 @@ CALL_S, CALL_S_MAX = 1.0, 10.0
 CALLS_AT_ONCE = 32
 KNOCK_S_MAX = 2.0
 KNOCKING_ROUNDS = 3
-"""Rounds before the gossip pools are merged, so that the machines of a living cluster can object first."""
+"""The number of contact rounds before the gossip pools are merged.
+
+This gives machines in a cluster that is still running time to object.
+"""
 LOOK_REUSED_S = 1.0
 NAMED_AFTER_S = 120.0
 CONTESTED_S = 45.0
-"""How long a sign of the earlier cluster is reported. It is longer than a round of calls to unreachable hosts."""
+"""How long a sighting of the previous cluster continues to be reported.
+
+It is longer than a round of calls to unreachable hosts.
+"""
 WILDCARDS = ("0.0.0.0", "::")  # noqa: S104  (compared, not bound)
 
 
 class RestoreRejoin:
-    """Implements `granting.EarlierCluster`. `fatal` stops the agent."""
+    """Brings the previous cluster's machines into a restored cluster.
+
+    Implements `granting.EarlierCluster`. `fatal` stops the agent.
+    """
 
     def __init__(
         self,
@@ -82,7 +92,11 @@ class RestoreRejoin:
         self._contested_by, self._contested_until = "", -math.inf
 
     def _load(self) -> Awaited:
-        """Read RESTORE_FILE. A server without it has joined an established cluster, or has stopped calling."""
+        """Read RESTORE_FILE.
+
+        A server without it has joined an established cluster, or has finished contacting the previous cluster's
+        machines.
+        """
         try:
             return decode(Awaited, parse(self._env.files.read(self._path)))
         except FileNotFoundError:
@@ -99,7 +113,7 @@ class RestoreRejoin:
         return self._awaited.has_followers
 
     def status(self, is_client: Callable[[str], bool]) -> TakeoverStatus:
-        """Return what the findings report. `is_client` says whether a name is that of an enrolled client."""
+        """Return the takeover status for findings. `is_client` returns whether a name belongs to an enrolled client."""
         awaited = self._awaited
         rival = self._contested_by if self._env.clock.monotonic() < self._contested_until else ""
         if self._own.now >= awaited.until or not (awaited.names or awaited.is_unlisted):
@@ -111,16 +125,19 @@ class RestoreRejoin:
         return TakeoverStatus(rival=rival, absent_clients=absent)
 
     def leader_spans(self) -> tuple[Span, ...]:
-        """Return when this server had a leader."""
+        """Return the time spans during which this server had a leader."""
         return self._record.spans
 
     async def refuse_if_alive(self) -> None:
-        """See `EarlierCluster`."""
+        """Raise RPCError if a server in the previous cluster has a leader."""
         if rival := await self._earlier_leader():
             raise RPCError(f"this server was restored, but the earlier cluster still has a leader at {rival}")
 
     async def admit(self) -> None:
-        """See `EarlierCluster`. Machines of 0.3.0 apply no rules of their own, so this check is all that they get."""
+        """Raise RPCError unless a machine from the previous cluster may be taken over.
+
+        Machines that run 0.3.0 perform no checks of their own, so this is their only protection.
+        """
         if not takeover.is_authorized(self._own.trust.takeover):
             raise RPCError("this server was restored, and takes over no machine before `cluster takeover`")
         if self._own.identity.is_recovering:
@@ -130,11 +147,14 @@ class RestoreRejoin:
         await self._store()
 
     def note_objection(self, name: str) -> None:
-        """See `EarlierCluster`."""
+        """Handle a machine's report that the previous cluster is still running."""
         self._contested(f"according to {name}")
 
     async def call(self, hosts: Callable[[], Mapping[str, str]]) -> None:
-        """Call the machines until all have returned or the time is over. `hosts` lists them after a recovery."""
+        """Contact the previous cluster's machines until all have rejoined or the deadline passes.
+
+        After a recovery, `hosts` provides the list of machines.
+        """
         clock = self._env.clock.monotonic
         named_at, rounds = clock() + NAMED_AFTER_S, 0
         while self._own.now < self._awaited.until and not self._is_complete():
@@ -157,12 +177,12 @@ class RestoreRejoin:
         return awaited.has_followers and not awaited.names and not awaited.is_unlisted
 
     async def _pause(self, seconds: float) -> None:
-        """Sleep, but wake up early if the terms of the takeover change."""
+        """Sleep, but wake up early if the takeover conditions change."""
         own, terms = self._own, self._own.trust.takeover
         await own.changed.until(lambda: own.trust.takeover != terms, self._env.clock.monotonic() + seconds)
 
     def _returned(self) -> list[Member]:
-        """Return the other members that have stored this cluster's trust."""
+        """Return the other members that have stored this cluster's trust record."""
         first, own_name = self._own.trust.restored, self._options.node_name
         last = first + takeover.GENERATIONS_SKIPPED // 2
         return [each for each in self._lan.members() if first <= generation_of(each) < last and each.name != own_name]
@@ -204,7 +224,10 @@ class RestoreRejoin:
         )
 
     def _contested(self, source: str) -> None:
-        """Stop permanently, unless machines already depend on this server."""
+        """Handle evidence that the previous cluster is still running.
+
+        This server stops permanently, unless machines already depend on it.
+        """
         cause = f"the cluster from before the restore still has a leader, or has had one since the restore ({source})"
         if self.has_followers or self._returned():
             self._contested_by, self._contested_until = source, self._env.clock.monotonic() + CONTESTED_S
@@ -222,14 +245,14 @@ class RestoreRejoin:
             await all_of([self._call(host, merges) for host in hosts[at : at + CALLS_AT_ONCE]])
 
     async def _call(self, host: str, merges: bool) -> None:
-        """Make a machine greet this server. Machines of 0.3.0 do that only for a member of their gossip pool."""
+        """Prompt a machine to contact this server. A 0.3.0 machine only contacts members of its own gossip pool."""
         with suppress(NetError, OSError):  # it is off or unreachable, or has another gossip key
             await self._knock(host)
             if merges:
                 await self._lan.contact(host, is_news=True)
 
     async def _knock(self, host: str) -> None:
-        """Open a gossip stream with a key that nobody has. The machine notes the caller's address, and greets it.
+        """Open a gossip stream with an unknown key, which makes the machine record this address and call back.
 
         This needs no shared key, so it also reaches machines that missed a rotation or had one after the backup.
         """
@@ -257,7 +280,7 @@ class RestoreRejoin:
             return self._rival
 
     def _is_rival(self, server: Greeted) -> bool:
-        """Whether a server has a leader in another branch of this cluster, and was not removed in this one."""
+        """Return whether a server has a leader in a diverged copy of this cluster, and has not been removed here."""
         trust, greeting = self._own.trust, server.greeting
         if not greeting.has_leader or greeting.begins != trust.begins:
             return False

@@ -1,4 +1,4 @@
-"""Finds what a server would undo if it returned to release 0.3.0."""
+"""Detects the changes that a server would undo if it were rolled back to release 0.3.0."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from pyconsul_agent.structs.enrollment import Identity
 
 
 def harms_of_rollback(files: Files, data_dir: str) -> list[str]:
-    """Return phrases that complete "a server of 0.3.0 would". Raises ConfigError and OSError."""
+    """Describe the harm of a rollback, as phrases that complete "a 0.3.0 server would".
+
+    Raises ConfigError or OSError.
+    """
     trust = (stored_identity(files, data_dir) or Identity()).grant.trust
     try:
         roster = read_roster(files, data_dir)

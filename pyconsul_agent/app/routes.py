@@ -114,7 +114,7 @@ def routes(
 
 
 def shortcuts(options: Options, delegate: ServerNode | ClientNode, cache: Cache, tokens: OwnTokens) -> ShortcutParts:
-    """Return the parts for the HTTP shortcuts: the handlers for plain reads, and the path for plain writes."""
+    """Return the components of the HTTP fast paths: the handlers for simple reads, and the path for simple writes."""
     defaults = http_defaults(options, tokens, lambda: servers_among(delegate.lan_members()))
     families = (KV(SUSPENDING, defaults), Catalog(SUSPENDING, defaults, cache), Health(SUSPENDING, defaults, cache))
     reads = {route.pattern: dict(route.methods)["GET"] for each in families for route in each.routes() if route.state}

@@ -1,4 +1,4 @@
-"""Maps the configuration's options to the settings that the constructors of the lower layers take. Pure."""
+"""Converts configuration options to the settings objects that lower layers take. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -398,7 +398,7 @@ def _recursor(text: str) -> tuple[str, int]:
 
 
 def _peering_host(options: Options) -> str:
-    """Return where a server listens for peers, or an empty text if the listener of `ports.grpc_tls` covers that."""
+    """Return the address on which a server listens for peers, or "" if the `ports.grpc_tls` listener covers it."""
     at = options.resolved
     if options.ports.grpc_tls <= 0:
         return at.bind

@@ -1,4 +1,4 @@
-"""Every enrolled machine's side of a takeover: finds a restored or recovered server, and joins it or objects.
+"""Implements a takeover on surviving machines, which find a restored or recovered server and join or reject it.
 
 `runtime.enrollment.takeover` has the rules, and `restore_rejoin` is the other side.
 """
@@ -33,17 +33,17 @@ from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
 TICK_S = 1.0
 SEARCH_S = 5.0
-"""The interval between searches. A new caller is greeted at the next tick."""
+"""The interval between searches. A newly seen server is contacted at the next tick."""
 WAITING_S = 45.0
 """How long the decision to wait is reported. It is longer than a search among unreachable hosts."""
 SEARCHES_PER_LOOKUP = 6
-"""`retry_join` may name a cloud's API, so it is consulted less often."""
+"""The number of searches per `retry_join` lookup. Lookups are less frequent because they may call a cloud API."""
 
 
 class Survivor:
     """Searches for a restored cluster and decides whether to join it.
 
-    `fatal` stops the agent, or with `StartAgain` restarts it.
+    `fatal` stops the agent, or restarts it if passed `StartAgain`.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class Survivor:
         return self._waits_for if is_waiting else ""
 
     async def run(self) -> None:
-        """Search until cancelled. In a healthy cluster there is no address to greet."""
+        """Search for a restored cluster until cancelled. In a healthy cluster, there are no candidates to contact."""
         clock, due, searches, callers = self._env.clock.monotonic, 0.0, 0, set[str]()
         while True:
             await sleep(TICK_S)
@@ -90,13 +90,16 @@ class Survivor:
                 due, searches = clock() + SEARCH_S, searches + 1
 
     def _callers(self) -> set[str]:
-        """Return the servers that may be restored: they called with an unknown gossip key, or their tags say so."""
+        """Return the servers that may have been restored.
+
+        These either connected with an unknown gossip key, or advertise a much later trust generation.
+        """
         found = {endpoint(host, self._options.ports.server) for host in self._lan.wrong_keys(0.0)}
         later = self._own.trust.generation + takeover.GENERATIONS_SKIPPED // 2
         return found | {server for server, generation in self._living().items() if generation > later}
 
     def _living(self) -> dict[str, int]:
-        """Return the generation of each other server that is alive in gossip."""
+        """Return the trust record generation of each other server that is alive in gossip."""
         found = {}
         for member in self._lan.members():
             if member.status is MemberStatus.ALIVE and (info := parse_server(member)) is not None:
@@ -110,7 +113,8 @@ class Survivor:
     def _missing(self) -> set[str]:
         """Return the known servers that are not alive in gossip, if their absence could matter to this machine.
 
-        It matters to a server even with a leader: several removed servers that return together elect one.
+        On a server it matters even if there is a leader, because several removed servers that return together can elect
+        one.
         """
         known, living = set(self._own.identity.servers) - {self._own_address()}, self._living()
         if self._own.identity.is_recovering:
@@ -119,7 +123,11 @@ class Survivor:
         return known - living.keys() if is_short or not self._record.has_leader else set()
 
     def _authorities(self) -> list[str]:
-        """Return the CAs that vouch for servers. The other survivors of a recovery have left the earlier ones too."""
+        """Return the CAs used to verify servers.
+
+        During a recovery this includes the previous CAs, because the other survivors have also replaced them with their
+        own.
+        """
         trust = self._own.trust
         if self._own.identity.is_recovering:
             return certificates.authorities_in(trust.succession)
@@ -145,7 +153,10 @@ class Survivor:
                 self._throttled.say(self._log.warn, "cannot query a server", server=server, error=str(error))
 
     async def _agree(self, server: str, greeted: Greeted) -> None:
-        """Adopt the trust of another survivor if it ranks higher. Each has made a CA, and Raft needs one for all."""
+        """Adopt another survivor's trust record if it ranks higher.
+
+        Each survivor has created its own CA, but Raft needs all of them to share one.
+        """
         trust = self._own.trust
         if _rank(greeted.greeting) <= _rank(trust):
             return
@@ -222,7 +233,10 @@ class Survivor:
         )
 
     async def _join(self, server: str, grant: Grant) -> None:
-        """Switch to the restored cluster. A server restarts first: the new CA must never meet its old Raft log."""
+        """Switch to the restored cluster.
+
+        A server restarts first: the new CA must never be used with its old Raft log.
+        """
         own = self._own
         servers = tuple(dict.fromkeys((server, *own.identity.servers)))[:SERVERS_KEPT_MAX]
         if not self._options.server:
@@ -243,5 +257,8 @@ class Survivor:
 
 
 def _rank(trust: Trust | Greeting) -> tuple[int, str]:
-    """Order the trusts of survivors. The one that missed the fewest generations ranks highest."""
+    """Return the sort key for a survivor's trust record.
+
+    The record that missed the fewest generations ranks highest.
+    """
     return trust.restored, certificates.authorities_in(trust.succession[-1:])[0]

@@ -1,6 +1,6 @@
 """Reports the configuration options that this version does not honor, so that none is silently ignored.
 
-Pure. The warnings are logged once, at startup.
+This module performs no I/O. The warnings are logged once, at startup.
 """
 
 from __future__ import annotations

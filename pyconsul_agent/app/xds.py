@@ -1,4 +1,4 @@
-"""The gRPC ports of an agent, with xDS behind them. Its code is loaded when the first proxy connects."""
+"""Opens the agent's gRPC ports, which serve xDS. The xDS code is loaded when the first proxy connects."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Proxies:
         self.discovery: Discovery | None = None
 
     def faults(self) -> tuple[ProxyFault, ...]:
-        """Return what is wrong with the proxies of this agent."""
+        """Return the current problems with this agent's proxies."""
         return () if self.discovery is None else self.discovery.faults()
 
 
