@@ -1,6 +1,6 @@
-"""Chooses an agent's default address: the one private IPv4, or public IPv6, address of its host. Pure.
+"""Chooses an agent's default address, which is the host's only private IPv4 or public IPv6 address. No I/O.
 
-Private, as go-sockaddr of Consul 1.10 sees it: the networks of RFC 6890 that are not forwarded globally.
+"Private" has the same meaning as in Consul 1.10's go-sockaddr: the RFC 6890 networks that are not globally routed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ BRIDGE_NAME = patterns.pattern(
     r"docker.*|br-[0-9a-f]{6,}|(?:virbr|lxcbr|lxdbr|incusbr|podman|cni|cni-podman|cbr)\d+|flannel.*|cilium_host|"
     r"kube-bridge|kube-ipvs0|nomad|weave"
 )
-"""The names that container and virtual machine managers give to the host's end of their own networks."""
+"""Matches the names of the bridge interfaces that container and virtual machine managers create on the host."""
 PRIVATE_NETWORKS = tuple(
     ip_network(text)
     for text in (
@@ -31,7 +31,10 @@ PRIVATE_NETWORKS = tuple(
     )
 )
 _NOT_PUBLIC_V6 = tuple(ip_network(text) for text in ("::1/128", "fe80::/10", "fc00::/16"))
-"""The only networks that Consul skips. `IPv6Address.is_global` differs, and varies between Python versions."""
+"""The IPv6 networks that Consul does not consider public.
+
+`IPv6Address.is_global` differs, and varies between Python versions.
+"""
 
 
 def parse_ip(text: str) -> IPv4Address | IPv6Address | None:
@@ -54,10 +57,10 @@ def is_container_bridge(address: InterfaceAddress) -> bool:
 
 
 def private_ipv4(addresses: Sequence[InterfaceAddress], warn: Callable[[str], None] = lambda text: None) -> str:
-    """Return the one private IPv4 address of this host. Raises ConfigError, which begins with Consul's text.
+    """Return this host's private IPv4 address. Raises ConfigError, whose message starts with Consul's.
 
-    Of several, the one on the interface of the default route is taken if there is exactly one (0.5 took the first of
-    all, 1.10 refuses). A host without any interface but loopback gets 127.0.0.1.
+    If there are several, use the address on the default route's interface, provided that it has exactly one. (Consul
+    0.5 used the first address, and 1.10 fails.) A host with only a loopback interface gets 127.0.0.1.
     """
     outside = [address for address in addresses if not address.is_loopback]
     if not outside:

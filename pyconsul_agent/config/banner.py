@@ -1,7 +1,7 @@
-"""The start-up screen: modern (1.10) before the log, classic (0.5) after the listeners are up.
+"""Formats the startup banner in the modern (Consul 1.10) or classic (Consul 0.5) style.
 
-Classic order: `opening`, then what the log's console lines say of joining, then `banner`, then the held-back log.
-Modern order: `banner`, then the log. With JSON lines there is no screen at all.
+The classic output is `opening`, the console lines about joining, `banner` once the listeners are up, and then the
+buffered log. The modern output is `banner` followed by the log. JSON logging has no banner.
 """
 
 from __future__ import annotations

@@ -99,7 +99,7 @@ WITHOUT_EFFECT = {
     "telemetry.certificate",
     "telemetry.disable_per_tenancy_usage_metrics",
 }
-"""Keys of current Consul for features that this agent lacks. They are accepted with a warning."""
+"""Current Consul keys for features that this agent lacks. They are accepted with a warning."""
 
 CIRCONUS = "telemetry.circonus_"
 
@@ -224,7 +224,7 @@ def _schema(section: type[Any]) -> dict[str, Field]:
 
 
 def _definitions(source: dict[str, Any], outcome: Decoded, warnings: list[str]) -> dict[str, Any]:
-    """Take services and checks out of `source`, as lists of structs."""
+    """Remove the services and checks from `source`, and return them as lists of structs."""
     forms = {name: each.metadata["form"] for name, each in _schema(Options).items() if "form" in each.metadata}
     defined: dict[str, list[Any]] = {}
     old_scripts: list[str] = []

@@ -1,4 +1,4 @@
-"""Reads and validates the services and checks of configuration files, as the structs that the API uses too. Pure."""
+"""Parses and validates the services and checks in configuration files, using the same structs as the API. No I/O."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def _sidecars(services: Sequence[ServiceDefinition]) -> list[ServiceDefinition]:
 
 
 def port_problem(services: Sequence[ServiceDefinition], ports: tuple[int, int]) -> str | None:
-    """Return why a sidecar would get none of these ports, even at an agent that has no other services."""
+    """Return why a sidecar cannot be assigned any of these ports, even on an agent with no other services."""
     taken = {service_of(each).port for each in (*services, *_sidecars(services))}
     for number, service in enumerate(services):
         if not all(sidecar.port for sidecar in _sidecars([service])):

@@ -1,4 +1,4 @@
-"""The options of an enrolled agent: its role, its defaults, and what cannot be combined with them."""
+"""Determines an enrolled agent's role and default options, and rejects options that conflict with enrollment."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def defaults(role: str) -> Mapping[str, Any]:
 
 
 def remembered_names(files: Files, data_dir: str) -> Mapping[str, str]:
-    """Return the configuration keys that an enrolled machine takes from its enrollment unless others are given."""
+    """Return the configuration keys that an enrolled machine takes from its enrollment unless overridden."""
     identity = stored_identity(files, data_dir)
     if identity is None:
         return {}
@@ -140,7 +140,7 @@ def enrolled(
 
 
 def role_of_token(text: str | None) -> str:
-    """Return the role that a join token names; empty if the text is not one."""
+    """Return the role encoded in a join token, or "" if the text is not a join token."""
     try:
         return parse_join_token(text or "").role
     except DecodeError:
@@ -148,7 +148,7 @@ def role_of_token(text: str | None) -> str:
 
 
 def _unused_token(files: Files, environ: Mapping[str, str], token: str | None, path: str | None) -> str | None:
-    """Return the join token that an enrolled machine is given. Its file may be gone since the first start."""
+    """Return the join token passed to an already enrolled machine. The token file may no longer exist."""
     if path is not None and not files.is_file(path):  # reading a pipe would block
         return ""
     try:

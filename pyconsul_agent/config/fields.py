@@ -11,7 +11,7 @@ from pyconsul_agent.record import field
 T = TypeVar("T")
 
 Raw = Mapping[str, Any]
-"""A decoded block of a file: lower-case keys to text, numbers, booleans, lists and further blocks."""
+"""A decoded configuration block, mapping lowercase keys to strings, numbers, booleans, lists and nested blocks."""
 
 EMPTY: Mapping[str, Any] = MappingProxyType({})
 
@@ -22,7 +22,7 @@ class FieldOptions(TypedDict, total=False):
     key: str
     """The key in configuration files, if it differs from the field's name."""
     debug: str
-    """Its name in the `DebugConfig` of `/v1/agent/self`."""
+    """The option's name in the `DebugConfig` of `/v1/agent/self`."""
     reloads: bool
     """True if a reload applies changes to this option."""
 
@@ -40,7 +40,7 @@ def text(default: str = "", **more: Unpack[FieldOptions]) -> str:
 
 
 def secret(**more: Unpack[FieldOptions]) -> str:
-    """Declare a string that no `repr` shows."""
+    """Declare a secret string, which is omitted from `repr`."""
     declared: str = field(default="", metadata={"kind": "text", "key": "", **more}, repr=False)
     return declared
 

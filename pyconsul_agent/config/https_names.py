@@ -15,7 +15,7 @@ HOST_NAME = patterns.pattern(r"(\*\.)?([A-Za-z0-9_-]{1,63}\.)*[A-Za-z0-9_-]{1,63
 
 
 def check_https_names(names: Sequence[str], datacenter: str, domain: str) -> None:
-    """Raise ConfigError for a name that is malformed, or with which a client could pass for a server."""
+    """Raise ConfigError for a name that is malformed, or that would let a client impersonate a server."""
     if len(names) > NAMES_MAX:
         raise ConfigError(f"enrollment.https_names has {len(names)} names, and the limit is {NAMES_MAX}")
     for name in names:

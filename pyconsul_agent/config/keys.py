@@ -1,4 +1,4 @@
-"""The configuration keys as a flat list, for help and suggestions. A starting agent does not import this."""
+"""The configuration keys as a flat list, for help and suggestions. Not imported during agent startup."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ TYPES = {
     "duration_map": "map of durations",
     "blocks": "list of blocks",
 }
-"""The kinds of `config.fields` that the manual calls by another name."""
+"""Maps field kinds from `config.fields` to their type names in the manual, where these differ."""
 
 OLDER_TLS = ("ca_file", "ca_path", "cert_file", "key_file", "tls_min_version", "tls_cipher_suites", "verify_")
-"""Prefixes of the top-level keys that `config.tls` moves into the block `tls`, and which reload with it."""
+"""Prefixes of the top-level keys that `config.tls` moves into the `tls` block, and which reload with it."""
 READ_ONCE = "acl.tokens.initial_management"
 """A key that servers read only at startup, although the rest of its block is reloadable."""
 

@@ -1,6 +1,6 @@
-"""The address that an enrolled machine used at its last start, and how the next start finds it again.
+"""Stores the address that an enrolled machine last used, and finds it again on the next start.
 
-It is stored next to `enrollment.json`, in which release 0.3.0 accepts no further field.
+It is stored in a separate file next to `enrollment.json`, because release 0.3.0 rejects unknown fields in that file.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ FILE_BYTES_MAX = 64 * 1024
 
 
 def stored_address(files: Files, data_dir: str) -> KnownAddress | None:
-    """Read the stored address. A missing or damaged file gives None, and the next start replaces it."""
+    """Read the stored address, or return None if the file is missing or damaged. The next start replaces the file."""
     try:
         data = files.read(f"{data_dir}/{ADDRESS_FILE}", bytes_max=FILE_BYTES_MAX)
         known = msgspec.json.decode(data, type=KnownAddress)
@@ -42,7 +42,10 @@ def store_address(files: Files, options: Options, interfaces: Sequence[Interface
 
 
 def _describe(options: Options, interfaces: Sequence[InterfaceAddress]) -> KnownAddress | None:
-    """Describe the advertised address. One that is not on this host, as behind NAT, would be wrong on a moved disk."""
+    """Describe the advertised address, or return None if it should not be remembered.
+
+    An address that is not on this host, such as a NAT address, would be wrong if the disk were moved.
+    """
     ip = options.resolved.advertise
     is_bound = options.resolved.bind == ip
     if _is_loopback(ip):
@@ -61,11 +64,12 @@ def _describe(options: Options, interfaces: Sequence[InterfaceAddress]) -> Known
 
 
 def found_again(known: KnownAddress, interfaces: Sequence[InterfaceAddress]) -> str:
-    """Return the host's present address on the network of `known`, or "" while that network is missing.
+    """Return the host's current address on the network of `known`, or "" while that network is missing.
 
-    The address itself comes first, then another one in its subnet, then one on its interface (a new lease, or a moved
-    disk). Last comes the default route, in case the interface was renamed too. An interface that the machine had
-    before and did not use is never taken: the public network of a host may be up long before its private one.
+    The same address is preferred, then another address in its subnet, then an address on its interface (a new lease, or
+    a moved disk). The last resort is the default route, in case the interface was renamed too. An interface that the
+    machine had before and did not use is never chosen, because a host's public network may be up long before its
+    private one.
     """
     usable = _usable(interfaces, known.ip)
     if any(each.ip == known.ip for each in usable):
@@ -82,7 +86,7 @@ def found_again(known: KnownAddress, interfaces: Sequence[InterfaceAddress]) -> 
 
 
 def choose_for_enrolled(options: Options, interfaces: Sequence[InterfaceAddress], any_address: str) -> tuple[str, str]:
-    """Return the address of an enrolled machine that is given none, and what it must wait for, if anything.
+    """Choose an address for an enrolled machine that has none configured. Also return any reason to wait for it.
 
     The address is "" if the usual rule applies. `any_address` is the bind address, which determines the family.
     """
@@ -105,7 +109,7 @@ def choose_for_enrolled(options: Options, interfaces: Sequence[InterfaceAddress]
 
 
 def _usable(interfaces: Sequence[InterfaceAddress], like: str) -> list[InterfaceAddress]:
-    """Return the addresses of the family of `like`, without those that a host has even without a network."""
+    """Return the addresses in the same family as `like`, excluding those that exist even without a network."""
     usable = []
     for each in interfaces:
         ip = parse_ip(each.ip)

@@ -1,7 +1,7 @@
-"""Merging decoded configuration sources. Pure: blocks in, block out; knows no key but `service` and `check`.
+"""Merges decoded configuration sources. Performs no I/O.
 
-Scalars replace, lists append, blocks merge key by key; `service` and `check` become further elements of their lists
-(Consul 1.10.11).
+As in Consul 1.10.11, scalars are replaced, lists are appended, and blocks are merged key by key. The only special keys
+are `service` and `check`, which are appended to the corresponding lists.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads the blocks of `notifications`. No error repeats a URL, because it is a secret."""
+"""Parses the `notifications` blocks. Error messages never include a URL, because the URLs are secrets."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ AFTER_S_MAX = 86_400
 
 
 def parse_receivers(blocks: Sequence[Mapping[str, Any]]) -> tuple[Receiver, ...]:
-    """Return the receivers. Raises ConfigError naming the block and the key that is wrong."""
+    """Parse the notification receivers. Raises ConfigError that names the invalid block and key."""
     if len(blocks) > RECEIVERS_MAX:
         raise ConfigError(f"notifications: there are more than {RECEIVERS_MAX} receivers")
     receivers = []

@@ -1,9 +1,9 @@
-"""Every option of the agent, by section, with its default. What a process is configured with is one `Options` value.
+"""Declares every agent option and its default. A process's entire configuration is a single `Options` value.
 
-A field is one configuration key: its name is the key (`key=` when it differs), its kind says what files may hold
-(docs/reference/configuration-files.md). Durations are float seconds. Files, flags and the environment become nested
-mappings of keys (`config.sources`), are merged (`config.merge`), built into `Options` (`config.build`) and judged
-(`config.validate`). Fields marked `derived` have no key: `validate` fills them in from the others.
+Each field is a configuration key with the same name, unless `key=` overrides it. The field's kind determines the
+allowed values (docs/reference/configuration-files.md). Durations are float seconds. Files, flags and the environment
+become nested mappings of keys (`config.sources`), are merged (`config.merge`), built into `Options` (`config.build`)
+and validated (`config.validate`). Fields marked `derived` have no key: `validate` fills them in from the others.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ JOIN_TOKEN_VARIABLE = "PYCONSUL_JOIN_TOKEN"  # noqa: S105  (a name)
 
 
 class Ports(Record, kw_only=True):
-    """Listening ports; -1 is off. `rpc` is the legacy RPC of 0.5-0.7, off unless asked for."""
+    """The listening ports; -1 disables a port. `rpc` is the legacy RPC port of Consul 0.5-0.7, disabled by default."""
 
     dns: int = integer(8600, debug="DNSPort")
     http: int = integer(8500, debug="HTTPPort")
@@ -82,7 +82,7 @@ class Resolved(Record, kw_only=True):
     bind: str = "0.0.0.0"  # noqa: S104
     advertise: str = ""
     missing_network: str = ""
-    """Why an enrolled machine must wait before it can use `advertise`; empty if it need not."""
+    """Why an enrolled machine must wait before it can use `advertise`, or "" if there is no need to wait."""
     advertise_wan: str = ""
     serf_lan_bind: str = ""
     serf_wan_bind: str = ""
@@ -201,7 +201,7 @@ class RequestLimits(Record, kw_only=True):
 
 
 class Limits(Record, kw_only=True):
-    """Bounds on what peers and clients may do."""
+    """The `limits` block: connection, rate and size limits for peers and clients."""
 
     http_max_conns_per_client: int = integer(200, debug="HTTPMaxConnsPerClient", reloads=True)
     https_handshake_timeout: float = duration(5.0, debug="HTTPSHandshakeTimeout")
@@ -231,7 +231,7 @@ class ACLTokens(Record, kw_only=True):
 
 
 class ACL(Record, kw_only=True):
-    """Access control."""
+    """The `acl` block: access control settings."""
 
     enabled: bool = flag(debug="ACLsEnabled")
     default_policy: str = text("allow", debug="ACLDefaultPolicy")
@@ -280,7 +280,7 @@ class TLS(Record, kw_only=True):
 
 
 class Telemetry(Record, kw_only=True):
-    """Metrics and where they go."""
+    """The `telemetry` block: metrics settings and external sinks."""
 
     disable_hostname: bool = flag()
     metrics_prefix: str = text("consul")
@@ -308,7 +308,7 @@ class UI(Record, kw_only=True):
 
 
 class Connect(Record, kw_only=True):
-    """Service mesh. Only the keys that the certificate authority needs."""
+    """The `connect` block: service mesh settings, limited to the keys that the certificate authority needs."""
 
     enabled: bool | None = tristate()
     ca_provider: str = text("consul")
@@ -317,13 +317,13 @@ class Connect(Record, kw_only=True):
 
 
 class PeeringOptions(Record, kw_only=True):
-    """Cluster peering."""
+    """The `peering` block: cluster peering settings."""
 
     enabled: bool = flag(True)
 
 
 class AutoEncrypt(Record, kw_only=True):
-    """Certificates handed out by servers."""
+    """The `auto_encrypt` block: settings for the client certificates that servers issue."""
 
     allow_tls: bool = flag(debug="AutoEncryptAllowTLS")
     tls: bool = flag(debug="AutoEncryptTLS")
@@ -338,7 +338,7 @@ class RPC(Record):
 
 
 class ExternalCheckOptions(Record, kw_only=True):
-    """`external_checks`: running the checks of nodes that have no agent."""
+    """The `external_checks` block: settings for running checks on nodes that have no agent."""
 
     enabled: bool = flag()
     token: str = text()
@@ -354,7 +354,7 @@ class CacheOptions(Record, kw_only=True):
 
 
 class History(Record, kw_only=True):
-    """`history`: a server's journal of changes."""
+    """The `history` block: settings for a server's change journal."""
 
     enabled: bool = flag(True)
     max_age: float = duration(72 * HOUR_S)
@@ -364,7 +364,7 @@ class History(Record, kw_only=True):
 
 
 class EnrollmentOptions(Record, kw_only=True):
-    """`enrollment`: the certificates of an enrolled cluster."""
+    """The `enrollment` block: certificate settings for an enrolled cluster."""
 
     certificate_ttl: float = duration(168 * HOUR_S)
     ca_copy: str = text()
@@ -372,7 +372,7 @@ class EnrollmentOptions(Record, kw_only=True):
 
 
 class S3Options(Record, kw_only=True):
-    """`backup.s3`: the bucket that gets a copy of each backup."""
+    """The `backup.s3` block: the bucket that receives a copy of each backup."""
 
     bucket: str = text()
     prefix: str = text()
@@ -387,7 +387,7 @@ class S3Options(Record, kw_only=True):
 
 
 class BackupOptions(Record, kw_only=True):
-    """`backup`: what each server of an enrolled cluster saves."""
+    """The `backup` block: automatic backup settings for the servers in an enrolled cluster."""
 
     interval: float = duration(HOUR_S)
     retain: int | None = optional_integer()
@@ -404,11 +404,14 @@ class KnownAddress(Record, kw_only=True):
     is_bound: bool = False
     """Whether the agent listened on this address only."""
     other_interfaces: tuple[str, ...] = ()
-    """The interfaces that had an address too, and were not used."""
+    """The other interfaces that had an address but were not used."""
 
 
 class Enrolled(Record, kw_only=True):
-    """An agent that is enrolled, or is about to be: with `join_token`, or without one by founding a cluster."""
+    """The enrollment state of an agent that is enrolled or about to enroll.
+
+    A new agent enrolls with `join_token`, or creates a cluster if it has no token.
+    """
 
     role: str
     join_token: str = field(default="", repr=False)
@@ -418,13 +421,13 @@ class Enrolled(Record, kw_only=True):
     is_trial: bool = False
     address: KnownAddress | None = None
     servers: tuple[str, ...] = ()
-    """The addresses of the servers that it knew at its last stop."""
+    """The addresses of the servers that the agent knew when it last stopped."""
     unused_token: str | None = field(default=None, repr=False)
-    """A join token that was given to a machine that is enrolled already."""
+    """A join token that was given to a machine that is already enrolled."""
 
 
 class UnixSockets(Record, kw_only=True):
-    """Ownership and mode (octal text) of unix sockets."""
+    """The ownership and mode (an octal string) of Unix sockets."""
 
     group: str = text(debug="UnixSocketGroup")
     mode: str = text(debug="UnixSocketMode")
@@ -432,7 +435,7 @@ class UnixSockets(Record, kw_only=True):
 
 
 class Options(Record, kw_only=True):
-    """A whole configuration."""
+    """An agent's complete configuration."""
 
     # identity and location
     node_name: str = text(debug="NodeName")

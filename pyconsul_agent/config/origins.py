@@ -50,11 +50,11 @@ _TOKEN = patterns.pattern(
 
 
 class Origins(Record):
-    """The configuration files, (name, text) in the order in which they were merged."""
+    """The configuration files as (name, text) pairs, in the order in which they were merged."""
 
     files: Sequence[tuple[str, str]] = field(default=(), repr=False)
     paths: Sequence[str] = ()
-    """The values of -config-file and -config-dir, which lead to these files."""
+    """The -config-file and -config-dir values that these files were loaded from."""
     config_format: str = ""
 
     def located(self, text: str) -> str:

@@ -1,8 +1,8 @@
-"""Loads the sources of configuration in their order: defaults, -dev, files and folders, flags, environment.
+"""Loads the configuration sources: defaults, -dev, files and directories, flags and the environment.
 
-Later wins: the defaults of enrollment; -dev defaults; list-valued flags; -config-file and -config-dir in the order of
-the command line; the environment; other flags; `-hcl` fragments. Reads files through `env.base.Files`; parses no
-command line (that is `cli.flags`).
+From lowest to highest precedence, they are: enrollment defaults, -dev defaults, list-valued flags, -config-file and
+-config-dir in command-line order, the environment, other flags, and `-hcl` fragments. Files are read through
+`env.base.Files`. The command line is parsed by `cli.flags`.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Sources(Record):
 
 
 def load(sources: Sources, files: Files) -> Options:
-    """Read everything and build the options; not yet validated. Raises ConfigError with Consul's texts."""
+    """Read all sources and build the options, without validating them. Raises ConfigError with Consul's messages."""
     if sources.config_format not in ("", "json", "hcl"):
         raise ConfigError("-config-format must be either 'hcl' or 'json'")
     warnings = list(sources.warnings)

@@ -1,7 +1,7 @@
-"""The go-sockaddr templates in addresses of the configuration, such as `{{ GetInterfaceIP "eth0" }}`. Pure.
+"""Expands go-sockaddr templates in configured addresses, such as `{{ GetInterfaceIP "eth0" }}`. Performs no I/O.
 
-A template is a pipeline: a source gives addresses of this host, steps choose among them or make text of them. Missing
-are the words of Go's template language itself (`with`, variables, `printf`).
+A template is a pipeline: a source produces this host's addresses, and later steps filter or format them. General Go
+template features (`with`, variables, `printf`) are not supported.
 """
 
 from __future__ import annotations

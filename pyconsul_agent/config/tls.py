@@ -1,6 +1,7 @@
-"""Reconciles the TLS settings at the top of a file, as Consul has them since 0.5, with those of the block `tls`.
+"""Reconciles the top-level TLS keys, which date from Consul 0.5, with the `tls` block.
 
-`settled` brings all of them into the block, each port's part complete, and judges them. Nothing is read from disk.
+`settled` merges them into the block, fills in each port's settings, and validates the result. Nothing is read from
+disk.
 """
 
 from __future__ import annotations

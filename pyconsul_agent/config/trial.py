@@ -15,7 +15,7 @@ TRIAL_NOTICE = (
 
 
 def confined(options: Options) -> Options:
-    """Return the options with loopback addresses, and without what acts on other programs or their files.
+    """Return the options restricted to loopback, with features that affect other programs or their files disabled.
 
     A trial may be started with production's configuration. `env.isolation` blocks whatever else would connect.
     """

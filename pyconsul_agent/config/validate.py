@@ -1,7 +1,7 @@
-"""Validates the options, and fills in those that follow from others. Error texts are Consul's (1.10.11, measured).
+"""Validates the options and fills in derived values. Error messages match those observed from Consul 1.10.11.
 
-`validate` gives options that an agent can be started with, or raises ConfigError with one line for the operator.
-Looks at this host only through the interface list and the host name that it is given.
+`validate` returns options that an agent can start with, or raises ConfigError with a one-line message. Its only
+information about the host is the interface list and host name passed to it.
 """
 
 from __future__ import annotations
@@ -74,8 +74,7 @@ def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname:
 
 
 def start_warnings(options: Options) -> list[str]:
-    """Return all warnings as `validate` prints them and Consul 1.10 logs them, the bootstrap ones after
-    `options.warnings`.
+    """Return `options.warnings` and then the bootstrap warnings, as `validate` prints them and Consul 1.10 logs them.
 
     The agent logs the bootstrap warnings as events (`bootstrap_warning`, `expect_warning`).
     """
@@ -215,7 +214,7 @@ class _Expander:
 def _own_address(
     options: Options, bind: str, interfaces: Sequence[InterfaceAddress], warn: Callable[[str], None]
 ) -> tuple[str, str, str]:
-    """Choose the addresses of an agent that is given none: `bind`, `advertise` and `missing_network`."""
+    """Choose `bind`, `advertise` and `missing_network` for an agent that has no address configured."""
     if options.enrolled is not None:
         from pyconsul_agent.config.known_address import choose_for_enrolled
 
