@@ -1,7 +1,7 @@
 """`auto_encrypt.tls`: a client agent requests its certificate from the servers, and renews it before it expires.
 
-The first request is sent before the rest of the agent starts. It uses first byte 7, for which servers require no client
-certificate. The server's certificate is still verified.
+The first request is sent before the rest of the agent starts. It uses connection type 7 (the first byte sent), for
+which servers require no client certificate. The server's certificate is still verified.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ AT_ONCE = 2
 """How many attempts are made without a pause."""
 PAUSE_S_MAX = 600.0
 RENEWAL = (0.6, 0.9)
-"""A certificate is renewed within this fraction of its remaining lifetime."""
+"""The range, as fractions of a certificate's remaining lifetime, within which it is renewed."""
 ROOTS_PAUSE_S, FAILED_PAUSE_S = 1.0, 10.0
 ROOTS_WAIT = duration(60.0)
-"""A restore that happens between two queries for the roots is noticed after this time."""
+"""The timeout of a blocking query for the CA roots. A restore between two queries is noticed after this time."""
 FAILURES_MAX = 3
-"""After this many consecutive failed calls, the certificate is assumed to be rejected."""
+"""The number of consecutive failed calls after which the certificate is assumed to be rejected."""
 SPREAD_S = 30.0
-"""Renewals after a rotation are spread over this time."""
+"""The period over which renewals are spread after a CA rotation."""
 READ_BYTES = 64 * 1024
 
 
@@ -188,7 +188,7 @@ class AutoEncrypt:
             return None
 
     async def _call(self, host: str, body: bytes) -> bytes:
-        """Make one call on a new connection, and return the reply. Raises RPCError with the server's text."""
+        """Make one call on a new connection, and return the reply. Raises RPCError with the server's error message."""
         reader, writer = await self._dialer.open(FirstByte.TLS_INSECURE, host, self._wanted.server_port)
         try:
             writer.write(netrpc.encode_request(1, SIGN, body))

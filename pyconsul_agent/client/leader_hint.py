@@ -1,7 +1,7 @@
-"""Tracks which server probably leads, so that a client agent need not send its calls through a follower.
+"""Tracks which server is probably the leader, so that a client agent can avoid sending calls through a follower.
 
-The hint is always safe to get wrong, because a follower forwards what only the leader can do. It is only set after the
-server itself has responded that it leads, and it is dropped when that server fails.
+A wrong hint is harmless, because followers forward calls to the leader. It is only set after the server itself has
+confirmed that it is the leader, and it is dropped when that server fails.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ AskLeader = Callable[[ServerAddress], Awaitable[str]]
 
 
 class LeaderHint:
-    """Looks the leader up in the background, and only when a call could have used it."""
+    """Looks up the leader in the background, but only after a call that would have benefited from the hint."""
 
     def __init__(self, servers: ServerList, ask_leader: AskLeader, log: Log) -> None:
         self._servers = servers
@@ -37,7 +37,7 @@ class LeaderHint:
         """The latest hint, even if it has been dropped."""
 
     def server(self) -> ServerAddress | None:
-        """Return the server for a call that needs the leader: the hint, or else the first of the list."""
+        """Return the server for a call that needs the leader: the hinted leader, or else the first in the list."""
         if self.leader is not None:
             return self.leader
         self._wanted.set()
@@ -54,7 +54,7 @@ class LeaderHint:
             self._wanted.set()
 
     async def run(self) -> None:
-        """Look the leader up whenever it is wanted, until cancelled."""
+        """Look up the leader on demand, until cancelled."""
         pause_s = PAUSE_MIN_S
         while True:
             await self._wanted.wait()

@@ -53,7 +53,7 @@ class ClientConfig(MemberConfig, kw_only=True):
     """The limit on this agent's calls per second. Negative means no limit."""
     rpc_burst: int = 1000
     has_acls_tag: bool = True
-    """Later versions leave the gossip tag `acls` to servers."""
+    """Whether to advertise the `acls` gossip tag. In later Consul versions, only servers advertise it."""
 
 
 class ClientNode(LanMember):
@@ -284,7 +284,7 @@ class ClientNode(LanMember):
         return self._router.servers
 
     def servers_in_use(self) -> Sequence[ServerAddress]:
-        """Return the servers that receive new calls, and those at which calls or subscriptions are waiting."""
+        """Return the servers that receive new calls, and those with pending calls or subscriptions."""
         chosen = (self._router.first(), self._router.hinted_leader)
         return [
             server
@@ -297,14 +297,14 @@ class ClientNode(LanMember):
         return self._router.unreachable
 
     def avoid_servers(self, unreachable: Sequence[ServerAddress]) -> None:
-        """Prefer other servers to these, which have just failed a probe."""
+        """Deprioritize the given servers, which have just failed a probe."""
         for server in self._router.unreachable:
             if server in unreachable:  # its subscriptions would look current while they receive nothing
                 self._streams.forget(server)
         self._router.avoid(unreachable)
 
     async def call_server(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """Call one server once, outside the limit on calls. Raises ConsulError."""
+        """Call one server once, bypassing the rate limit. Raises ConsulError."""
         return await self._pool.probe(server, method, request)
 
     async def look_up_token(self, secret: str) -> object | None:

@@ -1,7 +1,7 @@
 """Routes a client agent's RPCs to a server, retries where that is safe, and rebalances.
 
-Calls that only the leader can serve go to the server of `leader_hint`, and all others to the first of `server_list`.
-Implements `agent.delegate.Caller`.
+Calls that only the leader can serve go to the server chosen by `leader_hint`, and all others to the first server in
+`server_list`. Implements `agent.delegate.Caller`.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class Router:
 
     @property
     def servers(self) -> tuple[ServerAddress, ...]:
-        """Known servers, the one in use first."""
+        """The known servers, starting with the server in use."""
         return self._list.servers
 
     @property
@@ -93,7 +93,7 @@ class Router:
 
     @property
     def unreachable(self) -> tuple[ServerAddress, ...]:
-        """The servers that are avoided."""
+        """The servers that are avoided because they are unreachable."""
         return self._list.unreachable
 
     def avoid(self, unreachable: Collection[ServerAddress]) -> None:
@@ -101,7 +101,7 @@ class Router:
 
         Gossip can report a server as alive while its server port drops every packet. Calls then hang without failing,
         so nothing would rotate the list. A single missed probe may be a pause, and only diverts new calls. After the
-        second in a row, the calls that wait at that server fail.
+        second in a row, pending calls to that server fail.
         """
         for server in self._list.unreachable:
             if server in unreachable:
@@ -113,9 +113,9 @@ class Router:
     def leader_elected(self, name: str) -> None:
         """Stop calling the previous leader when gossip reports a new one.
 
-        The previous leader may be frozen, and gossip needs longer to notice that than Raft. So it is avoided until it
-        responds to a probe, and the calls that wait there fail unless it responds to a ping. A follower does the same
-        with the calls that it has forwarded.
+        The previous leader may be frozen, and gossip takes longer than Raft to notice that. So it is avoided until it
+        responds to a probe, and pending calls to it fail unless it responds to a ping. A follower does the same with
+        the calls that it has forwarded.
         """
         previous = self._hint.last_known
         if previous is not None and previous.name != name:
@@ -127,7 +127,7 @@ class Router:
         return await self._pool.call(server, STATUS_LEADER, DCSpecificRequest(datacenter=server.datacenter))
 
     def start(self) -> None:
-        """Begin to rebalance, and to track the leader."""
+        """Start the background tasks that rebalance servers and track the leader."""
         self._tasks.start(self._hint.run(), "leader hint")
         self._tasks.start(self._rebalance_forever(), "rebalance servers")
 
@@ -151,7 +151,7 @@ class Router:
             self._pool.forget(server)
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT, *, holds: bool = True) -> ReplyT:
-        """Call a server. Raises RPCError with Consul's text, or NoServers if none is known.
+        """Call a server. Raises RPCError with Consul's error message, or NoServers if none is known.
 
         If `holds` is false, do not wait for a leader, and ask each server only once.
         """
@@ -243,7 +243,7 @@ class Router:
             await sleep(self._list.rebalance_after_s(self._node_count()))
 
     async def rebalance(self) -> bool:
-        """Shuffle the servers and put one that responds first. Returns False if none responds."""
+        """Shuffle the servers and move a responsive server to the front. Returns False if none responds."""
         order = self._list.shuffled()
         for _ in range(len(order)):
             try:
@@ -258,12 +258,12 @@ class Router:
 
 
 def _is_about_the_server(error: RPCError) -> bool:
-    """Return whether another server might not have this error."""
+    """Return whether the error may be specific to this server, so that another server might succeed."""
     return isinstance(error, Unsent | Disconnected | Retryable | TooManyCalls) or str(error).endswith("i/o timeout")
 
 
 def _is_own_connection_lost(error: RPCError) -> bool:
-    """Return whether this agent's connection broke, and not one over which the server forwarded the call."""
+    """Return whether this agent's own connection broke, rather than a connection used to forward the call."""
     if not isinstance(error, Disconnected):
         return False
     return isinstance(error, Unsent) or str(error) == netrpc.call_failed(netrpc.EOF)
@@ -272,7 +272,7 @@ def _is_own_connection_lost(error: RPCError) -> bool:
 def _goes_to_leader(method: Method[RequestT, ReplyT], request: RequestT) -> bool:
     """Return whether a call is best sent to the leader.
 
-    A blocking query is not, because a follower repeats it after an election, and its caller notices nothing.
+    A blocking query is not, because a follower transparently retries it after an election.
     """
     if method.where is not Where.FORWARD and method.where is not Where.PRIMARY:
         return False

@@ -1,4 +1,4 @@
-"""The order in which a client agent calls the servers that it knows (docs/internals/rpc.md#client-side). Pure.
+"""Maintains the order in which a client agent tries servers (docs/internals/rpc.md#client-side). Performs no I/O.
 
 The first server is used until a call to it fails for any reason, and then moves to the end. The list is shuffled
 periodically, so that clients spread across the servers again after failures. Servers that are known to be unreachable
@@ -41,7 +41,7 @@ class ServerList:
 
     @property
     def unreachable(self) -> tuple[ServerAddress, ...]:
-        """The known servers that are avoided."""
+        """The known servers that are avoided because they are unreachable."""
         return tuple(server for server in self._servers if server in self._unreachable)
 
     def avoid(self, unreachable: Collection[ServerAddress]) -> None:

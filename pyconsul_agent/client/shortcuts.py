@@ -1,4 +1,4 @@
-"""A client agent's side of the shortcuts: it relays plain reads and plain writes to a server."""
+"""The fast paths on a client agent, which relay simple reads and writes to a server."""
 
 from __future__ import annotations
 

@@ -79,7 +79,7 @@ class Streams:
         return await at_consul(unknown, method, request, self._connections(), next(iter(self._candidates()), None))
 
     def has_calls(self, server: ServerAddress) -> bool:
-        """Return whether a subscription or another call is open at this server."""
+        """Return whether a subscription or another call is open on this server."""
         return self._pool is not None and self._pool.has_calls(server)
 
     def forget(self, server: ServerAddress) -> None:
@@ -89,7 +89,7 @@ class Streams:
             self._pool.forget(server)
 
     async def close(self) -> None:
-        """End all subscriptions."""
+        """Close all subscriptions."""
         if self._pool is not None:
             await self._pool.close()
 

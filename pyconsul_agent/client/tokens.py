@@ -32,26 +32,26 @@ class ClientTokens:
         self._watch = TokenWatch(self, log)
 
     async def close(self) -> None:
-        """Stop asking."""
+        """Cancel any pending token lookups."""
         await self._watch.close()
         await self._tokens.close()
 
     def at_once(self, secret: str) -> ResolvedToken | None:
-        """See `TokenResolver`."""
+        """Resolve a secret without contacting a server, or return None if that is not possible."""
         return self._recovery if self._own.is_recovery(secret) else self._tokens.at_once(secret)
 
     async def resolve(self, secret: str) -> ResolvedToken:
-        """See `TokenResolver`."""
+        """Resolve a secret to its token, asking the servers if necessary."""
         return self._recovery if self._own.is_recovery(secret) else await self._tokens.resolve(secret)
 
     async def promptly(self, secret: str) -> ResolvedToken:
-        """See `TokenResolver`."""
+        """Resolve a secret without waiting for unresponsive servers, unless `down_policy` would deny the request."""
         return self._recovery if self._own.is_recovery(secret) else await self._tokens.promptly(secret)
 
     def while_holds(self, secret: str, holds: Holds, work: Awaitable[T]) -> Awaitable[T]:
-        """See `TokenResolver`."""
+        """Await `work`, but cancel it if the token stops satisfying `holds`."""
         return self._watch.while_holds(secret, holds, work)
 
     def is_lasting(self, secret: str) -> bool:
-        """See `TokenResolver`."""
+        """Return False, because a client caches tokens and their permissions can change over time."""
         return False

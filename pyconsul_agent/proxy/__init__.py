@@ -1,4 +1,4 @@
-"""The built-in proxy (docs/guides/connect-proxy.md): a program beside the agent that uses its HTTP API only.
+"""The built-in proxy (docs/guides/connect-proxy.md): a separate process that uses only the agent's HTTP API.
 
 Begin with `process`, then `running`. Its mutual TLS and relays are in `api.connect`.
 """

@@ -90,7 +90,7 @@ def _registration(caller: Caller, config: ProxyConfig, proxy_id: str) -> Registr
 
 
 class _Forwarded(logging.Handler):
-    """Puts the client library's records into the proxy's log."""
+    """Forwards the client library's log records to the proxy's log."""
 
     def __init__(self, log: Log) -> None:
         super().__init__()

@@ -23,7 +23,7 @@ PAUSE_S = 0.05
 
 
 class NotRegistered(ConfigError):
-    """The agent has no service of the proxy's ID."""
+    """Raised when the agent has no service with the proxy's ID."""
 
 
 class Proxy:
@@ -46,7 +46,10 @@ class Proxy:
             await self.credentials.stop()
 
     async def start(self, config: ProxyConfig) -> None:
-        """Apply a configuration like `apply`, but once the agent has responded, wait for it to reach its servers."""
+        """Apply the initial configuration.
+
+        If the agent responds but cannot reach its servers yet, wait until it can.
+        """
         logged = ""
         while True:
             try:
@@ -84,7 +87,7 @@ class Proxy:
             raise NetError("; ".join(failures))
 
     async def follow(self, proxy_id: str, datacenter: str = "") -> None:
-        """Apply every change of a registration until cancelled, retrying after failures."""
+        """Watch the proxy's registration and apply each change until cancelled, retrying after failures."""
         known = logged = ""
         while True:
             try:

@@ -1,7 +1,7 @@
-"""The table of user-visible events: each happens once and has two texts, classic (0.5) and modern (1.10).
+"""Defines the user-visible log events, each with a classic (Consul 0.5) and a modern (Consul 1.10) wording.
 
-`expand(name, role, fields)` gives the lines of both renderings. Knows nothing of clocks, levels set by users, or sinks.
-An event may also have console lines (`==> ...`): the classic agent printed these around its log, not in it.
+`expand(name, role, fields)` returns the lines for both formats. This module does not deal with clocks, configured log
+levels or sinks. An event may also have console lines (`==> ...`), which the classic agent printed outside its log.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Line(Record):
 
 
 class Console(Record):
-    """A line of the classic console. `held_only`: part of the start-up screen, not printed once the agent runs."""
+    """A console line in the classic format. If `held_only` is set, it is printed only during startup."""
 
     text: str
     held_only: bool = False
@@ -35,7 +35,7 @@ class Console(Record):
 
 
 class Texts(Record):
-    """Both renderings of one event."""
+    """The classic and modern renderings of one event."""
 
     modern: tuple[Line, ...] = ()
     classic: tuple[Line, ...] = ()
@@ -71,10 +71,11 @@ def _simple(
     subsystem: str | None = None,
     console: tuple[Console, ...] = (),
 ) -> Template:
-    """Return a template for an event with one line per format. Texts are `str.format` templates over the fields and
-    `role`.
+    """Return a template for an event with one line per format.
 
-    `pairs` maps a pair's key to a field's name, to a template (it holds a brace) or to a constant (`=text`).
+    Texts are `str.format` templates over the fields and `role`.
+
+    `pairs` maps a pair's key to a field's name, to a template (if it contains a brace) or to a constant (`=text`).
     """
 
     def texts(role: Role, fields: Fields) -> Texts:
@@ -211,7 +212,10 @@ def _raft_bootstrap(role: Role, fields: Fields) -> Texts:
 
 
 def _raft_election_start(role: Role, fields: Fields) -> Texts:
-    """compat: Consul also warns of the first election after a start, when no leader was lost."""
+    """Render the start of an election, as a warning only if a leader was lost.
+
+    compat: Consul also logs a warning for the first election after startup.
+    """
     level, text = WARN if fields["last_leader"] else INFO, "heartbeat timeout reached, starting election"
     return _simple(level, text.capitalize(), _RAFT, text, pairs={"last-leader": "last_leader"})(role, fields)
 

@@ -1,4 +1,4 @@
-"""All meters of an agent, to be handed to its parts."""
+"""Bundles all of an agent's meters, so that they can be passed to its components."""
 
 from __future__ import annotations
 

@@ -1,15 +1,15 @@
-"""The log of an agent: structlog makes the records, a stream hands them out. Implements `env.log.Log`.
+"""The agent's logging: structlog creates the records, and `LogStream` distributes them. Implements `env.log.Log`.
 
 ::
 
     log.info("text", key=value)
       Logger        structlog's bound logger; its context is the name of the component
-      processors    take the time, say it in the words of both looks (telemetry.events has those of events)
-      LogStream     the console (held back until the banner is out), monitors, the backlog
-      renderers     make the lines, at each of these places by its own look and level
+      processors    add the timestamp, and the classic and modern wording (from telemetry.events for events)
+      LogStream     sends records to the console (buffered until the banner is printed), monitors and the backlog
+      renderers     produce the lines for each output, using that output's format and level
 
-A line below every level that is listened at costs one comparison. No clock and no file descriptor is known here:
-both are handed to `LogStream`.
+A message that no output wants costs a single comparison. This module does not access clocks or file descriptors
+directly: both are passed to `LogStream`.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from pyconsul_agent.telemetry.events import DEBUG, ERROR, INFO, TRACE, WARN, Lin
 from pyconsul_agent.telemetry.renderers import RENDERERS, Format, Record
 
 BACKLOG_RECORDS_MAX = 512
-"""Records kept for a legacy monitor that starts late (0.5's own number)."""
+"""The number of records kept for a legacy monitor that attaches later. Consul 0.5 uses the same value."""
 
 MONITOR_LINES_MAX = 512
-"""Lines waiting for one monitor; a slower reader loses lines, and the loss is counted."""
+"""The maximum number of lines queued for one monitor. Further lines are dropped and counted."""
 
 HELD_RECORDS_MAX = 4096
-"""Records held back before the banner."""
+"""The maximum number of records buffered until the startup banner is printed."""
 
 MODULE, MESSAGE, TIMESTAMP = "@module", "@message", "@timestamp"
 """The reserved keys of an event dictionary. Their names cannot clash with logged pairs."""
@@ -47,12 +47,15 @@ def parse_level(text: str) -> int | None:
 
 
 class Logger(structlog.BoundLoggerBase):
-    """structlog's bound logger with the methods of `env.log.Log`, around a LogStream. Bound pairs are on each line."""
+    """A structlog bound logger that implements `env.log.Log` and writes to a LogStream.
+
+    Bound key-value pairs are added to every line.
+    """
 
     _logger: LogStream
 
     def event(self, name: str, /, **fields: object) -> None:
-        """Log an event of `telemetry.events`. Unknown names and missing fields raise KeyError."""
+        """Log an event defined in `telemetry.events`. Unknown names and missing fields raise KeyError."""
         self._put("event", name, fields)
 
     def trace(self, message: str, /, **pairs: object) -> None:
@@ -90,7 +93,7 @@ class Logger(structlog.BoundLoggerBase):
 class Monitor(MutableRecord, eq=False, dict=True):
     """One subscriber's queue. `wake` is called after each line; `take` empties the queue.
 
-    `dropped` counts the lines that this reader was too slow for.
+    `dropped` counts the lines lost because the reader was too slow.
     """
 
     format: Format
@@ -106,7 +109,7 @@ class Monitor(MutableRecord, eq=False, dict=True):
         return lines
 
     def offer(self, lines: Iterable[str]) -> None:
-        """Queue `lines`; those that do not fit are lost and counted."""
+        """Queue `lines`, dropping and counting any that do not fit."""
         for line in lines:
             if len(self.lines) >= MONITOR_LINES_MAX:
                 self.dropped += 1
@@ -116,10 +119,10 @@ class Monitor(MutableRecord, eq=False, dict=True):
 
 
 class LogStream:
-    """Where records go: the console, monitors, and a short backlog.
+    """Distributes log records to the console, monitors and a short backlog.
 
-    `write(text)` gets whole lines with their line ends and must put them out at once; it must not raise.
-    `write_warning` is for the classic console's `==> WARNING` lines (0.5: stderr).
+    `write(text)` receives complete lines, including line endings. It must write them immediately and must not raise.
+    `write_warning` receives the classic `==> WARNING` lines, which Consul 0.5 wrote to stderr.
     """
 
     def __init__(
@@ -156,7 +159,7 @@ class LogStream:
         return Logger(self, [self._take_time, self._expand], {MODULE: name})
 
     def set_level(self, level: int) -> None:
-        """Change the console's level (reload). Monitors keep their own."""
+        """Change the console's log level on reload. Monitors keep their own levels."""
         self.level = level
         self._find_threshold()
 

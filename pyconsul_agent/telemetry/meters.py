@@ -1,6 +1,6 @@
-"""Meters of HTTP and RPC: each keeps the series that its hot path adds to.
+"""Meters for HTTP and RPC. Each keeps references to the series that its hot path updates.
 
-Labels are bounded: what clients name freely (methods, services) counts as `other` beyond a number.
+Label cardinality is bounded: beyond a limit, client-chosen values such as methods and services are counted as `other`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ EVENTS = {
     "suspect": "memberlist.msg.suspect",
     "marked_failed": "memberlist.msg.dead",
 }
-"""User-visible events of the log that are counted under another name."""
+"""Maps log event names to the names of the counters that they increment."""
 MEMBER_KINDS = {
     "join": "serf.member.join",
     "failed": "serf.member.failed",
@@ -129,18 +129,18 @@ class RPCMeter:
             self._exceeded.add()
 
     def own_calls(self, count: int, failed: bool) -> None:
-        """Like `own_call`, for `count` callers that shared one call."""
+        """Record a call to a server that was shared by `count` callers."""
         self._own.add_ones(count)
         if failed:
             self._own_failed.add_ones(count)
 
     def own_reads(self, count: int, failed: bool) -> None:
-        """As `own_call` and `answered`, for plain reads at a server."""
+        """Record `count` local fast-path reads on a server. Equivalent to `own_call` plus `answered`."""
         self.own_calls(count, failed)
         self._reads(count, failed)
 
     def network_reads(self, count: int, failed: bool) -> None:
-        """As `network_call` and `answered`, for plain reads."""
+        """Record `count` fast-path reads received over the network. Equivalent to `network_call` plus `answered`."""
         self._request.add_ones(count)
         self._reads(count, failed)
 
@@ -203,7 +203,7 @@ class RPCMeter:
 
 
 def count_event(registry: Registry, name: str, fields: Mapping[str, object]) -> None:
-    """Count user-visible events of the log: elections, changes of members."""
+    """Increment the counter for a log event, such as an election or a membership change."""
     metric = EVENTS.get(name)
     if name == "member_event":
         kind = str(fields.get("kind", "")).lower().removeprefix("member-")

@@ -1,7 +1,7 @@
-"""Every metric by name: Consul's names where it has the metric, ours otherwise. Pure.
+"""Declares every metric, using Consul's name wherever Consul has the same metric.
 
-Names lack the prefix (`consul.`). The reference page is made from this table, and Prometheus is shown all of it from
-the start. A name with `<...>` has a variable part; such families appear when they are first used.
+Names omit the `consul.` prefix. The reference page is generated from this table, and the metrics are exposed to
+Prometheus from startup. A name with `<...>` has a variable part; such families appear when they are first used.
 """
 
 from __future__ import annotations

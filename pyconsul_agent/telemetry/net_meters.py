@@ -1,4 +1,4 @@
-"""Meters of gossip and DNS. Pure."""
+"""Meters for gossip and DNS. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from pyconsul_agent.telemetry.registry import Registry, Series
 NAMES_MAX = 64
 """The maximum number of distinct user event and query names, which clients choose. Further ones count as `other`."""
 STALE_S = 5.0
-"""DNS answers from a catalog older than this are stale queries."""
+"""The age of catalog data above which a DNS response is counted as stale."""
 QUEUES = {"event_queue": "serf.queue.Event", "intent_queue": "serf.queue.Intent", "query_queue": "serf.queue.Query"}
 
 
 class GossipMeter:
-    """Measures the pools of an agent, all together. The bytes are those of the wire."""
+    """Measures all of an agent's gossip pools combined. Byte counts are measured on the wire."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
@@ -65,7 +65,7 @@ class GossipMeter:
 
 
 class CacheHits:
-    """A counter that costs its hot path one addition."""
+    """A minimal cache hit counter, which costs only one addition on the hot path."""
 
     __slots__ = ("count",)
 
@@ -79,7 +79,7 @@ class CacheHits:
 
 
 class DNSMeter:
-    """Measures queries: those for names of our domain, and reverse ones. Recursion is not measured, as in Consul."""
+    """Measures DNS queries in the Consul domain and reverse queries. As in Consul, recursion is not measured."""
 
     def __init__(self, registry: Registry, *, node: str) -> None:
         self._domain = registry.samples("dns.domain_query", node=node)
@@ -98,7 +98,7 @@ class DNSMeter:
         self._stale.add()
 
     def settle(self) -> None:
-        """Add the cache hits to the samples, as ones of 0 ms."""
+        """Record the accumulated cache hits as samples of 0 ms."""
         self._domain.add_zeros(self.domain_hits.take())
         self._reverse.add_zeros(self.reverse_hits.take())
         if count := self.stale_hits.take():

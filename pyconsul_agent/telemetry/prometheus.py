@@ -1,4 +1,4 @@
-"""Prometheus's text format, with numbers as Go writes them. Pure."""
+"""Renders metrics in the Prometheus text format, formatting numbers as Go does. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pyconsul_agent.telemetry.quantiles import QUANTILES
 
 Labels = tuple[tuple[str, str], ...]
 EXPONENT_MIN, EXPONENT_END = -4, 6
-"""Outside of this range Go writes an exponent."""
+"""The range of decimal exponents outside which Go switches to scientific notation."""
 
 
 class Family(MutableRecord):
-    """All series of one name. `kind` is gauge, counter or summary."""
+    """All series that share a metric name. `kind` is gauge, counter or summary."""
 
     kind: str
     help: str

@@ -1,7 +1,8 @@
-"""Quantiles of the samples of the last seconds, for Prometheus: a few hundred values a series, however many come.
+"""Computes quantiles of recent samples for Prometheus, keeping at most a few hundred values per series.
 
-Time goes by in slices. A slice keeps up to SLICE_VALUES values; when they are too many, every other one goes and from
-then on only each 2nd, 4th, ... is kept, so that what is kept stays evenly spread over the slice. Pure.
+Time is divided into slices, each of which keeps up to SLICE_VALUES values. When a slice is full, every other value is
+discarded and the sampling rate is halved, so the retained values stay evenly spread over the slice. This module
+performs no I/O.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ SLICE_VALUES = 128
 
 
 class Ticks:
-    """The number of the present slice, set by the registry."""
+    """The number of the current time slice, set by the registry."""
 
     __slots__ = ("now",)
 
@@ -37,7 +38,7 @@ class _Slice:
 
 
 class SampleWindow:
-    """The samples of one series."""
+    """The recent samples of one series."""
 
     __slots__ = ("_slices", "_ticks")
 

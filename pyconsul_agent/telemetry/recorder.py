@@ -1,4 +1,4 @@
-"""An hour of the few metrics that the web interface plots. In memory, bounded and pure."""
+"""Keeps the last hour of the metrics that the web interface plots, in a bounded in-memory buffer."""
 
 from __future__ import annotations
 

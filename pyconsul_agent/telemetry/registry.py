@@ -1,12 +1,12 @@
-"""Metrics in the shape of Consul's in-memory sink: gauges, counters and samples over intervals of 10 seconds.
+"""Stores metrics like Consul's in-memory sink: gauges, counters and samples over intervals of 10 seconds.
 
-Hot paths hold a `Series` (`registry.counter(...)`, `registry.samples(...)`) and call its `add`, which only buffers
-the value. The rest may go by name (`count`, `sample`, `gauge`).
+Hot paths hold a `Series` (`registry.counter(...)`, `registry.samples(...)`) and call its `add`, which only buffers the
+value. Other code can record by name (`count`, `sample`, `gauge`).
 
 `display()` is the body of `/v1/agent/metrics`: the last complete interval. `prometheus()` is the text form, over the
-whole life of the agent, with quantiles of the last ten seconds. Only gauges expire after the retention time: Prometheus
-takes a counter that falls for a restart. Samples are kept for quantiles only when there is a retention time. Reads time
-only through the functions that it is given; bounded by `SERIES_MAX`.
+agent's whole lifetime, with quantiles of the last ten seconds. Only gauges expire after the retention time: Prometheus
+interprets a decreasing counter as a restart. Samples are kept for quantiles only when there is a retention time. Time
+is read only through injected functions, and the number of series is bounded by `SERIES_MAX`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Key = tuple[str, Labels]
 
 
 class Aggregate(MutableRecord):
-    """A sum with what is needed for mean and deviation."""
+    """Running totals from which the mean and standard deviation can be computed."""
 
     count: int = 0
     total: float = 0.0
@@ -54,12 +54,12 @@ class Aggregate(MutableRecord):
 
     @property
     def mean(self) -> float:
-        """The arithmetic mean, 0 without values."""
+        """The arithmetic mean, or 0 if there are no values."""
         return self.total / self.count if self.count else 0.0
 
     @property
     def deviation(self) -> float:
-        """The sample standard deviation, 0 with fewer than two values."""
+        """The sample standard deviation, or 0 if there are fewer than two values."""
         if self.count < 2:
             return 0.0
         variance = (self.count * self.squares - self.total**2) / (self.count * (self.count - 1))
@@ -67,7 +67,7 @@ class Aggregate(MutableRecord):
 
 
 class Interval(MutableRecord):
-    """What happened in one interval; `start` in whole seconds of the wall clock."""
+    """The metrics recorded during one interval. `start` is the wall-clock time in whole seconds."""
 
     start: int
     gauges: dict[Key, float] = field(default_factory=dict)
@@ -97,7 +97,7 @@ class Series:
         self._emit = emit
 
     def add(self, value: float = 1.0) -> None:
-        """Add to the counter, or take a sample (times are milliseconds)."""
+        """Add to the counter, or record a sample. Durations are in milliseconds."""
         self._buffered.append(value)
         if len(self._buffered) >= BUFFERED_MAX:
             self._sum_up()
@@ -157,7 +157,7 @@ class Declared(Record):
     kind: str
     help: str
     has_default: bool = True
-    """False if it is shown only once it has a value, because 0 would be a false report."""
+    """Whether the metric is exposed before it has a value. False where reporting 0 would be misleading."""
 
 
 class Registry:
@@ -193,9 +193,9 @@ class Registry:
         self._now()
 
     def set_filter(self, prefix_filter: Sequence[str]) -> None:
-        """Replace the `+prefix` and `-prefix` rules (reload). The longest matching prefix decides.
+        """Replace the `+prefix` and `-prefix` filter rules on reload. The longest matching prefix wins.
 
-        A `Series` that is held already goes on as before; whatever is asked for by name follows the new rules at once.
+        Existing references to a `Series` are not affected. Lookups by name use the new rules immediately.
         """
         self._rules = sorted(((rule[1:], rule[:1] != "-") for rule in prefix_filter), key=lambda r: -len(r[0]))
 
@@ -208,7 +208,7 @@ class Registry:
         return self._of("ms", name, labels)
 
     def gauge(self, name: str, value: float, **labels: str) -> None:
-        """Set a gauge. Carries the host name after the prefix, unless the registry was made without one."""
+        """Set a gauge. Its name includes the host name after the prefix, unless the registry has no host name."""
         if not self._allowed(name):
             return
         key = self._key(name, labels, host=True)
@@ -233,7 +233,7 @@ class Registry:
         self._of("c", name, labels).add(value)
 
     def sample(self, name: str, value: float, **labels: str) -> None:
-        """Take a sample; times are milliseconds."""
+        """Record a sample. Durations are in milliseconds."""
         self._now()
         self._of("ms", name, labels).add(value)
 
@@ -329,7 +329,7 @@ class Registry:
         return series
 
     def _forget_gauges(self, now: int) -> None:
-        """Drop the gauges that were not set for as long as intervals are kept."""
+        """Drop the gauges that have not been set within the retention period."""
         oldest = now - max(self.retention_s, INTERVAL_S * INTERVALS_KEPT)
         self._gauges = {key: entry for key, entry in self._gauges.items() if entry[1] >= oldest}
 

@@ -1,12 +1,12 @@
-"""The formats of the log, each with its renderer: a record and the lowest level that is wanted become lines.
+"""The log formats and their renderers. A renderer takes a record and a minimum level, and returns lines.
 
-| look    | line                                                                                          |
+| format  | line                                                                                          |
 |---------|-----------------------------------------------------------------------------------------------|
 | modern  | `2026-11-22T22:14:11.882Z [INFO]  agent.server: New leader elected: payload=server3`          |
 | json    | `{"@level":"info","@message":...,"@module":...,"@timestamp":...,<pairs>}`, keys sorted         |
 | classic | `    2026/11/22 22:14:11 [INFO] consul: New leader elected: server3`                           |
 
-Whatever comes from a peer or a user is escaped: one record can never forge another one's line.
+All input from peers and users is escaped, so it cannot be used to forge log lines.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pyconsul_agent.telemetry.events import Line, Texts
 Format = Literal["modern", "classic", "json"]
 
 VALUE_CHARACTERS_MAX = 16 * 1024
-"""Longer messages and values are cut: one peer's name must not fill the disk."""
+"""The length at which messages and values are truncated, so that input from a peer cannot fill the disk."""
 
 _NAMES = ("TRACE", "DEBUG", "INFO", "WARN", "ERROR")
 _CLASSIC_NAMES = ("TRACE", "DEBUG", "INFO", "WARN", "ERR")

@@ -1,6 +1,6 @@
-"""Meters of consensus, of the state machine and of a leader's duties. Pure.
+"""Meters for Raft, the state machine and leader tasks. Performs no I/O.
 
-Times are given in seconds. Labels are bounded: peers and operations up to a number.
+Durations are passed in seconds. The number of distinct peer and operation labels is bounded.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ COMMANDS: dict[int, str] = {
 
 
 class FSMMeter:
-    """Measures commands of the log: each is `raft.fsm.apply` and `fsm.<command>`."""
+    """Measures applied Raft commands. Each is recorded under both `raft.fsm.apply` and `fsm.<command>`."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
@@ -69,7 +69,7 @@ class FSMMeter:
 
 
 class RaftMeter:
-    """Measures consensus. Times are given in seconds."""
+    """Measures Raft operations. Durations are passed in seconds."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry

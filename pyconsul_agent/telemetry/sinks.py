@@ -15,7 +15,7 @@ FILE_MODE = 0o640
 
 
 class StreamSink:
-    """Writes to a text stream and flushes at once (`docker logs` shows a line when it is written)."""
+    """Writes to a text stream and flushes immediately, so that `docker logs` shows each line without delay."""
 
     def __init__(self, stream: TextIO) -> None:
         self.lost = 0
@@ -88,7 +88,7 @@ class FileSink:
         self._descriptor = -1
 
     def _open(self) -> None:
-        """Open the file at `path` in place of the one that is open."""
+        """Open the file at `path`, replacing the currently open file."""
         opened = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, FILE_MODE)
         old, self._descriptor = self._descriptor, opened
         if old >= 0:
@@ -117,7 +117,7 @@ class FileSink:
         self._prune(stem, extension)
 
     def _prune(self, stem: str, extension: str) -> None:
-        """Delete the oldest files that were set aside; their names sort by time."""
+        """Delete the oldest rotated files. Their names sort chronologically."""
         if self._files_max == 0:
             return
         folder, prefix = os.path.dirname(stem) or ".", f"{os.path.basename(stem)}-"

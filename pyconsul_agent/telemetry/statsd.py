@@ -87,7 +87,7 @@ class StatsdSink:
         self._queue: deque[tuple[str, Key, float]] = deque()
 
     def put(self, kind: str, key: Key, value: float) -> None:
-        """Queue a value, or drop it."""
+        """Queue a value, or drop it if the queue is full."""
         if len(self._queue) >= QUEUE_MAX:
             self.dropped += 1
         else:

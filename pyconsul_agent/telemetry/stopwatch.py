@@ -1,4 +1,4 @@
-"""Times a repeated operation, to detect that it is slow or does not finish. Pure."""
+"""Times a repeated operation, to detect that it is slow or does not finish. Performs no I/O."""
 
 from __future__ import annotations
 

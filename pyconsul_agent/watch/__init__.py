@@ -1,5 +1,5 @@
-"""The pure part of watches, for the `watch` command and the `watches` of the configuration.
+"""The I/O-free watch logic shared by the `watch` command and the `watches` configuration key.
 
-Begin with `plan`. `agent.watches` and `cli.commands.watch` do the I/O. The watches of blocking queries are
+Start with `plan`. `agent.watches` and `cli.commands.watch` do the I/O. For the watches behind blocking queries, see
 `state.watch`.
 """

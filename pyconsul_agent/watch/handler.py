@@ -1,4 +1,4 @@
-"""A watch's handler: a program or an HTTP request that runs when the result changes. Pure; drivers run it.
+"""Parses watch handlers: programs or HTTP requests that run when the result changes. The caller runs them.
 
 A program receives the JSON and a newline on standard input, and `CONSUL_INDEX` in its environment. A command given as a
 string instead of a list is run by the shell. An HTTP handler receives the same JSON as the body, and the index in a
@@ -15,7 +15,7 @@ from pyconsul_agent.watch.plan import BadWatch, News
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 KEYS = ("handler", "args", "handler_type", "http_handler_config")
-"""Keys of a definition that name its handler: `exempt` for `plan.parse`."""
+"""The keys in a watch definition that configure its handler. They are passed to `plan.parse` as `exempt`."""
 INDEX_VARIABLE = "CONSUL_INDEX"
 INDEX_HEADER = "X-Consul-Index"
 SHELL = "/bin/sh"
@@ -56,7 +56,7 @@ def headers(handler: HTTP, news: News) -> list[tuple[str, str]]:
 
 
 def parse(definition: Mapping[str, Any], environ: Mapping[str, str]) -> Script | HTTP:
-    """Parse the handler of a watch definition. Raises BadWatch with Consul's text."""
+    """Parse the handler of a watch definition. Raises BadWatch with Consul's error message."""
     given = {str(key).lower(): value for key, value in definition.items()}
     kind, text, arguments = given.get("handler_type", "script"), given.get("handler", ""), given.get("args", [])
     if kind == "http":

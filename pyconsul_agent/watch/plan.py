@@ -1,8 +1,8 @@
 """A watch plan: the HTTP query to make, whether its response has changed, and when to retry after an error.
 
-Pure: no clock and no sockets. A driver calls `request()`, passes the outcome to `answered()` or `failed()`, and acts on
-the result. `consul watch` drives it with blocking calls, and an agent with its event loop. Both pass the same bytes to
-handlers (`watch/handler.py`).
+This module uses no clock or sockets. A driver calls `request()`, passes the outcome to `answered()` or `failed()`, and
+acts on the result. `consul watch` drives it with blocking calls, and an agent with its event loop. Both pass the same
+bytes to handlers (`watch/handler.py`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class BadWatch(Exception):
 
 
 class Request(Record):
-    """A GET of the HTTP API. `query` values may be lists; `token` goes into the header."""
+    """A GET request to the HTTP API. `query` values may be lists, and `token` is sent as a header."""
 
     path: str
     query: Mapping[str, str | Sequence[str]]
