@@ -252,7 +252,7 @@ class AntiEntropy:
             except TimeoutError:
                 return
             self._asked.clear()
-            if self._is_full_due:  # not at once: all agents hear of a new server at the same time
+            if self._is_full_due:  # stagger the sync, because all agents learn of a new server at the same time
                 self._is_full_due = False
                 deadline = min(deadline, loop.time() + self._stagger(SERVER_UP_STAGGER_S))
             if self._is_partial_due:
@@ -268,7 +268,7 @@ class AntiEntropy:
         except ConsulError as error:
             if not self._is_joining(error):
                 self._log.error("failed to sync changes", error=str(error))
-            if isinstance(error, NotRegistered):  # somebody removed the service of a check
+            if isinstance(error, NotRegistered):  # the check's service was removed from the catalog
                 self._ask_for_full()
             return False
         return True
@@ -319,7 +319,7 @@ class AntiEntropy:
                 if type(error) is RPCError:
                     self._note(write, error)
                 may_be_its_own = type(error) is RPCError or isinstance(error, NotRegistered | Unsent | Disconnected)
-                if write.node or not may_be_its_own:  # the next would fare no better
+                if write.node or not may_be_its_own:  # the remaining writes would fail too
                     raise
                 failed.append((write, error))
 
@@ -328,7 +328,8 @@ class AntiEntropy:
             for start in range(0, len(writes), WRITES_AT_ONCE):
                 before = len(failed)
                 await all_of([attempt(write) for write in writes[start : start + WRITES_AT_ONCE]])
-                if len(failed) - before == WRITES_AT_ONCE:  # more likely the servers are away
+                # A whole batch failed, so the servers are probably unreachable.
+                if len(failed) - before == WRITES_AT_ONCE:
                     break
         if failed:
             write, error = failed[0]
@@ -346,7 +347,8 @@ class AntiEntropy:
             if not is_full and self._may_lack_node(write, error):
                 self._ask_for_full()
             self._note(write, error)
-            # A scheduler logs a token out just before it removes the service. If the service stays, a full sync warns.
+            # A scheduler logs out a token just before it removes the service. If the service remains, the next full
+            # sync logs a warning.
             say = self._log.info if isinstance(error, UnknownToken) and not is_full else self._log.warn
             say("Registration blocked by ACLs", write=_name(write), error=str(error))
             return

@@ -216,7 +216,7 @@ class Cache:
         entry = self._table.find(key, now)
         if entry is not None and entry.answers(request, now, first=True):
             found = _of_entry(entry, hit=True, age_s=entry.age_s(now))
-            if not entry.refreshed or entry.lost_contact_at is not None:  # its age grows
+            if not entry.refreshed or entry.lost_contact_at is not None:  # the entry's age keeps changing
                 return found
             return replace(found, is_current=partial(self._is_current, entry, entry.rendering))
         slot = self._fetching(kind, request, key, now, rights)
@@ -253,7 +253,7 @@ class Cache:
             except TimeoutError:
                 return _of_entry(slot.entry, hit=False)
             entry, seen, now = slot.entry, slot.fetches.version, self._clock.monotonic()
-            # A restore can lower the index. It ends blocking queries at servers, and so it does here.
+            # A restore can lower the index. That ends blocking queries on the servers, so it must end them here too.
             if entry.answers(request, now, first=False) or entry.index < index:
                 return _of_entry(entry, hit=False)
             index = entry.index
@@ -347,7 +347,7 @@ class Cache:
         try:
             view = HealthView(request)
         except ValueError:
-            return  # a server says what is wrong with the filter
+            return  # fall back to an RPC, so that a server reports the invalid filter
         while self._subscriber is not None and self._may_stream(entry, request) and failures < STREAM_FAILURES_MAX:
             connected = asyncio.get_running_loop().call_later(CONNECTED_S, _connected, entry)
             try:
@@ -366,7 +366,9 @@ class Cache:
                 failures += 1
                 status = error.status if isinstance(error, GRPCError) else None
                 if status == Status.UNKNOWN and not entry.valid:
-                    return  # a refusal, such as of the datacenter: the caller waits, and a call tells it why
+                    # The subscription was rejected (for example, an unknown datacenter), so use an RPC to get the error
+                    # for the waiting caller.
+                    return
                 if status == Status.ABORTED:
                     view.reset()
                 elif entry.lost_contact_at is None:

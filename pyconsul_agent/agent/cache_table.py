@@ -98,7 +98,7 @@ class Entry(MutableRecord, eq=False):
         if self.refreshed:
             return not 0 < asked.min_query_index >= self.index
         if asked.must_revalidate if first else self.error is not None:
-            # compat: when a revalidation fails, 1.10 gives the old value without saying so.
+            # compat: when a revalidation fails, Consul 1.10 silently returns the old value.
             return False
         return not 0 < asked.max_age < (now - self.fetched_at) * 1e9
 
@@ -157,7 +157,7 @@ class Table:
         entry.highest_index = max(entry.highest_index, entry.index)
         entry.rendering = LastRendering()
         entry.error, entry.lost_contact_at, entry.fetched_at = None, None, now
-        # An index of 0 means that nothing was ever written; asking again at once would not block.
+        # An index of 0 means that nothing was ever written. An immediate retry would not block, so back off.
         entry.failures = 0 if index > 0 or not entry.refreshed else entry.failures + 1
         weight = BYTES_PER_ENTRY + BYTES_PER_ENCODED_BYTE * encoded_bytes(value)
         if not entry.gone:

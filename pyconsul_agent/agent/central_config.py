@@ -146,7 +146,7 @@ class CentralConfig:
                     logged = str(error)
                     self._log.warn("Cannot read central configuration", service=service.id, error=logged)
                 index, failures = 0, failures + 1
-                # A refusal may last, and the proxy must not wait for it with outdated intentions.
+                # A denial may persist, so the proxy must not keep waiting with outdated intentions.
                 if isinstance(error, Refused):
                     self._apply(registration)
             else:

@@ -172,5 +172,5 @@ async def join_when_stranded(
         await sleep(backoff_s(attempts, first_s, max(first_s, STRANDED_PAUSE_S_MAX)) * rng.uniform(0.5, 1.0))
         attempts = attempts + 1 if is_stranded() else 0
         if attempts:
-            with suppress(JoinFailed):  # it is in the log
+            with suppress(JoinFailed):  # the failure is already logged
                 await join_once(join, addresses, log, pool="lan")

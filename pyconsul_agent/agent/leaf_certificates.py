@@ -112,7 +112,7 @@ class LeafCertificates:
     async def _wait(self, for_roots: DCSpecificRequest) -> None:
         try:
             await self._cache.get(CA_ROOTS, for_roots)
-        except ConsulError:  # the cache has logged it, and the leaf is good without servers
+        except ConsulError:  # the cache has logged the error, and the leaf stays valid without servers
             await sleep(min(RETRY_S, seconds(for_roots.max_query_time)))
 
     async def _current(
@@ -124,7 +124,8 @@ class LeafCertificates:
             raise RPCError(NOT_INITIALIZED)
         if entry.roots_index != roots.index and entry.signed_by != active.signing_key_id:
             entry.outdated = True
-            is_trusted = any(root.id == entry.root_id for root in roots.roots or ())  # else every peer refuses it
+            # Every peer rejects a leaf whose root is gone.
+            is_trusted = any(root.id == entry.root_id for root in roots.roots or ())
             spread_s = SPREAD_S if is_trusted else RETRY_S
             entry.renew_at = min(entry.renew_at, self._now() + self._draw.uniform(0, spread_s))
         entry.roots_index = roots.index

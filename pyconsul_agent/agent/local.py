@@ -154,7 +154,8 @@ class LocalState:
         entry = self.services[service.id] = ServiceEntry(
             service, token, from_config=from_config, given_tags=tags, has_new_tags=is_news
         )
-        if before is not None and not service.enable_tag_override:  # else the catalog's tags are looked up again
+        # With tag override, the catalog's tags must be read again.
+        if before is not None and not service.enable_tag_override:
             entry.in_sync = _stands(before, entry) and before.service == service
         self._notify(service.id)
 
@@ -459,7 +460,7 @@ class LocalState:
                 check_entry.in_sync = True
                 check_entry.deferred = False
             elif check_entry is not None and check_entry.deferred and identity in sent:
-                # A new output that came while the write was under way has its own timer.
+                # Output that arrived while the write was in flight has its own timer.
                 check_entry.in_sync = replace(check_entry.check, output=sent[identity].output) == sent[identity]
 
     def accept_denial(self, write: Write) -> None:

@@ -66,7 +66,7 @@ def host_node_id(files: Files) -> str:
         try:
             text = files.read(path).decode("ascii", "replace").strip().lower()
         except OSError:
-            continue  # missing, or for root only
+            continue  # the file is missing, or readable only by root
         if re.fullmatch(r"[0-9a-f]{32}", text):
             text = f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
         if _UUID.match(text):

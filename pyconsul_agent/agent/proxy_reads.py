@@ -145,7 +145,7 @@ class ProxyReads:
             self._watches[key] = answer, task
         answer, task = self._watches[key]
         if task.done():
-            task.result()  # a defect ends the stream, rather than leaving it with old data
+            task.result()  # propagate bugs, so that the stream ends instead of serving stale data
         return answer
 
     async def _run(self, answer: Answer[T], what: str, after: Callable[[T | None], Awaitable[T]]) -> None:
@@ -156,7 +156,7 @@ class ProxyReads:
             except ConsulError as error:
                 cause = str(error).rpartition(FORWARDED)[2]
                 if isinstance(error, UnknownToken):
-                    self._changed()  # the stream ends, and says so once
+                    self._changed()  # the stream will end and log the error once
                 elif cause != logged and not isinstance(error, NoServers):
                     self._log.warn("Cannot read data for a proxy", proxy=self._proxy_id, data=what, error=cause)
                 answer.failures += 1

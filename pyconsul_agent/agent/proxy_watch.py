@@ -128,7 +128,7 @@ class ProxyWatch:
         self._gateway_mode = proxy.mesh_gateway
         try:
             protocol = Settings(proxy.config).protocol()
-        except ValueError:  # the public listener names it
+        except ValueError:  # the error is reported when the public listener is built
             protocol = ""
         own = self._destination(proxy.destination_service_name, protocol)
         upstreams = self._upstreams(base, (each for each in proxy.upstreams or () if not each.centrally_configured))
@@ -158,7 +158,7 @@ class ProxyWatch:
         if reply is None or links is None:
             return None
         entry = reply.entry if isinstance(reply.entry, IngressGatewayConfigEntry) else IngressGatewayConfigEntry()
-        # The leaf for the previous hosts serves until the CA has signed one for the new ones.
+        # Keep using the leaf for the previous hosts until the CA has signed a leaf for the new hosts.
         leaf = self._leaf(name, ingress.dns_names(entry, self._here, self._sources.domains)).value
         self._ingress_leaf = leaf = leaf or self._ingress_leaf
         upstreams = self._upstreams(base, filter(None, (ingress.upstream_of(entry, link) for link in links)))
@@ -191,7 +191,7 @@ class ProxyWatch:
         leaves = [self._leaf(link.service.name) for link in links]
         self._has_served |= any(destinations)
         if not self._has_served and any(each.value is None and not each.is_denied for each in leaves):
-            return None  # the CA is away: Envoy keeps what it has from before the agent's restart
+            return None  # the CA is unavailable, so Envoy keeps its configuration from before the agent restarted
         return replace(base, destinations=list(filter(None, destinations)))
 
     # --- their parts ------------------------------------------------------------------------------------------
@@ -201,7 +201,7 @@ class ProxyWatch:
         match = IntentionQueryMatch(type="destination", entries=(target,))
         asked = IntentionQueryRequest(datacenter=self._here, token=self._token, match=match)
         leaf, intentions = self._leaf(name).value, self._reads.cached(f"intentions of {name}", INTENTIONS, asked)
-        if leaf is not None and intentions.is_denied:  # a proxy that may not read its intentions lets nobody in
+        if leaf is not None and intentions.is_denied:  # a proxy that cannot read its intentions denies all connections
             return Destination(name, protocol, leaf, (), default_allow=False)
         matches = intentions.value.matches if intentions.value else None
         rows = [row for rows in matches or () for row in rows or ()]
@@ -324,7 +324,7 @@ class ProxyWatch:
             name=upstream.destination_name,
             evaluate_in_datacenter=upstream.datacenter or self._sources.datacenter,
             evaluate_in_namespace="default",
-            # Only the later form of a chain has virtual IPs, which the upstreams of a transparent proxy need.
+            # Only the newer discovery chain format has virtual IPs, which a transparent proxy's upstreams need.
             evaluate_in_partition="default" if upstream.centrally_configured else self._sources.partition,
             override_mesh_gateway=upstream.mesh_gateway,
             override_protocol=settings.protocol(),

@@ -126,7 +126,7 @@ class Registry:
     async def run(self) -> None:
         """Remove services that have been critical for too long, until cancelled."""
         while True:
-            await self._persistence.kept(self._persistence.queued)  # what was changed for no caller
+            await self._persistence.kept(self._persistence.queued)  # flush changes that no caller is waiting for
             await sleep(REAP_INTERVAL_S)
             limits = {
                 identity: max(seconds(check.deregister_critical_service_after), seconds(definitions.REAP_AFTER_MIN))
@@ -209,7 +209,7 @@ class Registry:
             self._note_check(row.check_id)
             self._put_check(row, check, token, from_config=from_config, persist=persist)
         if replace_checks:
-            # compat: Consul also ends the service's maintenance, which is the operator's.
+            # compat: Consul also removes the service's maintenance check, even though an operator set it.
             for identity in present.keys() - {SERVICE_MAINTENANCE + service.id, *(each.check_id for each in wanted)}:
                 self._note_check(identity)
                 self.remove_check(identity)
@@ -531,7 +531,7 @@ class Registry:
             delay = interval / 2 + self._tools.random.uniform(0, interval)
             loop = asyncio.get_running_loop()
             if (before := self._deferrals.pop(identity, None)) is not None:
-                before.cancel()  # its output went out with a change of status
+                before.cancel()  # the deferred output was already sent with a status change
             self._deferrals[identity] = loop.call_later(delay, self._end_deferral, identity)
 
     def _end_deferral(self, identity: str) -> None:

@@ -35,7 +35,7 @@ def _with_ports(registry: Registry, definitions: Definitions, given: Iterable[No
 
     Raises ConfigError.
     """
-    # compat: Consul assigns them anew in the order of the files, and sees only the services that it has loaded so far.
+    # compat: Consul reassigns sidecar ports in file order, and considers only the services loaded so far.
     services = [service_of(each) for each in definitions.services]
     asked = {number: each for number, service in enumerate(services) if (each := service.connect.sidecar_service)}
     named = {each.port for each in services} | {each.port for each in asked.values()}

@@ -41,7 +41,7 @@ NAME_CHARACTERS_MAX = 512
 WAIT_S_MIN, WAIT_S_MAX = 0.1, 3600.0
 COULD_NOT_RUN = 255
 SHELL = "/bin/sh"
-TEMPORARY_FOLDER = "/tmp"  # noqa: S108 - files in it have names that nobody can guess
+TEMPORARY_FOLDER = "/tmp"  # noqa: S108 - the file names are unpredictable
 Write = Callable[[str, bytes], Awaitable[None]]
 
 
@@ -133,7 +133,7 @@ class _Output:
                         self._wake.clear()
                         await self._wake.wait()
             except TimeoutError:
-                pass  # what there is goes out
+                pass  # send the partial chunk
         taken = bytes(self._waiting[:CHUNK_BYTES])
         del self._waiting[:CHUNK_BYTES]
         return None if self.ended and not taken else taken

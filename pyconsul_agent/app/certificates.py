@@ -145,7 +145,7 @@ class OwnCertificates(CertificateInspector):
 def _forbidden(material: TLSMaterial) -> list[str]:
     try:
         return forbidden_names(material.chain[0], [*material.chain[1:], *material.authorities])
-    except ValueError:  # an authority that only OpenSSL reads: the handshakes will tell
+    except ValueError:  # only OpenSSL can parse this CA, so any problem will surface in handshakes
         return []
 
 
@@ -156,7 +156,7 @@ def _signers(material: TLSMaterial) -> Iterator[Certificate]:
     """
     known: dict[str, Certificate] = {}
     for der in (*material.chain[1:], *material.authorities):
-        with suppress(ValueError):  # as in `_forbidden`
+        with suppress(ValueError):  # skip CAs that only OpenSSL can parse
             each = read_certificate(der)
             known[each.subject] = max(each, known.get(each.subject, each), key=attrgetter("ends"))
     issuer = read_certificate(material.chain[0]).issuer if material.chain else ""

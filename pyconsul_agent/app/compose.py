@@ -157,7 +157,8 @@ class Agent:
         )
         self._findings = Findings(options, env, self.delegate, self._metrics.registry, self._log, sources)
         self._make_interfaces()
-        self._handler_client = factories.make_client(env, AgentTLS())  # the agent's certificate is not for handlers
+        # Watch handlers must not be sent the agent's certificate.
+        self._handler_client = factories.make_client(env, AgentTLS())
         poster = HTTPPoster(self._handler_client)
         self._watches = Watches(own_api(self._pipeline), env.process, poster, env.environ, self._log)
         self._reloader = Reloader(

@@ -138,7 +138,7 @@ class Findings:
     async def current(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
         """Return fresh findings for all members, filtered to the nodes that `may_read` accepts."""
         clock = self._env.clock.monotonic
-        if clock() >= self._retry_due and self._sync.refusals():  # whoever asks may have just mended it
+        if clock() >= self._retry_due and self._sync.refusals():  # the operator may have just fixed the problem
             self._retry_due = clock() + RECHECK_S
             self._sync.tokens_changed()
         async with self._turn:
@@ -217,7 +217,8 @@ class Findings:
     def _peer(self, member: Member, asked_at: float) -> Peer:
         heard = self._recent_report(member)
         report = heard.report if heard else None
-        if report and report.leads and report.stamp < asked_at:  # its faults still count, but not its good news
+        # An outdated report's faults still apply, but its claim to leadership does not.
+        if report and report.leads and report.stamp < asked_at:
             report = replace(report, leads=False)
         return Peer(
             name=member.name,

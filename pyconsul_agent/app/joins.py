@@ -48,7 +48,8 @@ class Joins:
         options = self._options
         rules = RetryRules(options.retry_interval, options.retry_max)
         await join_until_done(self.lan, options.retry_join, rules, self._log, pool="lan")
-        if clouds := [text for text in options.retry_join if is_cloud(text)]:  # `ServerSearch` tries the others
+        # `ServerSearch` retries the static addresses.
+        if clouds := [text for text in options.retry_join if is_cloud(text)]:
             await join_when_stranded(self.lan, clouds, self._is_stranded, rules, self._random, self._log)
 
     async def retry_wan(self) -> None:

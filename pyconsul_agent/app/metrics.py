@@ -38,7 +38,7 @@ class Metrics:
         self.registry = Registry(
             wall_ns=env.clock.wall_ns,
             prefix=options.metrics_prefix,
-            # compat: Consul names the host only if metrics go somewhere
+            # compat: Consul includes the host name only if a metrics sink is configured.
             hostname=env.hostname if with_host else "",
             prefix_filter=options.prefix_filter,
             filter_default=options.filter_default,
@@ -102,7 +102,7 @@ class Metrics:
         for name, value, labels in gauges():
             registry.gauge(name, value, **labels)
             read.add((name, tuple(labels.items())))
-        for name, pairs in self._read_before - read:  # for example, what only a leader knows
+        for name, pairs in self._read_before - read:  # for example, leader-only gauges after losing leadership
             registry.forget_gauge(name, **dict(pairs))
         self._read_before = read
         registry.gauge("runtime.alloc_bytes", facts.resident_bytes)

@@ -23,6 +23,6 @@ async def post_notification(client: Client, url: str, message: Message) -> str:
     except NetTimeout:
         return f"no response within {TIMEOUT_S:.0f} s"
     except NetError as error:
-        # The client puts the URL in front of the cause.
+        # Use the cause, because the client's own error message includes the URL.
         return str(error.__cause__) if isinstance(error.__cause__, NetError) else "the response is not valid HTTP"
     return "" if 200 <= response.status < 300 else f"status {response.status}"

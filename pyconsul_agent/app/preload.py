@@ -76,7 +76,7 @@ async def preload(options: Options, log: Log) -> None:
         for name in modules_of(options):
             importlib.import_module(name)
             await sleep(0)
-    except Exception as error:  # the edge of a task
+    except Exception as error:  # top-level handler for this task
         log.error("Cannot load part of the program: restart the agent", error=f"{type(error).__name__}: {error}")
     else:
         log.debug("Finished preloading all modules")

@@ -110,7 +110,7 @@ def _scratch_parent() -> str | None:
     try:
         tempfile.gettempdir()
     except FileNotFoundError:
-        return "/dev/shm"  # noqa: S108 - TemporaryDirectory makes names that nobody can foresee
+        return "/dev/shm"  # noqa: S108 - TemporaryDirectory uses unpredictable names
     return None
 
 
@@ -160,7 +160,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
                 _warn(f"==> Error: {agent.failure}\n")
         else:
             code = stopped
-    except Exception as error:  # the edge of the process: whatever it is, one line and an orderly end
+    except Exception as error:  # top-level handler: report any error in one line and shut down cleanly
         code = _failed(logs, error, started=agent is not None)
     finally:
         if agent is not None:
@@ -169,7 +169,8 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         if code != START_AGAIN:
             await env.blocking.close()
         undo()
-        if agent is not None and code != START_AGAIN:  # else nobody has seen a log, and an error on stderr says it all
+        # Without an agent, no log has been shown, and the error on stderr is enough.
+        if agent is not None and code != START_AGAIN:
             log.event("exit_code", code=code)
         opened.close()
     return code
@@ -178,7 +179,7 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
 async def _stop(agent: Agent, logs: LogStream) -> None:
     try:
         await agent.stop()
-    except Exception as error:  # the edge of the process
+    except Exception as error:  # top-level handler
         logs.logger().error("Error while stopping", error=f"{type(error).__name__}: {error}")
 
 
@@ -235,7 +236,7 @@ async def _enroll(options: Options, env: Env, signals: asyncio.Queue[str], logs:
     from pyconsul_agent.app.first_start import enroll
 
     if options.enrolled is not None and options.enrolled.join_token:
-        logs.release()  # it may take long, and the log says why
+        logs.release()  # enrollment can take a long time, and the log explains why
     return await _first(_ending(signals), enroll(options, env, logs.logger(), storage(env, logs, ""))) is None
 
 
@@ -314,7 +315,8 @@ async def _first(signal: Coroutine[Any, Any, str], other: Coroutine[Any, Any, An
         await asyncio.wait({a, b}, return_when=asyncio.FIRST_COMPLETED)
         if b.done():
             b.result()
-        return a.result() if a.done() else None  # also when both ended in one turn: the signal would be lost
+        # Prefer the signal if both finished in the same iteration, or it would be lost.
+        return a.result() if a.done() else None
     finally:
         for task in (a, b):
             task.cancel()

@@ -88,7 +88,8 @@ async def restored(
         awaited = Awaited()
     try:
         env.files.write_atomic(f"{options.data_dir}/{RESTORE_FILE}", gojson.encode(awaited))
-        if name in saved.nodes and saved.nodes[name].id:  # or the catalog would hold the name for another node's
+        # Reuse the node ID, or the catalog would treat the name as belonging to another node.
+        if name in saved.nodes and saved.nodes[name].id:
             env.files.write_atomic(f"{options.data_dir}/node-id", saved.nodes[name].id.encode())
         own_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
         await saved.put_into(storage(options), server_config(options, own_id).raft_server, now_ms)
@@ -196,7 +197,8 @@ def set_aside(files: Files, data_dir: str) -> str:
     files.sync_dir(data_dir)
     if files.exists(f"{data_dir}/raft"):
         files.rename(f"{data_dir}/raft", f"{folder}/raft")
-    if files.exists(f"{data_dir}/{RESTORE_FILE}"):  # this server was restored itself, and now calls nobody
+    # This server was itself restored, and must stop contacting other machines.
+    if files.exists(f"{data_dir}/{RESTORE_FILE}"):
         files.remove(f"{data_dir}/{RESTORE_FILE}")
     files.sync_dir(folder)
     files.sync_dir(data_dir)

@@ -169,7 +169,7 @@ class RestoreRejoin:
             if named_at < clock():
                 named_at = math.inf
                 self._name_absent()
-        with suppress(OSError):  # it is gone already, or the next start tries again
+        with suppress(OSError):  # the file is already gone, or the next start will retry
             await self._env.blocking(lambda: self._env.files.remove(self._path))
 
     def _is_complete(self) -> bool:
@@ -246,7 +246,7 @@ class RestoreRejoin:
 
     async def _call(self, host: str, merges: bool) -> None:
         """Prompt a machine to contact this server. A 0.3.0 machine only contacts members of its own gossip pool."""
-        with suppress(NetError, OSError):  # it is off or unreachable, or has another gossip key
+        with suppress(NetError, OSError):  # the machine is down, unreachable, or has a different gossip key
             await self._knock(host)
             if merges:
                 await self._lan.contact(host, is_news=True)

@@ -131,7 +131,7 @@ def _enrolled_ui(
     from pyconsul_agent.interfaces.http.ui_enrolled import EnrolledUI
 
     async def certificate_ends() -> dict[str, int]:
-        await findings(lambda node: False)  # which asks all members for their reports
+        await findings(lambda node: False)  # this requests fresh reports from all members
         return delegate.reports.certificate_ends()
 
     return (EnrolledUI(delegate, defaults, uuid, monotonic, certificate_ends),)

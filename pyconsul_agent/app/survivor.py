@@ -243,8 +243,8 @@ class Survivor:
             self._log.warn("joining the restored cluster", server=server)
             own.change(replace(own.identity, servers=servers))
             own.take(grant)
-            self._lan.forget_wrong_key(address_of(server)[0])  # its calls were no misconfiguration
-            with suppress(NetError):  # the restored server also calls by gossip
+            self._lan.forget_wrong_key(address_of(server)[0])  # its connection attempts were not a misconfiguration
+            with suppress(NetError):  # the restored server also contacts this machine through gossip
                 await self._lan.contact(address_of(server)[0])
             return
         identity = replace(own.identity, grant=grant, servers=servers, founding=False, is_recovering=False)

@@ -54,7 +54,8 @@ def make_port(
         from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
         from pyconsul_agent.wire.xds import PATH
 
-        # Not from a token's rights: during an outage those follow acl.down_policy, which must not open the mesh.
+        # Do not derive this from a token's permissions: during an outage they follow acl.down_policy, which must not
+        # open up the mesh.
         policy = options.default_intention_policy or (options.acl.default_policy if options.acl.enabled else "allow")
         sources = ProxySources(
             cache=cache,
@@ -92,7 +93,7 @@ async def open_ports(port: GRPCPort, options: Options, tls: AgentTLS, log: Log) 
         except NetError as error:
             if not options.dev_mode or ports.grpc != DEV_DEFAULTS["ports"]["grpc"]:
                 raise
-            # compat: Consul stops. Nobody has asked for this port, and -dev agents often share a host.
+            # compat: Consul exits here. But the user did not request this port, and -dev agents often share a host.
             await port.stop()
             ports = replace(ports, grpc=await listen(options.resolved.grpc, 0, with_tls=with_tls))
             log.warn(

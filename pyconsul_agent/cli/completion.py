@@ -44,7 +44,7 @@ def _split(line: str) -> list[str]:
     """Split a line into words. The last is the word being typed, which is empty after a space."""
     try:
         words = shlex.split(line)
-    except ValueError:  # an open quote
+    except ValueError:  # an unclosed quote
         words = line.split()
     return [*words, ""] if not words or line[-1:].isspace() else words
 
@@ -152,7 +152,7 @@ def _uninstall(home: Path, environ: Mapping[str, str], program: str, changes: _C
         path = home / file
         if not path.exists():
             continue
-        ours = {line for line in lines if line != ZSH_PREPARE}  # others may need what zsh was prepared for
+        ours = {line for line in lines if line != ZSH_PREPARE}  # other completions may need the zsh setup line
         text = _read(path).splitlines(keepends=True)
         kept = [line for line in text if line.rstrip("\r\n") not in ours]
         if len(kept) != len(text):

@@ -127,7 +127,7 @@ def _tls(context: Context, api: API, at: dict[str, Any]) -> dict[str, Any]:
     }
     if any(pair.values()) and not all(pair.values()):
         raise ValueError("both client cert and client key must be provided")
-    # Nomad passes its own key, for HTTPS, and hands what is printed to a task.
+    # Nomad passes its own HTTPS key and gives the printed bootstrap to a task, so include the key only if necessary.
     if all(pair.values()) and (not context.on("bootstrap") or _may_need_certificate(at)):
         tls["tls_certificates"] = [{name: {"inline_string": read_pem(path, read_file)} for name, path in pair.items()}]
     return tls

@@ -161,7 +161,7 @@ def usage(usage_line: str, text: str, groups: Sequence[tuple[str, Sequence[Flag]
 
 def after_mistake(command: str, flags: Sequence[Flag], name: str) -> str:
     """Return the text that follows a flag error: that flag's help or similar flags, and how to list all flags."""
-    from difflib import get_close_matches  # a correct call needs none of it
+    from difflib import get_close_matches  # imported lazily, because it is only needed after a usage error
 
     known = next((flag for flag in flags if flag.name == name), None)
     told = f"\n{_flag_text(known)}\n" if known else f"\n  {command} [options]\n"

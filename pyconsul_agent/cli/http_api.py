@@ -159,7 +159,7 @@ class API:
     @contextmanager
     def download(self, call: Call[Any]) -> Iterator[tuple[Callable[[str], str | None], Iterator[bytes]]]:
         """Provide a response's header lookup and its body chunks, which raise APIError if the body ends early."""
-        with ExitStack() as stack:  # an OSError of the caller's block is not one of the connection
+        with ExitStack() as stack:  # an OSError from the caller's block must not be reported as a connection error
             answer = stack.enter_context(self._opened(call))
             done = stack.pop_all()
         with closing(done):
@@ -189,7 +189,8 @@ class API:
             for name, value in sorted({**self.shared_query, **call.query}.items())
             if value is not None and value is not False and (value != "" or name in _SENT_EMPTY)
         }
-        path = quote(unquote(call.path), safe=PATH_SAFE).replace("//", "/%2F")  # or an ID would lose a slash
+        # Escape double slashes, or an ID would lose one of them.
+        path = quote(unquote(call.path), safe=PATH_SAFE).replace("//", "/%2F")
         return f"{path}?{urlencode(query, doseq=True)}".removesuffix("?")
 
     @contextmanager
@@ -290,7 +291,8 @@ _FAILED_STEPS = {
 def api_of(values: Mapping[str, Value], environ: Mapping[str, str], err: TextIO) -> API:
     """Build the client from a command's flags and environment. Raises SetupError."""
     settings = {**environ, **{variable: str(values[flag]) for flag, variable in VARIABLES.items() if values.get(flag)}}
-    if values.get("token") and not values.get("token-file"):  # compat: as 1.16; in 1.10 that variable beats the flag
+    # compat: this follows Consul 1.16; in 1.10, CONSUL_HTTP_TOKEN_FILE overrides -token.
+    if values.get("token") and not values.get("token-file"):
         settings.pop("CONSUL_HTTP_TOKEN_FILE", None)
     for name in ("CONSUL_HTTP_SSL", "CONSUL_HTTP_SSL_VERIFY"):
         if environ.get(name):
@@ -333,7 +335,7 @@ def _boolean(name: str, text: str, err: TextIO) -> bool:
         import datetime
 
         now = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-        # compat: 1.10.11 reads its environment twice, and says so.
+        # compat: Consul 1.10.11 reads its environment twice, so it prints the warning twice.
         err.write(f'{now} [WARN]  consul-api: could not parse {name}: error="{error}"\n' * 2)
         return False
 

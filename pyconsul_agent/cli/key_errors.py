@@ -16,7 +16,7 @@ def key_error(api: API, status: int, text: str) -> str:
     """
     if status < 400:  # no response, or a redirect, which this client explains itself
         return text
-    try:  # without the token and the flags, which may be what was refused
+    try:  # omit the token and the flags, which may have caused the error
         shown = replace(api.with_token(""), shared_query={}).json(call(LocalAgent.version))
     except APIError:  # the first error is the one to report
         return text

@@ -136,7 +136,8 @@ def keyring(context: Context, client: IPCClient, action: str, text: str) -> int:
         KeyOperation(key=context.text(action), relay_factor=factor) if action != "list" else None
     )
     if action == "list" and factor:
-        body = KeyOperation(relay_factor=factor)  # only 0.7 knows the factor, and it wants a body then
+        # Only Consul 0.7 supports the relay factor, which it expects in a request body.
+        body = KeyOperation(relay_factor=factor)
     context.say(f"==> {text}")
     answer = client.ask(command, KeyringAnswer, body)
     pools = [(info.datacenter, info.pool) for info in answer.info or ()]

@@ -385,7 +385,7 @@ def _dispatch(context: Context, words: list[str], program: str) -> int:
         return 0 if asked else 1
     command = load(entry)
     if name != "agent" and signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # some commands end in their own way
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # some commands handle Ctrl-C themselves
     return _run(context, command, rest, program, name)
 
 

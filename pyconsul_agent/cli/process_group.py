@@ -109,7 +109,7 @@ class ProcessGroup:
 
     def _tell_guard(self, line: str) -> None:
         assert self._guard.stdin is not None, "a pipe"
-        with suppress(BrokenPipeError):  # it has done its work
+        with suppress(BrokenPipeError):  # the guard has already exited
             if self._guard.poll() is None:
                 self._guard.stdin.write(f"{line}\n".encode())
 

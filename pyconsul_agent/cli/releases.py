@@ -74,7 +74,7 @@ def build(requirements: Sequence[str], active: Path | None, environ: Mapping[str
             raise Failure(f"Error: {requirements[0]} is not a release of pyconsul")
         if added := _added_packages(active, release):
             _run([*pip, *added], environ, f"pip cannot reinstall {', '.join(added)}; specify a source with -with")
-        os.sync()  # a unit must never name files that a power cut can take away
+        os.sync()  # the unit must never refer to files that could be lost in a power failure
     except BaseException:
         discard(release)
         raise

@@ -39,7 +39,7 @@ def may_read_all(api: API, resource: str, prefix: str = "") -> bool:
     """Return whether the token can definitely read every key, service or intention with a prefix. Raises APIError."""
     if (known := reads_prefix(api, resource, prefix)) is not None:
         return known
-    # Consul and pyconsul 0.3.0 can only confirm the stronger right to write all of them.
+    # Consul and pyconsul 0.3.0 can only confirm the stronger permission to write the whole prefix.
     if resource == "key":
         return allowed(api, [("key", prefix, "write-prefix")])[0]
     return all(allowed(api, [("intention", "*", "write"), (resource, "\0", "read")]))

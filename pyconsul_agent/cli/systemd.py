@@ -172,8 +172,8 @@ def _words(line: str) -> list[str]:
 def call(*command: str) -> str:
     """Run a system program and return its output. Raises Failure with its error output."""
     try:
-        # In a session of its own, so that a signal to our process group does not cut short the undoing of a change.
-        done = subprocess.run(  # noqa: S603 - our own words
+        # Use a separate session, so that a signal to our process group cannot interrupt a rollback.
+        done = subprocess.run(  # noqa: S603 - the arguments are built by this program
             command, input="", capture_output=True, errors="replace", start_new_session=True
         )
     except FileNotFoundError:

@@ -150,7 +150,7 @@ class AutoEncrypt:
         for address in dict.fromkeys(living):
             yield address
         named = self._wanted.servers
-        try:  # only now, so that a renewal asks no cloud while a living server answers
+        try:  # resolve these last, so that a renewal makes no cloud API calls while a live server responds
             found = await self._find(named) if self._find else named
         except NetError as error:
             self._log.error("AutoEncrypt.Sign RPC failed", error=str(error))
@@ -161,7 +161,8 @@ class AutoEncrypt:
 
     async def _tried(self) -> bool:
         wanted = self._wanted
-        uri = Identity("unknown", wanted.datacenter, wanted.node_name, is_agent=True).uri  # servers know the domain
+        # The servers fill in the trust domain.
+        uri = Identity("unknown", wanted.datacenter, wanted.node_name, is_agent=True).uri
         request, key = request_certificate(
             uri, ["localhost", *wanted.dns_names], ["127.0.0.1", "::1", *wanted.ip_addresses]
         )

@@ -65,8 +65,9 @@ class LeaderHint:
             pause_s = PAUSE_MIN_S if self.leader is not None else min(2 * pause_s, PAUSE_MAX_S)
 
     async def _look_up(self) -> ServerAddress | None:
-        # Followers name a frozen leader until their election timeout, and may name one that a firewall hides from this
-        # agent. If their word were enough, calls would return to a server at which they have just hung.
+        # Followers keep reporting a frozen leader until their election timeout, and may report a leader that a firewall
+        # hides from this agent. Trusting them without confirmation would send calls back to a server on which calls
+        # have just hung.
         if (first := self._servers.first) is None:
             return None
         try:

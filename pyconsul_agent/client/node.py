@@ -120,7 +120,7 @@ class ClientNode(LanMember):
         config = self._config
         if config.acl is None:
             return None
-        # What only agents with ACLs need takes a good part of a start to read.
+        # Imported lazily: only agents with ACLs need this code, and loading it slows startup noticeably.
         from pyconsul_agent.client.tokens import ClientTokens
 
         log = self._log.named("acl")

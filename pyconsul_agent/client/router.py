@@ -186,7 +186,7 @@ class Router:
                 if isinstance(error, Unsent) and held_s < self._hold_timeout_s:
                     unreached += (server,)
                     if self._list.first not in (None, *unreached):
-                        continue  # compat: Consul fails a call to a stopped server, though others would answer
+                        continue  # compat: Consul fails a call to a stopped server, even if others would respond
                 if not again:
                     raise
             await sleep(self._random.uniform(0.0, self._hold_timeout_s / JITTER_FRACTION))
@@ -239,7 +239,7 @@ class Router:
         await sleep(REBALANCE_MIN_S)
         while True:
             await self.rebalance()
-            self._hint.check_again()  # gossip can lose the event of a new leader
+            self._hint.check_again()  # gossip can drop the new-leader event
             await sleep(self._list.rebalance_after_s(self._node_count()))
 
     async def rebalance(self) -> bool:

@@ -61,7 +61,7 @@ class Streams:
                 )
             except GRPCError as error:
                 if told or error.status != Status.UNAVAILABLE:
-                    raise  # the caller comes back with the index that it has reached
+                    raise  # the caller resubscribes from the last index that it received
                 failure = error
                 self._log.debug("subscription lost", server=str(server), error=str(error))
         raise failure or NotOffered("no server offers gRPC")
@@ -103,7 +103,7 @@ class Streams:
 
     def _connections(self) -> GRPCPool:
         if self._pool is None:
-            # HTTP/2 is imported by the first subscription, not by every start.
+            # HTTP/2 is imported lazily on the first subscription, to keep startup fast.
             from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
 
             self._pool = GRPCPool(self._dialer, self._clock, self._log)

@@ -18,7 +18,7 @@ def configure(sources: Sources, *, files: Files, interfaces: Sequence[InterfaceA
     options = load(sources, files)
     directory = options.ui_config.dir
     if directory and not files.is_dir(directory):
-        # compat: the image of 2015 had its UI in /ui and people pass `-ui-dir /ui` to this day.
+        # compat: the 2015 container image had its UI in /ui, and users still pass `-ui-dir /ui`.
         options = replace(
             options,
             ui_config=replace(options.ui_config, dir="", enabled=True),

@@ -31,7 +31,7 @@ def _option(kind: str, default: Any, more: FieldOptions) -> Any:
     metadata = {"kind": kind, "key": "", **more}
     if default is EMPTY:
         return field(default_factory=lambda: EMPTY, metadata=metadata)
-    return field(default=default, metadata=metadata, repr=kind != "blocks")  # those of watches may hold tokens
+    return field(default=default, metadata=metadata, repr=kind != "blocks")  # watch blocks may contain tokens
 
 
 def text(default: str = "", **more: Unpack[FieldOptions]) -> str:

@@ -168,7 +168,8 @@ def _as_enrolled(plain: Options, parts: Sequence[Mapping[str, Any]], sources: So
 def _merged(parts: Sequence[Mapping[str, Any]], dev_mode: bool) -> dict[str, Any]:
     merged = merge(parts)
     if dev_mode and isinstance(history := merged["history"], dict):
-        history.setdefault("kv_prefixes", [""])  # not in DEV_DEFAULTS, to whose list a file could only add
+        # Not in DEV_DEFAULTS, because a file could then only append to the list.
+        history.setdefault("kv_prefixes", [""])
     return merged
 
 
@@ -199,7 +200,7 @@ def _files(sources: Sources, files: Files, warnings: list[str]) -> Iterable[tupl
                 warnings.append(f"{SKIPPED} {odd}, it is not a regular file")  # reading a pipe would block
                 chosen.remove(odd)
         else:
-            if not files.exists(path):  # a typing error in the name must not start an agent without its configuration
+            if not files.exists(path):  # a typo in the path must not start an agent without its configuration
                 raise ConfigError(_missing(path))
             chosen = [path]
         for name in chosen:
@@ -223,7 +224,7 @@ def _missing(name: str) -> str:
 def _read(name: str, files: Files, warnings: list[str]) -> str:
     doubts: list[str] = []
     try:
-        data = files.read(name, bytes_max=FILE_BYTES_MAX + 1)  # the size of a pipe is not known before
+        data = files.read(name, bytes_max=FILE_BYTES_MAX + 1)  # a pipe's size is not known in advance
         if len(data) > FILE_BYTES_MAX:
             raise ConfigError(f"config: {name} is larger than {FILE_BYTES_MAX} bytes")
         text = text_of(data, doubts)

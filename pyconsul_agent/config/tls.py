@@ -59,7 +59,7 @@ def settled(options: Options) -> Options:
                 "auto_encrypt.allow_tls needs cert_file and key_file: agents request their certificates over TLS"
             )
         options = replace(options, connect=replace(options.connect, enabled=True))
-    with_own_files = (https,) if https.cert_file else ()  # the other ports get their CA by enrollment
+    with_own_files = (https,) if https.cert_file else ()  # the other ports get their CA from enrollment
     for port in with_own_files if options.enrolled else (rpc, https):
         _judge_authorities(port)
     tls = TLS(

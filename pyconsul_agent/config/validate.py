@@ -442,7 +442,8 @@ def _defaults(options: Options) -> Options:
     """Fill in the defaults that depend on the agent's mode, and apply the multiplier to the Raft timeouts."""
     leave, skip = options.leave_on_terminate, options.skip_leave_on_interrupt
     any_key, connect = options.disable_kv_key_validation, options.connect
-    if connect.enabled is None and not options.presented.is_default:  # else the state decides: see `ConnectSwitch`
+    # With the default version, the cluster state decides (see `ConnectSwitch`).
+    if connect.enabled is None and not options.presented.is_default:
         connect = replace(connect, enabled=options.presented.connect_by_default)
     return replace(
         options,

@@ -267,7 +267,7 @@ _PEER = {"peer": "{{Voter {peer_id} {address}}}"}
 _EVENTS: dict[str, Template] = {
     "bootstrap_warning": _bootstrap_warning,
     "expect_warning": _simple(
-        INFO,  # compat: a warning in Consul, though it is how a cluster should start
+        INFO,  # compat: Consul logs a warning, although this is the recommended way to start a cluster
         None,
         "agent",
         "bootstrap_expect > 0: expecting {count} servers",

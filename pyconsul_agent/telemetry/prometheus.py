@@ -77,7 +77,7 @@ def go_number(value: float) -> str:
         return "+Inf" if value > 0 else "-Inf"
     if not value:
         return "0"
-    from decimal import Decimal  # seldom needed, and 0.3 MiB
+    from decimal import Decimal  # imported lazily: it is rarely needed and costs 0.3 MiB
 
     sign, digits, power = Decimal(repr(float(value))).normalize().as_tuple()
     assert isinstance(power, int)

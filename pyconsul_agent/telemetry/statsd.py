@@ -57,7 +57,7 @@ def _decimal(value: float) -> str:
     text = repr(float(value))
     if "e" not in text:
         return text.removesuffix(".0")
-    from decimal import Decimal  # seldom needed, and 0.3 MiB
+    from decimal import Decimal  # imported lazily: it is rarely needed and costs 0.3 MiB
 
     return f"{Decimal(text):f}"
 
@@ -112,7 +112,7 @@ class StatsdSink:
     async def _over_datagrams(self) -> None:
         address = await self._address()
         while True:
-            local = "::" if ":" in address else "0.0.0.0"  # noqa: S104 - any source address; nothing is expected there
+            local = "::" if ":" in address else "0.0.0.0"  # noqa: S104 - the socket is only used for sending
             socket = await self._net.datagrams(lambda data, from_: None, local, 0)
             try:
                 address = await self._send_until_moved(socket, address)

@@ -81,7 +81,7 @@ def parse(definition: Mapping[str, Any], environ: Mapping[str, str]) -> Script |
 
 
 def _http(config: Any) -> HTTP:
-    if isinstance(config, list) and len(config) == 1:  # a block of HCL
+    if isinstance(config, list) and len(config) == 1:  # HCL wraps a block in a list
         config = config[0]
     if not isinstance(config, Mapping):
         raise BadWatch("Failed to parse 'http_handler_config': expected a map")

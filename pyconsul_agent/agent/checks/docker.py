@@ -91,7 +91,7 @@ class Docker:
             except NetTimeout:
                 return Result(CRITICAL, "context deadline exceeded")
             except NetError as error:
-                self._version = None  # it may be another Engine that comes back
+                self._version = None  # the Engine may come back with a different version
                 return Result(CRITICAL, f"create exec failed for container {container}: {error}")
             return Result(script_status(code if isinstance(code, int) else -1), output)
 
@@ -135,7 +135,8 @@ class Docker:
         self, method: str, path: str, body: Body, timeout_s: float, content: dict[str, Any] | None = None
     ) -> Answer:
         """Send a request to the Engine. Raises NetError or DockerFailed."""
-        from pyconsul_agent.agent.outgoing.docker_engine import BadHost, DockerEngine  # not at every agent's start
+        # Imported lazily to keep startup fast.
+        from pyconsul_agent.agent.outgoing.docker_engine import BadHost, DockerEngine
 
         engine = DockerEngine(self._client, self._host)
         try:

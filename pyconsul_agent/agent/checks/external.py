@@ -138,7 +138,7 @@ class ExternalChecks:
                     async with timeout(CALL_S):
                         agents = await self._group.renew()
                 except (ConsulError, TimeoutError) as error:
-                    if loop.time() - failing_since >= self._group.ttl_s:  # not for a start or an election
+                    if loop.time() - failing_since >= self._group.ttl_s:  # do not warn during startup or an election
                         self._warn("Cannot participate in running external checks", error=str(error) or "no response")
                 else:
                     failing_since = began
@@ -226,7 +226,8 @@ class ExternalChecks:
                 index = 0
                 self._warn("Cannot list external checks", error=str(error) or "no response")
             else:
-                if not (reply.health_checks or probed) and (known or is_first):  # servers do not tell what ACLs hide
+                # Servers do not report whether ACLs filtered the result.
+                if not (reply.health_checks or probed) and (known or is_first):
                     self._log.info("No external node has checks, or the token may not read them")
                 index, is_first, self._probed = reply.index, False, probed
                 known = await paced(self._share(_with_node_checks(reply.health_checks or (), probed), agents, known))
@@ -389,7 +390,7 @@ class ExternalChecks:
                 batch += [(key, operation) for operation in operations]
                 rows, size = rows + 1, size + len(encode(operations[0]))
                 if len(operations) > 1:
-                    break  # the service takes its other checks with it
+                    break  # deregistering the service also removes its other checks
         return batch
 
     async def _write(self, batch: Sequence[tuple[Key, TxnOp]]) -> None:

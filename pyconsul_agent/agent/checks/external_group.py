@@ -60,7 +60,7 @@ class Group:
                 try:
                     found.update(decode_report(entry.value or b"").expecting)
                 except DecodeError:
-                    continue  # somebody else's key
+                    continue  # the key was not written by a group member
         return found
 
     async def renew(self) -> tuple[str, ...]:

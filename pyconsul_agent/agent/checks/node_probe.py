@@ -70,7 +70,7 @@ async def _answers_udp(net: Net, host: str) -> bool:
     heard, peer = asyncio.Event(), (host, TRACEROUTE_PORT)
 
     def failed(error: NetError) -> None:
-        if isinstance(error, DialRefused):  # any other error is a router's, not the node's
+        if isinstance(error, DialRefused):  # other errors come from a router, not from the node
             heard.set()
 
     own = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - connected to one peer

@@ -35,7 +35,7 @@ def os_service_probe(check: CheckType, process: Process) -> Probe:
         if ended.timed_out:
             return Result(CRITICAL, f'OS Service "{check.os_service}": systemctl is not responding')
         state = ended.output.decode("utf-8", "replace").strip()
-        if ended.exit_code == 0:  # also while it reloads
+        if ended.exit_code == 0:  # includes a unit that is reloading
             return Result(PASSING, f'OS Service "{check.os_service}" is healthy')
         return Result(CRITICAL, f'OS Service "{check.os_service}" is unhealthy: {state or ended.exit_code}')
 

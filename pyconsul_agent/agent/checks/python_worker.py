@@ -60,7 +60,7 @@ def main(arguments: Sequence[str]) -> int:
     """Run the check and return its exit code."""
     try:
         status, output = judged(called(arguments[0]))
-    except (Exception, SystemExit) as error:  # the edge of the process: whatever it was, the check has failed
+    except (Exception, SystemExit) as error:  # top-level handler: any error fails the check
         status, output = "critical", f"{type(error).__name__}: {error}"
     sys.stdout.flush()
     sys.stdout.buffer.write(output.encode("utf-8", "replace"))

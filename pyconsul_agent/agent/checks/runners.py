@@ -107,7 +107,7 @@ async def run_probe(
     while True:
         try:
             result = await probe()
-        except Exception as error:  # the edge of a task: a check that cannot be run must not look healthy for ever
+        except Exception as error:  # top-level handler: a check that cannot run must not look healthy forever
             result = Result(CRITICAL, f"check failed to run: {type(error).__name__}: {error}", at_once=True)
         if status := result.status if result.at_once else thresholds.count(result.status):
             report(check.check_id, status, result.output)
@@ -205,7 +205,7 @@ class TTLTimer:
                 async with timeout(self.ttl_s):
                     await self._spoken.wait()
             except TimeoutError:
-                if self._spoken.is_set():  # in the same turn of the loop as the timeout
+                if self._spoken.is_set():  # an update arrived in the same loop iteration as the timeout
                     continue
                 text = "TTL expired"
                 if self._last_output:

@@ -31,7 +31,7 @@ def probe(check: CheckType, tools: Tools, output_bytes_max: int) -> Probe:
         if tls is None:
             writer.transport.abort()
         else:
-            writer.close()  # says goodbye: a server would log a connection that is cut behind its handshake
+            writer.close()  # close cleanly, because servers log connections that are reset after the handshake
         return Result(PASSING, f"TCP connect {check.tcp}: Success")
 
     return run

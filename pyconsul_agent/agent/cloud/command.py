@@ -43,7 +43,7 @@ async def printed_addresses(process: Process, environ: Mapping[str, str], settin
         raise NetError(f"{program} printed more than {OUTPUT_BYTES_MAX} bytes")
     addresses = [word.strip('"') for word in result.output.decode("utf-8-sig", "replace").split()]
     for number, address in enumerate(addresses, 1):
-        if not _is_address(address):  # it is not quoted, because a failing script may print anything
+        if not _is_address(address):  # do not quote the word, because a failing script may print anything
             raise NetError(f"word {number} of the output of {program} is not an IP address")
     return addresses
 

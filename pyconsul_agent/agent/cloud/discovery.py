@@ -72,7 +72,7 @@ async def aws_addresses(process: Process, environ: Mapping[str, str], settings: 
         )
     except OSError as error:
         raise NetError(f"{sys.executable}: {error.strerror or error}") from None
-    last = result.output.decode(errors="replace").strip().rpartition("\n")[2]  # warnings come before it
+    last = result.output.decode(errors="replace").strip().rpartition("\n")[2]  # any warnings precede the last line
     if result.exit_code != 0:
         raise NetError(last or f"the lookup exited with code {result.exit_code}")
     return list(json.loads(last))

@@ -114,7 +114,8 @@ class Credentials:
             usable(TLSMaterial(TLSSettings(), trusted, chain, key)),
             str(entry.get("tls-server-name") or ""),
             entry.get("insecure-skip-tls-verify") is True,
-            self._authorization(entry) if server.startswith("https://") else "",  # never in clear, as with kubectl
+            # Like kubectl, never send credentials unencrypted.
+            self._authorization(entry) if server.startswith("https://") else "",
         )
 
     def _authorization(self, entry: Entry) -> str:
@@ -172,8 +173,8 @@ def _document(path: str, data: bytes) -> Mapping[str, Any]:
     text = plain_text(data)
     try:
         try:
-            return next(yaml.safe_load_all(text), None) or {}  # the first, as kubectl reads it
-        except yaml.scanner.ScannerError:  # Go's parser takes tabs between tokens, as in indented JSON
+            return next(yaml.safe_load_all(text), None) or {}  # like kubectl, use only the first document
+        except yaml.scanner.ScannerError:  # Go's parser accepts tabs between tokens, as in indented JSON
             return next(yaml.safe_load_all(text.replace("\t", " ")), None) or {}
     except (yaml.YAMLError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)

@@ -54,7 +54,7 @@ class Pods:
             may_retry, told = retries < RETRIES_MAX, answer.headers.get("retry-after", "")
             if may_retry and answer.status == 401 and not is_fresh:  # the token has expired between two pages
                 access, is_fresh = await self._access(kubeconfig), True
-            elif may_retry and answer.status == 410 and following:  # so has the snapshot that the pages were of
+            elif may_retry and answer.status == 410 and following:  # the snapshot being paged through has expired
                 found, following = [], ""
             elif may_retry and (answer.status == 429 or (answer.status >= 500 and told)):
                 await sleep(min(float(told) if told.isdecimal() else backoff_s(retries, 1.0), PAUSE_S_MAX))

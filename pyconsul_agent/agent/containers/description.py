@@ -177,7 +177,7 @@ def _described(
         meta={**meta, **SOURCE, "container": name},
     )
     if problem := meta_problem({key: "*" * len(text.encode(errors="replace")) for key, text in meta.items()}):
-        raise ValueError(re.sub(r"\*+", "***", problem))  # it goes to the log, so without the value
+        raise ValueError(re.sub(r"\*+", "***", problem))  # the error is logged, so mask the value
     if problem := meta_problem(service.meta):
         raise ValueError(problem)
     kind = next((kind for kind in CHECKS if words.get(kind)), "")

@@ -195,7 +195,7 @@ class Containers:
                 continue
             try:
                 found[identity] = await self._engine.get(f"/containers/{identity}/json")
-            except NetError:  # the engine is slow or away; if the container has gone, an event follows
+            except NetError:  # the engine is slow or unreachable; if the container is gone, an event will follow
                 if identity in self._inspected:
                     found[identity] = self._inspected[identity]
         return found
@@ -217,7 +217,7 @@ class Containers:
             try:
                 if one is None:
                     if name not in known or known.pop(name).service.service != registered[name].service:
-                        judge(registered[name], ())  # anybody can have given a service that metadata
+                        judge(registered[name], ())  # any client could have set this metadata on a service
                     self._registry.remove_service(name)
                 elif known.get(name) != one or token != self._tokens_used.get(name):
                     judge(one.service, one.checks)

@@ -115,7 +115,7 @@ def _leader(seen: Observations) -> Iterator[Fault]:
             "leader. If this persists, check whether its data directory is from another cluster."
         )
         yield Fault("certificate-refused", CRITICAL, seen.node, summary, "peers")
-    if seen.leaderless and not _key_error(seen):  # behind a wrong key the cluster may be well
+    if seen.leaderless and not _key_error(seen):  # with a wrong gossip key, the cluster itself may be healthy
         yield Fault("no-leader", CRITICAL, seen.node, f"No leader is known: {ERROR_CLASS.sub('', seen.leaderless)}.")
 
 
@@ -187,7 +187,7 @@ def _missing_servers(seen: Observations) -> Iterator[Fault]:
         return
     present = {each.name.lower() for each in server.judged}
     if server.enrolled_servers:
-        # A living server is about to be added. If it is not, it reports that it has no leader.
+        # A live server is about to be added. If that fails, the server itself reports that it has no leader.
         present.update(peer.name.lower() for peer in seen.peers if peer.is_server and peer.status is MemberStatus.ALIVE)
         expected, candidates = len(server.enrolled_servers), list(server.enrolled_servers)
         cause = "The server is enrolled as a server, but is not part of the cluster"
@@ -231,7 +231,7 @@ def _registrations(seen: Observations) -> Iterator[Fault]:
             and seen.node_denied
             and (seen.lacks_agent_token or "acl.tokens.agent" in seen.unknown_tokens)
         ):
-            continue  # the token's finding says it better
+            continue  # the finding about the token already explains this
         summary = f"The servers refuse to register {what} ({error})."
         yield Fault("registration-refused", CRITICAL, seen.node, summary, what)
     if not seen.has_synced and not seen.leaderless and not seen.call_errors:

@@ -126,7 +126,7 @@ class AnswerReader:
 
     def _answer(self) -> Reading[None]:
         version = yield from self._head()
-        while 100 <= self.status < 200 and self.status != SWITCHING:  # the answer itself is still being made
+        while 100 <= self.status < 200 and self.status != SWITCHING:  # skip interim 1xx responses
             version = yield from self._head()
         is_chunked, length = self._is_chunked(version), self._length()
         self.begun, self.has_length = True, is_chunked or length is not None
@@ -169,7 +169,7 @@ class AnswerReader:
         header = bytearray()
         while True:
             line = yield from self._head_line()
-            if header and line.startswith((b" ", b"\t")):  # it continues the last one
+            if header and line.startswith((b" ", b"\t")):  # a continuation of the previous header
                 header += b" " + line.strip(b" \t")
                 continue
             if header:
@@ -228,7 +228,7 @@ class AnswerReader:
             self._take(data)
             return
         while data and not self.over:
-            if self._unpacker.eof:  # a further member follows
+            if self._unpacker.eof:  # another gzip member follows
                 self._unpacker = zlib.decompressobj(zlib.MAX_WBITS | 16)
             self._take(self._unpacker.decompress(data, UNPACKED_BYTES))
             data = self._unpacker.unused_data if self._unpacker.eof else self._unpacker.unconsumed_tail

@@ -50,7 +50,7 @@ def _spares(entry: str, host: str, port: int) -> bool:
         return True
     try:
         return ipaddress.ip_address(host) in ipaddress.ip_network(entry, strict=False)
-    except ValueError:  # one of them is no address
+    except ValueError:  # the host or the entry is not an IP address
         name, colon, its_port = entry.rpartition(":")
     if colon and its_port.isdecimal() and (name.endswith("]") or ":" not in name):
         return int(its_port) == port and _spares(name.removeprefix("[").removesuffix("]"), host, port)

@@ -79,7 +79,7 @@ def _plan(context: Context, directory: Directory) -> Plan:
         plan.errors.append(f"Cannot prune: {directory.root / INCOMPLETE} marks the directory as an incomplete export")
     entry_files = entries.read_files(directory, plan.errors)
     access_files = access.read_files(directory, plan.errors)
-    if plan.errors:  # without the settings of the bad files, the comparison would report errors that do not exist
+    if plan.errors:  # the invalid files' settings are missing, so a comparison would report spurious errors
         return plan
     api = context.api()
     with reading_cluster(api):
@@ -115,7 +115,7 @@ def _summary(changes: Sequence[Change], plan: Plan, applied: int) -> dict[str, o
 
 def _perform(context: Context, plan: Plan, changes: Sequence[Change]) -> int:
     applied, failure = 0, ""
-    # At a terminal, the lines of the changes show the progress.
+    # On a terminal, the list of changes already shows the progress.
     is_listed = context.out.isatty() and not context.wants_json()
     with Progress(context.err, "Applying", len(changes), unit="changes", shown=not is_listed) as progress:
         for step in plan.steps:

@@ -158,7 +158,7 @@ SET = Command(
     shared_flags=(CONNECTION, SERVERS),
 )
 STATE = Command(
-    # compat: 1.10.11 names the neighbouring command in its own usage line.
+    # compat: Consul 1.10.11 shows `get-config` in this command's usage line.
     "consul operator autopilot get-config [options]",
     "Shows autopilot's view of the servers: which are voters, and which are healthy.",
     run_state,

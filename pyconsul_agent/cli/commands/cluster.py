@@ -120,7 +120,7 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
             if retire_after_s := _retire_after_s(context):
                 wanted["RetireAfter"] = retire_after_s
             made = _new_token(context, wanted)
-            if retire_after_s and not made.get("RetireAfter"):  # an agent of 0.3.0 has made an ordinary token
+            if retire_after_s and not made.get("RetireAfter"):  # a 0.3.0 agent created a non-ephemeral token
                 ask(context, "DELETE", "tokens", {"Subject": made["ID"]})
                 raise Failure(f"Error: {OLDER_RELEASE}")
             context.say(made["Token"])

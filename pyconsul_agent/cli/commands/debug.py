@@ -73,7 +73,7 @@ class _Capture:
         if self._duration < DURATION_NS_MIN:
             raise _CannotCapture(f"duration must be longer than {format_duration(DURATION_NS_MIN)}")
         if self._interval < INTERVAL_NS_MIN:
-            # compat: 1.10.11 names the least duration here.
+            # compat: Consul 1.10.11 reports the minimum duration here, instead of the minimum interval.
             raise _CannotCapture(f"interval must be longer than {format_duration(DURATION_NS_MIN)}")
         if self._duration < self._interval:
             raise _CannotCapture(

@@ -117,7 +117,7 @@ class _Job:
         except _Stopped:
             return 1
         finally:
-            # The session first: without it no node can write any more.
+            # Destroy the session first, so that nodes can no longer write.
             self._over.set()
             self._quietly(call(Sessions.destroy, self._session))
             self._quietly(call(delete_tree, self._folder, {}))

@@ -105,7 +105,7 @@ def _hidden(api: API) -> list[str]:
 
 
 def _add_keys(api: API, export: Export) -> None:
-    # Expiries are read twice, so that a key which is written or expires in between is not taken for permanent.
+    # Read the expiries twice, so that a key that is written or expires in between is not mistaken for a permanent key.
     expiring = cluster.expiring_keys(api)
     stored, values = cluster.read_keys(api, [""]), {}
     expiring |= cluster.expiring_keys(api)

@@ -123,7 +123,7 @@ def _newest_changes(context: Context, consul: BlockingClient, options: ChangeOpt
         try:
             return consul.changes(limit=limit, newest=True, **(options | {"kind": kinds}))
         except RequestFailed as error:
-            if "unknown kind" not in str(error):  # the response of an agent of 0.3.0
+            if "unknown kind" not in str(error):  # a 0.3.0 agent responds with this error
                 raise
     return consul.changes(limit=limit, newest=True, **options)
 
@@ -268,7 +268,7 @@ def _newest_event(context: Context, consul: BlockingClient, selection: ChangeOpt
     try:
         return consul.changes(newest=True, limit=1, **(selection | {"stale": context.on("stale")})).changes
     except RequestFailed as error:
-        if "unknown kind" not in str(error):  # the response of an agent of 0.3.0
+        if "unknown kind" not in str(error):  # a 0.3.0 agent responds with this error
             raise
         return ()
 

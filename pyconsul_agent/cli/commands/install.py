@@ -57,7 +57,7 @@ OWN_FLAGS = (
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Install the service, or remove it."""
-    if arguments:  # not repeated: a join token may be among them
+    if arguments:  # do not echo the arguments, because they may include a join token
         raise Failure("Error: install takes only flags; pass a join token with -join-token")
     given = {name: value for name, value in context.given.items() if name not in (each.name for each in OWN_FLAGS)}
     if context.on("remove") and given:

@@ -45,7 +45,7 @@ def switch(context: Context, program: Sequence[str], environ: Mapping[str, str])
     if options.server and systemd.state().is_running:
         _prepare_server(context, options)
 
-    # The way back is stored first: once the unit is written, a reboot would complete the switch.
+    # Save the rollback target first, because once the unit is written, a reboot would complete the switch.
     previous_before = releases.previous()
     if not context.on("rollback"):
         _store_previous(context, earlier.program)

@@ -54,7 +54,7 @@ def _from_arguments(context: Context, arguments: Sequence[str]) -> Row:
         raise ValueError("Must specify two arguments: source and destination")
     row: Row = {"SourceType": "consul", "Action": "deny" if context.on("deny") else "allow"}
     for side, text in zip(("Source", "Destination"), arguments, strict=True):
-        local = text.removeprefix("default/") if text.count("/") == 2 else text  # the only partition
+        local = text.removeprefix("default/") if text.count("/") == 2 else text  # `default` is the only partition
         namespace, slash, name = local.partition("/")
         if "/" in name:
             raise ValueError(f"Invalid intention {side.lower()}: target can contain at most one '/'")
@@ -93,7 +93,7 @@ def _replaced(api: API, row: Row) -> bool:
     if known is None:
         return False
     write = call(Intentions.put, source, destination)
-    if known.get("ID"):  # one that was written by its names has none
+    if known.get("ID"):  # an intention that was created by source and destination has no ID
         row["ID"], write = known["ID"], call(command_calls.intention_by_id, "PUT", known["ID"])
     api.perform(f"Error replacing intention with {names}", write.with_body(row))
     return True

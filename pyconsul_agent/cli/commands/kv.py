@@ -115,8 +115,9 @@ def _doubt(api: API, prefix: str) -> str:
     This queries only the token's permissions, so it reveals nothing about hidden keys.
     """
     try:
-        # Consul and 0.3.0 cannot say whether a rule further down denies keys, so they are only asked about the prefix.
-        # The second name stands for the keys below: it gets the rule of the prefix, not that of an exact key.
+        # Consul and pyconsul 0.3.0 cannot report whether a more specific rule denies some keys, so they are only asked
+        # about the prefix. The second name represents the keys under it: it matches the prefix rule, not an exact-key
+        # rule.
         reads_all = reads_prefix(api, "key", prefix)
         if reads_all is None:
             reads_all = all(allowed(api, [("key", prefix, "read"), ("key", f"{prefix}\0", "read")]))
@@ -175,7 +176,7 @@ def run_put(context: Context, arguments: Sequence[str]) -> int:
     key = arguments[0]
     data = data_of(context, arguments[1]) if len(arguments) == 2 else b""
     if context.on("base64"):
-        # compat: Consul says so, writes an empty value all the same, and exits with 0.
+        # compat: Consul prints this error, but then writes an empty value and exits with 0.
         with failing("Error! Cannot base 64 decode data", ValueError):
             data = from_base64(data.decode("utf-8", "surrogateescape"))
     condition: dict[str, str | int] = {}

@@ -53,7 +53,7 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
     api = context.api()
     prefix = context.text("prefix").rstrip("/")
     keyed = [(f"{prefix}/{entry.key.removeprefix('/')}" if prefix else entry.key, entry) for entry in entries]
-    for key, entry in keyed:  # compat: Consul writes the keys before it
+    for key, entry in keyed:  # compat: Consul writes the keys that precede a malformed key
         if problem := _malformed(key, entry):
             return context.complain(problem)
     if context.on("dry-run"):
@@ -63,7 +63,8 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
     with progress:
         for written, (key, entry) in enumerate(keyed):
             try:
-                api.body(_write(key, entry))  # compat: for a key that no path reaches, Consul writes another, or none
+                # compat: if a key cannot be expressed as a URL path, Consul writes a different key or none.
+                api.body(_write(key, entry))
             except APIError as error:
                 rest = f"\n{_incomplete(written, len(keyed), error)}" if written else ""
                 raise Failure(f"Error! Failed writing data for key {key}: {error}{rest}") from None

@@ -171,7 +171,7 @@ class _Run:
             context.complain(f"Error starting handler: {children.could_not_start(arguments[0], error)}")
             self._tell("Child terminated, releasing lock")
             return CHILD_FAILED if context.on("child-exit-code") else 0
-        code = self._supervise(child)  # should this raise, the guard ends the program when we exit
+        code = self._supervise(child)  # if this raises, the guard kills the program when we exit
         child.dismiss()
         return code
 

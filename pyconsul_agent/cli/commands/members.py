@@ -33,7 +33,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
         return legacy.members(context, address, wanted)
     listing = call(LocalAgent.members, wan=context.on("wan"), filter=context.text("filter"))
-    # compat: `release` adds our agents' tag `pyconsul`.
+    # compat: the `release` parameter adds the `pyconsul` tag of pyconsul agents to the response.
     more = {"segment": context.text("segment"), "release": "1" if context.on("detailed") else ""}
     members = read_listing(context, "Error retrieving members", listing.with_query(more))
     shown = [m for m in map(_with_segment, members or []) if wanted(_status(m))]

@@ -77,7 +77,7 @@ def _token(context: Context) -> str:
             token = text_of(data)
     if not token.strip():
         raise Failure(f"The file {path} is empty" if path else "Missing the required -peering-token flag")
-    # A file that was written with 2>&1, or copied from a terminal, also has the notice of `generate-token`.
+    # A token saved with 2>&1 or copied from a terminal also contains the notice that `generate-token` prints.
     return "".join(re.sub(f"{REACH_NOTICE}.*", "", token).split())
 
 
@@ -218,7 +218,7 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
     context.say(f"Successfully exported service {quote(name)} to cluster peers {quote(context.text('consumer-peers'))}")
     try:
         known = {peering["Name"] for peering in api.json(command_calls.peerings()) or ()}
-    except APIError:  # the token needs no peering:read for an export
+    except APIError:  # exporting does not require peering:read, so this read may be denied
         return 0
     for peer in peers:
         if peer.lower() not in known:

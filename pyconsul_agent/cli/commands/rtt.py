@@ -55,7 +55,7 @@ def _in_lan(api: API, names: Sequence[str]) -> list[Found]:
     shared = sorted(set(sets[0]) & set(sets[1]))
     if shared:
         return [each[shared[0]] for each in sets]
-    # Consul names the first node then, also when only the second is unknown; unless the first is there alone.
+    # Consul blames the first node here, even if only the second is unknown, unless only the first has a coordinate.
     return [next(iter(sets[0].values()), None), None]
 
 

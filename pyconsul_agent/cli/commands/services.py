@@ -80,7 +80,7 @@ def _from_files(context: Context, files: Sequence[str]) -> Iterator[Body]:
     options = load(Sources(paths=tuple(files), environ=context.environ), context.make_env().files)
     for warning in options.warnings:
         context.complain(warning)
-    if not options.services and not options.warnings:  # compat: no error, and Consul says nothing
+    if not options.services and not options.warnings:  # compat: not an error; Consul prints nothing
         context.complain(f"No service is defined in {', '.join(files)}")
     for definition in options.services:
         yield body_of(definition)

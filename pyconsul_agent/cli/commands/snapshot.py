@@ -249,7 +249,7 @@ def _unsealed(context: Context, file: IO[bytes], path: str, temporary: ExitStack
     try:
         found = ArchivedCA(file)
     except DecodeError:
-        found = None  # the server refuses it, and says why
+        found = None  # the server will reject the archive and report the reason
     if found is not None and found.is_sealed:
         key_path = _key_path(context, path)
         if context.text("ca-key-file") or os.path.exists(key_path):

@@ -71,7 +71,7 @@ def save(context: Context, folder: str, retain: int, now: float) -> bool:
     except OSError as error:
         context.complain(f"Error reading {folder}: {error.strerror}")
         return False
-    if newest > now:  # retention and restore go by the order of the names
+    if newest > now:  # retention and restore rely on the order of the file names
         context.complain(
             f"The clock is behind {name_at(newest)}, so the new archive is named with a timestamp one second after it"
         )
@@ -117,14 +117,15 @@ def _is_new(context: Context, saved_index: int) -> bool:
         try:
             keys = api.json(read_names("", "/", {}), absent=404)
             break
-        except APIError:  # the agent may not listen yet, or have no leader
+        except APIError:  # the agent may not be listening yet, or may have no leader
             if time.monotonic() > deadline:
                 raise
         time.sleep(1)
     services = api.json(call(Catalog.services))
     if keys or services.keys() - {"consul"}:
         return False
-    return expect_ok(api.reply(call(Snapshots.save))).index < saved_index  # of all tables: tokens are data too
+    # The snapshot index covers all tables, so tokens also count as data.
+    return expect_ok(api.reply(call(Snapshots.save))).index < saved_index
 
 
 def _sees_everything(context: Context) -> bool:

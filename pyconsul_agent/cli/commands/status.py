@@ -48,7 +48,7 @@ def _watch(context: Context, api: API, service: str, *, as_json: bool) -> int:
             current: Row | str = overview(api, service)
         except APIError as error:
             current = _explained(api, error)
-        except Failure as failure:  # such as a service without instances, which may get some
+        except Failure as failure:  # for example, the service has no instances yet
             current = str(failure)
         if current != previous:
             if context.out.isatty() and not as_json:

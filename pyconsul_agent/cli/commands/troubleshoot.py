@@ -241,7 +241,7 @@ def _nodes(api: API) -> tuple[Any, APIError | None]:
 
 def _release(tags: Mapping[str, str]) -> str:
     build = tags.get("build", "")
-    if tags.get(OURS) == "1":  # a server of 0.2.0 that presents a later Consul
+    if tags.get(OURS) == "1":  # a pyconsul 0.2.0 server that reports a later Consul version
         return "an earlier pyconsul"
     if OURS in tags:
         return f"pyconsul {tags[OURS]}"
@@ -278,7 +278,7 @@ def dns_fault(seen: Seen) -> str | None:
     from pyconsul_agent.cli.dns_question import trouble_with
 
     name = f"{seen.name}.node.{seen.domain}"
-    host = host.strip("[]").replace("0.0.0.0", "127.0.0.1")  # noqa: S104 - whoever listens everywhere
+    host = host.strip("[]").replace("0.0.0.0", "127.0.0.1")  # noqa: S104 - replaced, not bound
     wrong = trouble_with("::1" if host == "::" else host, int(port), name)
     refused = seen.has_acls and wrong in ("NXDOMAIN", "SERVFAIL")
     hint = (

@@ -93,7 +93,7 @@ def _activate(context: Context, release: Path, active: Path | None) -> int:
         try:
             return 1 if child.wait() else 0
         except KeyboardInterrupt:
-            child.wait()  # it got the interrupt too, and may be restoring the earlier release
+            child.wait()  # the child was interrupted too, and may be restoring the previous release
             raise
 
 

@@ -52,7 +52,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     try:
         api.body(call(LocalAgent.info))
     except APIError as error:  # later failures are retried, but one at startup must be reported
-        if error.status != 403:  # a watch needs no right on the agent
+        if error.status != 403:  # a watch does not require agent:read
             return context.complain(f"Error querying Consul agent: {error}")
 
     def stop(number: int, frame: object) -> None:
@@ -97,8 +97,9 @@ def _next(context: Context, api: API, plan: Plan) -> News:
     """Query until the result changes. Failures are logged and retried."""
     while True:
         request = plan.request()
-        query = {name: value or [""] for name, value in request.query.items()}  # only in a list is "" sent
-        # What the flags share (datacenter, stale) is in the API's own query already.
+        # An empty value is only sent if it is in a list.
+        query = {name: value or [""] for name, value in request.query.items()}
+        # The shared flags (datacenter, stale) are already in the API client's query.
         try:
             answer = api.reply(Call("GET", escaped(Unchecked(request.path)), bytes, query))
             outcome = plan.answered(answer.status, answer.index, answer.body)

@@ -66,7 +66,7 @@ def read_entries(api: API) -> list[Document]:
         try:
             found += ({"Kind": kind, "Name": kind, **entry} for entry in api.json(call(ConfigEntries.all, kind)) or ())
         except APIError as error:
-            if "invalid config entry kind" not in str(error):  # the response of a version without this kind
+            if "invalid config entry kind" not in str(error):  # versions without this kind return this error
                 raise
     return found
 

@@ -97,7 +97,7 @@ def _parsed(document: Document) -> ConfigEntry | None:
 
 def is_same(document: Document, stored: Document) -> bool:
     """Return whether writing a document would leave a stored entry unchanged."""
-    if has_hidden_key(stored):  # only one key fits a certificate, so the certificates decide
+    if has_hidden_key(stored):  # a certificate matches only one key, so comparing certificates is enough
         stored = {**stored, "PrivateKey": getattr(_parsed(document), "private_key", HIDDEN_KEY)}
     return document == exported(stored) or _comparable(document) == _comparable(stored)
 
@@ -192,7 +192,7 @@ def _in_valid_order(stored: Sequence[Document], writes: list[_Write]) -> tuple[l
     """
     store = Store()
     for document in stored:
-        with suppress(ValueError), store.begin(1) as txn:  # an entry of a later version is left out
+        with suppress(ValueError), store.begin(1) as txn:  # skip entries from a later version
             config_entry.insert(txn, entry_of(exported(document)))
     ordered: list[_Write] = []
     while True:

@@ -120,7 +120,8 @@ def _batches(changes: Sequence[Change]) -> Iterator[list[Change]]:
 def _commit(api: API, batch: Sequence[Change], stored: Stored) -> None:
     """Write a batch if none of its keys has changed since `stored` was read. Keys keep their flags."""
     operations = [_operation(change, stored.get(change.name, {})) for change in batch]
-    if len(batch[0].new) > BATCH_BYTES_MAX:  # it is alone in its batch, and in base64 it might exceed the limit
+    # A large value is alone in its batch, and might exceed the transaction limit once base64-encoded.
+    if len(batch[0].new) > BATCH_BYTES_MAX:
         write = call(replace_any_key, batch[0].name, operations[0]["Index"], batch[0].new, operations[0]["Flags"], {})
         if api.json(write) is not True:
             raise Conflict(str(batch[0]))

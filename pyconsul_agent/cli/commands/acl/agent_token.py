@@ -34,7 +34,7 @@ def _set(context: Context, arguments: Sequence[str]) -> None:
     kind, source = arguments
     if kind not in TYPES:
         raise Failure("Unknown token type")
-    # compat: Consul takes the newline at the end of a file for a part of the secret.
+    # compat: Consul treats a file's trailing newline as part of the secret.
     secret = filled_data_of(context, source, "Error! ").strip()
     if not secret.isprintable():  # such as the whole output of `acl token create`
         raise Failure("Error! The token contains line breaks or control characters; pass only the SecretID")

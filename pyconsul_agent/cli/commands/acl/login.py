@@ -26,7 +26,7 @@ def _login(context: Context, arguments: Sequence[str]) -> None:
     if not bearer:
         raise Failure(f"No bearer token found in {source}")
     login = call(ACL.login, method, bearer, meta=context.pairs("meta"))
-    # No token is sent: CONSUL_HTTP_TOKEN_FILE may well name the sink, which is not there yet.
+    # Do not read CONSUL_HTTP_TOKEN_FILE: it may point to the sink file, which does not exist yet.
     context.environ = {name: value for name, value in context.environ.items() if name != "CONSUL_HTTP_TOKEN_FILE"}
     path = Path(sink)
     if path.exists() and not path.is_file():

@@ -41,7 +41,7 @@ def command(
     """Build a command from `work`, which reports errors by raising Failure."""
 
     def run(context: Context, arguments: Sequence[str]) -> int:
-        # compat: Consul looks at the format after the request, when a new token's secret can no longer be shown.
+        # compat: Consul validates the format only after the request, when a new token's secret would be lost.
         if FORMAT in flags and context.text("format") not in FORMATS:
             return context.complain(f"Unknown format: {context.text('format')}")
         work(context, arguments)
