@@ -58,7 +58,7 @@ ACL_COMMANDS = frozenset(kind for kind in CommandType if kind.name.startswith("A
 LATER = frozenset(kind for kind in CommandType if CommandType.SERVICE_VIRTUAL_IP <= kind <= CommandType.RESOURCE)
 """Types added after Consul 1.10: cluster peering, resources, and numbers that only snapshots use."""
 KEPT = frozenset(kind for kind in LATER if kind.name.startswith(("PEERING", "RESOURCE")))
-"""Their rows are stored as the protobuf messages that they are in the log (`fsm.opaque`)."""
+"""The command types whose rows are stored as undecoded protobuf messages (see `fsm.opaque`)."""
 NO_OPERATION = (LATER - KEPT) | {CommandType.AREA, CommandType.CONNECT_CA_PROVIDER}
 """Known commands that are not implemented. Applying one only records that it was dropped."""
 

@@ -1,4 +1,4 @@
-"""Applies the log's commands of Connect's certificate authority."""
+"""Applies the Connect CA commands in the raft log."""
 
 from __future__ import annotations
 

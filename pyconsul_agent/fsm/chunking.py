@@ -14,7 +14,7 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.wire.raft import ChunkInfo
 
 PIECES_MAX = 65_536
-"""More pieces than this in one operation are refused (32 GiB of command)."""
+"""The maximum number of chunks in one operation, which corresponds to a 32 GiB command."""
 
 
 class Chunk(Record):
@@ -26,7 +26,7 @@ class Chunk(Record):
 
 
 class Assembler:
-    """Unfinished operations of the current term."""
+    """Collects the chunks of the current term's incomplete operations."""
 
     def __init__(self) -> None:
         self._term = 0

@@ -10,10 +10,11 @@ BODY_BYTES_MAX = 16 * 1024
 
 
 class ProposedRequests:
-    """Maps the body of a command to the request that it decodes to.
+    """Maps a command's encoded body to its decoded request.
 
-    The key is the bytes themselves, so a remembered request is right for any entry with these bytes, even if another
-    server proposed it. A request whose proposal failed stays until the table is full. One that is missing is decoded.
+    The bytes themselves are the key, so a cached request is valid for any entry with those bytes, even one that another
+    server proposed. Requests from failed proposals remain until the table is full. On a cache miss, the body is decoded
+    normally.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Reads the records of ACLs and of Connect's certificate authority in a snapshot."""
+"""Reads the ACL and Connect CA records in a snapshot."""
 
 from __future__ import annotations
 

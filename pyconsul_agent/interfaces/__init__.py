@@ -1,5 +1,5 @@
-"""The agent's interfaces for programs, which translate their requests into RPCs and calls of the agent.
+"""The agent's client-facing interfaces, which translate requests into RPCs and local agent calls.
 
-`http` is the API and the web interface, `dns` the DNS server, `xds` Envoy's discovery service, and `ipc` the legacy
-RPC.
+`http` is the API and the web interface, `dns` is the DNS server, `xds` is Envoy's discovery service, and `ipc` is the
+legacy RPC.
 """

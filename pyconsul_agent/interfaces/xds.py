@@ -35,9 +35,12 @@ ABSENT_S = 60.0
 UPSTREAMS_WAIT_S = 2.0
 """How long an update is held back for upstreams that are still being looked up."""
 UNSERVED_S = 20.0
-"""How long a proxy may wait for its certificates and intentions before that is a finding."""
+"""How long a proxy may wait for its certificates and intentions before this is reported as a finding."""
 REFUSAL_SHOWN_S = 60.0
-"""How long a refused stream stays a finding. Envoy reconnects within 30 s, so after that it has been stopped."""
+"""How long a rejected stream is reported as a finding.
+
+A running Envoy reconnects within 30 s, so a longer silence means that it was stopped.
+"""
 EVIDENCE_MAX = 240
 """The maximum length of Envoy's error in a finding, whose summary also has a length limit."""
 
@@ -170,7 +173,7 @@ class _Stream:
         """The time since which no snapshot could be built, or None if the stream is not waiting for one."""
 
     def faults(self) -> Iterator[ProxyFault]:
-        """Yield what keeps this Envoy from having its whole current configuration."""
+        """Yield the problems that prevent this Envoy from receiving its complete, current configuration."""
         if self._waits_since is not None and self._loop.time() - self._waits_since >= UNSERVED_S:
             missing = "; ".join(self._watch.missing()) or "its central configuration, or the Connect CA roots"
             yield ProxyFault("proxy-not-served", self.proxy_id, f"the agent is waiting for {missing}")

@@ -1,5 +1,6 @@
-"""The drivers that give the protocol cores their sockets, disk and timers; parts that servers and clients share.
+"""The drivers that connect the protocol state machines to sockets, disk and timers. Shared by servers and clients.
 
-`raft` drives consensus, `gossip` SWIM and serf, `rpc` the server port, and `enrollment` a machine's credentials.
-`tokens`, `token_source` and `token_watch` resolve ACL tokens at other agents and follow them.
+`raft` drives consensus, `gossip` drives SWIM and serf, `rpc` implements the server port, and `enrollment` manages a
+machine's credentials. `tokens`, `token_source` and `token_watch` resolve ACL tokens remotely and watch them for
+changes.
 """

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 
 class TokenBucket:
-    """A bucket that is full at `now`. A negative rate means no limit; a rate of 0 allows only the initial burst."""
+    """A token bucket that starts full.
+
+    A negative rate means no limit, and a rate of 0 allows only the initial burst.
+    """
 
     def __init__(self, rate: float, burst: int, now: float) -> None:
         self._rate = rate
@@ -14,11 +17,11 @@ class TokenBucket:
 
     @property
     def unlimited(self) -> bool:
-        """Whether there is always a token."""
+        """Whether rate limiting is disabled."""
         return self._rate < 0
 
     def take(self, now: float) -> bool:
-        """Take one token; False if there is none."""
+        """Consume one token. Return False if none is available."""
         if self._rate < 0:
             return True
         self._fill(now)

@@ -1,6 +1,6 @@
-"""Fetches an ACL token, and the roles and policies that it links to, from the servers of a datacenter.
+"""Fetches an ACL token, and its linked roles and policies, from a datacenter's servers.
 
-A client agent asks its own servers, a server of a secondary datacenter those of the primary.
+A client agent queries its own datacenter. A server in a secondary datacenter queries the primary.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ RowT = TypeVar("RowT", ACLPolicy, ACLRole)
 
 
 class Call(Protocol):
-    """Calls a server."""
+    """A callable that makes an RPC to a server."""
 
     async def __call__(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT: ...
 
 
 class ReplicatedACLs(Protocol):
-    """The policies and roles that replication has brought to a server."""
+    """The policies and roles that have been replicated to this server."""
 
     def role(self, role_id: str) -> ACLRole | None: ...
 
@@ -60,7 +60,10 @@ class TokenSource:
         asks: str,
         copies: ReplicatedACLs | None = None,
     ) -> None:
-        """Resolve rights for `datacenter`. Anything that is not in `copies` is fetched from the datacenter `asks`."""
+        """Create a source that resolves permissions for `datacenter`.
+
+        Anything that is not in `copies` is fetched from the datacenter named by `asks`.
+        """
         self._call = call
         self._authorizers = authorizers
         self._clock = clock

@@ -1,6 +1,6 @@
-"""Ends waits and streams whose token has been deleted, has expired or has lost the right that they need.
+"""Cancels blocking reads and streams whose token has been deleted, has expired or has lost a required permission.
 
-One timer serves all of them, and resolves each secret once regardless of how many waits use it.
+One timer serves all of them, and resolves each secret once regardless of how many requests use it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class TokenWatch:
-    """`TokenResolver.while_holds` for any resolver."""
+    """Implements `TokenResolver.while_holds` on top of any resolver, by rechecking tokens periodically."""
 
     def __init__(self, tokens: TokenResolver, log: Log) -> None:
         self._tokens = tokens
@@ -38,7 +38,7 @@ class TokenWatch:
         await self._tasks.close()
 
     async def while_holds(self, secret: str, holds: Holds, work: Awaitable[T]) -> T:
-        """See `TokenResolver`."""
+        """Await `work`, but cancel it and raise RightEnded if the token stops satisfying `holds`."""
         loop = asyncio.get_running_loop()
         self._timer = self._timer or loop.call_later(REVIEW_S, self._review)
         try:

@@ -41,7 +41,7 @@ PROMPT_S = 0.25
 """How long cached responses and streams wait for a token to be looked up again."""
 
 LookUp = Callable[[str], Awaitable[ResolvedToken | None]]
-"""`token_source.TokenSource.look_up`."""
+"""The signature of `token_source.TokenSource.look_up`."""
 
 Outcome = ResolvedToken | type[TokenNotFound] | type[PermissionDenied]
 
@@ -59,7 +59,10 @@ class RemoteTokens:
         *,
         opens_with_servers: bool,
     ) -> None:
-        """Set up the cache. With `opens_with_servers`, ACLs are treated as disabled for a while if the servers' are."""
+        """Set up the cache.
+
+        With `opens_with_servers`, ACLs are treated as disabled for a while after a server reports that they are.
+        """
         self._look_up = look_up
         self._down_policy = policy = settings.down_policy
         rights = authorizers.of([]) if policy in KEEPING else authorizer([], default_allow=policy == "allow")
@@ -81,7 +84,7 @@ class RemoteTokens:
         await self._tasks.close()
 
     def at_once(self, secret: str) -> ResolvedToken | None:
-        """See `TokenResolver`."""
+        """Resolve a secret without waiting for a server, or return None if that is not possible."""
         wanted, now = effective_secret(secret), self._clock.monotonic()
         if now < self._off_until:
             return UNRESTRICTED
@@ -91,11 +94,11 @@ class RemoteTokens:
         return None if known is None else self._found(known)
 
     async def resolve(self, secret: str) -> ResolvedToken:
-        """See `TokenResolver`."""
+        """Resolve a secret, applying the down policy if the servers are unreachable. Raises TokenNotFound."""
         return self.at_once(secret) or self._found(await asyncio.shield(self._begin(effective_secret(secret))[0]))
 
     async def promptly(self, secret: str) -> ResolvedToken:
-        """See `TokenResolver`."""
+        """Resolve a secret for a request that must keep working during an outage (see `TokenResolver.promptly`)."""
         if (found := self.at_once(secret)) is not None:
             return found
         wanted = effective_secret(secret)

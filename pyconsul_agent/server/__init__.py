@@ -1,5 +1,6 @@
 """The cluster side of a server agent: raft, the state store, the RPC endpoints and the leader's duties.
 
-Begin with `node`, which wires the parts, and `dispatch`, which routes each call to one of `endpoints`. `leader` has the
-duties, `acl` access control, `ca` Connect's CA, and `history` the journal of changes.
+Start with `node`, which wires the components together, and `dispatch`, which routes each call to one of `endpoints`.
+`leader` contains the leader's background tasks, `acl` implements access control, `ca` is the Connect CA, and `history`
+is the change journal.
 """

@@ -14,7 +14,7 @@ from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.structs.member import MemberStatus, release_of
 
 DOUBT_S = 60.0
-"""A clock that is further ahead than this is logged."""
+"""The number of seconds that the local clock may run ahead before this is logged."""
 JUMP_HOLD_S = 600.0
 """How long the clock must remain ahead after a jump before the new time is trusted."""
 SHORT_OUTAGE_S = 3600.0
@@ -78,14 +78,14 @@ class AgreedTime:
         return self._clock.wall_ns() // 10**9 + (round(median_s) if abs(median_s) > DOUBT_S else 0)
 
     def now_ns_after(self, last_run_ns: int) -> int:
-        """Return `now_ns`. While that is unconfirmed, assume at most a short outage since that time."""
+        """Return `now_ns`, but limit it to shortly after `last_run_ns` while the clock is unconfirmed."""
         now_ns = self.now_ns()
         if not self.is_unconfirmed:
             return now_ns
         return min(now_ns, last_run_ns + round((self._clock.monotonic() - self._started_at + SHORT_OUTAGE_S) * 1e9))
 
     def certain_s(self) -> int:
-        """Return `now_ns` in seconds, or 0 while it is unconfirmed. For work that cannot be undone and can wait."""
+        """Return `now_ns` in seconds, or 0 while the clock is unconfirmed. Use this for irreversible work."""
         now_s = self.now_ns() // 10**9
         return 0 if self.is_unconfirmed else now_s
 

@@ -46,7 +46,7 @@ def wait_s(options: QueryOptions, draw: random.Random, waits: Waits = USUAL_WAIT
 
 
 class Threshold(MutableRecord):
-    """The index that a reply must exceed to end the wait. Pure."""
+    """The index that a reply must exceed for a blocking query to return."""
 
     index: int
     _absent: bool = False
@@ -91,9 +91,10 @@ class _Sleeper:
 class Blocking:
     """Runs reads against the local store, and fills in the query metadata of each reply.
 
-    The dispatcher has already established that this server may serve the read (`server/consistency.py`). Only reads
-    that have waited are proven again here. `basis` returns what a token's rights depend on. A wait ends when that
-    changes, so that the guard authorizes the caller again. `applied` returns the index of the last applied entry.
+    The dispatcher has already established that this server may serve the read (`server/consistency.py`), so leadership
+    is only verified again for reads that have blocked. `basis` returns the state that a token's permissions depend on.
+    A blocked read wakes when that state changes, so that the guard authorizes the caller again. `applied` returns the
+    index of the last applied entry.
     """
 
     def __init__(
@@ -186,7 +187,7 @@ class Blocking:
         self._restored_until = asyncio.get_running_loop().time() + AFTER_RESTORE_S
 
     def deadline(self, options: QueryOptions) -> float:
-        """Return until when a read that starts now may wait, on the event loop's clock."""
+        """Return the deadline, in event loop time, for a blocking read that starts now."""
         return asyncio.get_running_loop().time() + wait_s(options, self._draw, self._waits)
 
     async def sleep(self, options: QueryOptions, watch: WatchSet, deadline: float, ends: Callable[[], None]) -> bool:

@@ -39,7 +39,7 @@ class Raft(Protocol):
 
 
 class Bootstrapper:
-    """Counts servers and bootstraps once. `expect` 0 means that there is nothing (more) to do."""
+    """Bootstraps the cluster once enough servers have joined. An `expect` of 0 means disabled or already done."""
 
     def __init__(
         self,

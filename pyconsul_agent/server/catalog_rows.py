@@ -95,7 +95,7 @@ class CatalogRows:
     # --- for other agents -----------------------------------------------------------------------------------------
 
     def serve(self, name: str, body: bytes, answered: Answered) -> None:
-        """See `ServerReads.serve`."""
+        """Try to serve an encoded RPC on the fast path, with the same contract as `ServerReads.serve`."""
         reply = None
         if name == CATALOG_NODE_SERVICES.name:
             try:
@@ -109,7 +109,10 @@ class CatalogRows:
             answered(reply)
 
     def _node_reply(self, body: bytes) -> bytes | None:
-        """Return the reply to the first call for a node, or None if the call needs another path or rows are hidden."""
+        """Build the reply for a node that was not requested recently.
+
+        Returns None if the call needs another code path, or if ACLs hide some rows.
+        """
         parts = split_node_call(body) if len(body) <= CALL_BYTES_MAX else None
         if parts is None:
             return None

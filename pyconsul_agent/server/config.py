@@ -54,7 +54,10 @@ class ServerConfig(MemberConfig, kw_only=True):
     peering_enabled: bool = True
     peering_port: int = DEFAULT_PORT
     peering_host: str = ""
-    """The host on which to accept peers. Empty if the agent's own gRPC port listens there and passes connections on."""
+    """The host on which to accept cluster peers.
+
+    Empty if the agent's own gRPC listener is already bound there and hands peer connections over.
+    """
 
     bootstrap: bool = False
     expect: int = 0
@@ -93,7 +96,7 @@ class ServerConfig(MemberConfig, kw_only=True):
     """Whether client agents receive certificates from the Connect CA and can authenticate with them."""
     ca_provider: str = "consul"
     ca_config: Mapping[str, Any] = field(default_factory=dict)
-    """The CA provider and its configuration take effect only when the CA is created."""
+    """The CA provider's configuration. Like the choice of provider, it takes effect only when the CA is created."""
     ca_on_demand: bool = False
     """Whether the CA is created by the first request that needs it, so that a short-lived server starts quickly."""
     intention_policy: str = ""
@@ -118,5 +121,5 @@ class ServerConfig(MemberConfig, kw_only=True):
 
     @property
     def raft_server(self) -> Server:
-        """This server as a voter of the raft configuration."""
+        """This server's entry in the raft configuration, as a voter."""
         return Server(suffrage=int(Suffrage.VOTER), id=self.node_id, address=endpoint(self.advertise, self.rpc_port))

@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 
 class ConnectSwitch:
-    """Follows `connect.enabled`.
+    """Enables or disables Connect according to `connect.enabled`.
 
-    If that is unset, a CA in the state enables Connect, so a migrated mesh keeps working.
+    If that is unset, Connect is enabled whenever the state contains a CA, so that a migrated mesh keeps working.
     """
 
     def __init__(self, config: ServerConfig, store: Store, make_ca: Callable[[], CADuty]) -> None:
@@ -38,7 +38,10 @@ class ConnectSwitch:
         return self._make_ca()
 
     async def create_ca(self) -> None:
-        """Create the CA on the leader, which enables Connect on servers that follow the state. Raises RPCError."""
+        """Create the CA on the leader. Raises RPCError.
+
+        This enables Connect on servers whose configuration leaves it unset.
+        """
         await self._duty.authority.initialize()
 
     async def establish(self) -> None:

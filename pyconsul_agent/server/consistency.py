@@ -30,7 +30,10 @@ from pyconsul_agent.wire import netrpc
 
 HOLD_TIMEOUT_S = 7.0
 JITTER_FRACTION = 16
-"""A pause is random, up to 1/16 of the hold timeout, as in Consul. Here it ends early if a leader appears."""
+"""The divisor for retry jitter: as in Consul, a retry waits a random time of up to 1/16 of the hold timeout.
+
+Unlike in Consul, the wait is cut short when a leader is elected.
+"""
 
 
 class NotProven(NoLeader):
@@ -38,24 +41,24 @@ class NotProven(NoLeader):
 
 
 class LeaderWait:
-    """Lets calls wait for a leader, in pauses that end early when one appears, for up to `timeout_s` in total."""
+    """Lets calls wait up to `timeout_s` for a leader, and wakes them as soon as one is elected."""
 
     def __init__(self, draw: random.Random, timeout_s: float = HOLD_TIMEOUT_S) -> None:
         self.timeout_s = timeout_s
         self._draw = draw
         self.notifier = Notifier()
         self.forwarded: dict[Timeout, str] = {}
-        """The timeouts of the blocking queries that were forwarded, each with the address of the leader that has it."""
+        """Maps the timeout of each forwarded blocking query to the address of the leader that it was sent to."""
 
     def news(self) -> None:
         """Wake the calls that wait for a leader, because a new one is known or this one has become ready."""
         self.notifier.notify()
 
     def leader_is(self, address: str) -> None:
-        """Like `news`, and also interrupt the blocking queries that were forwarded to another server.
+        """Wake the calls waiting for a leader, and interrupt blocking queries forwarded to any other server.
 
-        A replaced leader may be frozen or partitioned. Its queries would hang until their timeout, and miss the writes
-        of the new leader.
+        A replaced leader may be frozen or partitioned. Its queries would hang until their timeout, and miss the new
+        leader's writes.
         """
         self.news()
         for limit in [limit for limit, asked in self.forwarded.items() if address not in ("", asked)]:
@@ -82,7 +85,7 @@ class Consistency:
         return self.ready() and self.leadership.lease_valid
 
     async def before(self, options: QueryOptions) -> None:
-        """Prove what is required before a read runs here, or runs again after waiting. Raises RPCError."""
+        """Verify leadership, if the read requires it, before the read runs or reruns here. Raises RPCError."""
         if options.require_consistent:
             await self.prove()
         elif options.min_query_index > 0 and not (options.allow_stale or self.leadership.lease_valid):

@@ -1,4 +1,4 @@
-"""`Core`, the base of a server's other parts: its state store, raft node, gossip pools and outgoing connections."""
+"""Defines `Core`, which holds a server's state store, raft node, gossip pools and outgoing connections."""
 
 from __future__ import annotations
 

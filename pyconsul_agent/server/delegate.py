@@ -43,7 +43,7 @@ class FailFastCalls:
         self._service = service
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """See `agent.delegate.Caller.call`."""
+        """Make an RPC call, failing immediately if it would have to wait for a leader."""
         if method.where is not Where.LOCAL and self._dispatcher.would_hold(request):
             raise NoLeader
         return await self._service.call(method, request)
@@ -95,8 +95,9 @@ class ServerDelegate(LanMember):
         return await self._snapshots.answer(request, archive)
 
     def stamp(self, part: str) -> Hashable | None:
-        """Return the dispatcher's stamp, or None while reads are rate-limited, so that no cached reply
-        goes uncounted.
+        """Return a version stamp for validating cached replies.
+
+        Returns None while reads are rate-limited, so that cached replies cannot bypass the limit.
         """
         return None if self._service.limiter.limits_reads else self._dispatcher.stamp(part)
 

@@ -43,7 +43,7 @@ class Consensus(Membership, Protocol):
     def is_leader(self) -> bool: ...
 
     def leave(self) -> None:
-        """Leave leadership to the other servers from now on, if any of them can lead."""
+        """Stop seeking leadership, provided that another server is able to lead."""
 
 
 class Departure:

@@ -1,6 +1,6 @@
-"""Explains why there is no leader, in one line and as data: the expected and known servers, and refused votes.
+"""Explains why there is no leader, as a one-line summary and as structured data about servers and refused votes.
 
-`diagnose` is pure: it reads what raft, gossip and the bootstrapper know at this moment.
+`diagnose` is a pure function of the current raft, gossip and bootstrap state.
 """
 
 from __future__ import annotations
@@ -170,9 +170,10 @@ def _not_bootstrapped(facts: DiagnosisInputs) -> str:
 
 
 def _is_absent(row: DiagnosedServer) -> bool:
-    """Return whether a server is missing.
+    """Return whether a server appears to be missing.
 
-    A server that only votes never dials, so it also counts those unknown to gossip.
+    Servers unknown to gossip also count as missing, because a server that only casts votes never dials its peers and so
+    sees no connection errors.
     """
     return bool(row.dial) or row.gossip in ("failed", "left") or (row.gossip == "unknown" and not row.vote)
 

@@ -47,9 +47,9 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 RESTORING = "a snapshot is being restored"
-"""Consul has no such error: it serves a restored state before the restore is committed."""
+"""The error for requests during a restore. Consul has none, and serves the restored state before it is committed."""
 LEADER = "leader"
-"""The part of the state for which `stamp` returns the leader's address."""
+"""The `part` argument that makes `stamp` return the leader's address."""
 ELECTION_S = 2.0
 """If there is a quorum, a crashed leader is replaced within this time."""
 
@@ -180,7 +180,7 @@ class Dispatcher:
         return endpoint is not None and endpoint.method.is_read
 
     def stamp(self, part: str) -> Hashable | None:
-        """See `agent.delegate.Delegate.stamp`."""
+        """Return a version stamp for part of the state, for cache validation (see `agent.delegate.Delegate.stamp`)."""
         if part == LEADER:
             return self._leadership.leader_address
         return self._version(part) if self.answers_reads(False) else None
@@ -192,7 +192,7 @@ class Dispatcher:
         return self._consistency.holds() and not self._is_leaving()
 
     def would_hold(self, request: object) -> bool:
-        """Return whether a read would wait for a leader that no current election is likely to produce."""
+        """Return whether a read would have to wait for a leader when none is likely to be elected soon."""
         if self._leadership.leader_address or not isinstance(request, QueryOptions):
             return False
         if getattr(request, "datacenter", "") not in ("", self._datacenter) or (
@@ -211,7 +211,7 @@ class Dispatcher:
         return self._leadership.is_leader and not (self._is_leaving() or self._is_transferring())
 
     async def prove(self) -> None:
-        """See `Consistency.prove`."""
+        """Confirm with a quorum that this server is the leader, and wait until it has caught up. Raises RPCError."""
         await self._consistency.prove()
 
     def read_now(self, name: str, request: Any) -> Any:

@@ -52,7 +52,7 @@ def divergence_risks(server: ServerInfo, store: Store, presented: Presented) -> 
 
 
 def _with_later_headers(store: Store) -> str:
-    """Name a destination whose intentions have header fields that Consul 1.16 lacks. Empty if there is none."""
+    """Return a service whose intentions use header fields that Consul 1.16 lacks, or "" if there is none."""
     for entry in store.tables.config_entries.scan():
         sources = entry.sources if isinstance(entry, ServiceIntentionsConfigEntry) else None
         if any(later_header_field(source.permissions or ()) for source in sources or ()):
@@ -68,10 +68,10 @@ def divergence(servers: Iterable[ServerInfo], store: Store, presented: Presented
 
 
 class DivergenceWatch:
-    """Tracks a server's `divergence`, and keeps reporting a split after the last Consul server has left.
+    """Tracks divergence between servers, and keeps reporting it after the last Consul server has left.
 
-    A pyconsul server that was initialized from a Consul snapshot holds Consul's side of the split, and cannot detect
-    it.
+    A pyconsul server that was initialized from a Consul snapshot has Consul's version of the diverged data, and cannot
+    detect that.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class DivergenceWatch:
         self._presented = presented
         self._was_mixed = False
         self._mixed_until = 0
-        """The index of the latest split that may have occurred while a Consul server was present."""
+        """The index of the latest divergence that may have occurred while a Consul server was present."""
 
     def lines(self) -> tuple[str, ...]:
         """Return the current divergence report, one line per finding."""

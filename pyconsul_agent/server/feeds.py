@@ -116,7 +116,7 @@ class Feed:
         None if there are several names, no instances, or gateways.
         """
         self._looked_at = 0
-        """The position in the store's changed nodes that the view has reached."""
+        """How far the view has read in the store's log of changed nodes."""
         self._told: deque[PublishedEvent] = deque()
         self._bytes = 0
         self._base = 0
@@ -218,9 +218,10 @@ class Feed:
         return self._replace(sorted(self._rows), found, index)
 
     def _look_at_changes(self) -> Iterator[bytes] | None:
-        """Like `_look`, but read only the changed nodes. Return None if the set of watched items might change.
+        """Update the view by rereading only the changed nodes, and return the differences.
 
-        It stays the same while all instances have one name and at least one remains, hence fewer changes than nodes.
+        Returns None if the set of watched items might change. That set is stable as long as all instances share one
+        name and at least one remains, which is why there must be fewer changes than nodes.
         """
         nodes = self._store.changed_nodes.since(self._looked_at, at_most=len(self._rows) - 1)
         if self._peer or nodes is None or self._sole_name is None or self._has_gateways():

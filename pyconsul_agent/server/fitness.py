@@ -13,7 +13,7 @@ from pyconsul_agent.structs.methods import STATUS_PING, Empty
 
 CHECK_INTERVAL_S = 1.0
 DISK_STALLED_S = 5.0
-"""After one write has taken this long, a follower leaves stale reads to the leader."""
+"""How long a disk write may take before a follower starts forwarding stale reads to the leader."""
 PING_TIMEOUT_S = 1.5
 UNREACHABLE_S, UNREACHABLE_S_MAX = 3.0, 600.0
 """How long a leader must be unreachable before it is notified.
@@ -86,7 +86,7 @@ class LeaderPortWatch:
         return directory.server_at(raft.leader_address) if info is not None and info.is_ours else None
 
     async def _is_reachable(self, leader: ServerAddress) -> bool:
-        """Ping on the connection that forwards calls. That one may just be congested, so try a new one too."""
+        """Ping the leader on the forwarding connection, then on a new one in case the first is merely congested."""
         core = self._core
         if await self._responds(core.pool, leader):
             return True

@@ -1,6 +1,6 @@
-"""`PeeringService` on the server port, which Consul's agents call for `/v1/peering` and for their proxies.
+"""The gRPC `PeeringService` on the server port, which Consul agents call for `/v1/peering` and for their proxies.
 
-Each method is translated into our own RPC, for its forwarding, ACLs and blocking queries.
+Each call is translated into a pyconsul RPC, to reuse RPC forwarding, ACL checks and blocking queries.
 """
 
 from __future__ import annotations

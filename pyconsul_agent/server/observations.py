@@ -22,9 +22,9 @@ from pyconsul_agent.wire.external_checks import NOT_RUN, PROBLEMS, is_external
 
 CA_WARNED_S = 28 * 86_400.0
 CA_WARNED_SHARE = 0.25
-"""The share of a short lifetime that remains when the warning starts.
+"""The expiry warning for a short-lived certificate starts when this fraction of its lifetime remains.
 
-An intermediate is renewed at the halfway point.
+An intermediate is normally renewed at the halfway point.
 """
 SCAN_INTERVAL_S = 10.0
 """The minimum time between scans whose cost grows with the size of the state."""

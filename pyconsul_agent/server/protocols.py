@@ -137,7 +137,7 @@ class HTTPCall(Protocol):
 
 
 class ServerEnrollment(Protocol):
-    """What enrollment adds to a server."""
+    """The interface through which a server uses enrollment."""
 
     def endpoints(self) -> list[Endpoint]:
         """Return the RPC endpoints for enrollment."""

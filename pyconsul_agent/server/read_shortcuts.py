@@ -1,4 +1,4 @@
-"""The fast path for simple reads at a server, for its own agent and for others.
+"""A server's fast path for simple reads, from both its own agent and remote agents.
 
 Implements `agent.read_shortcuts.Reads`.
 """
@@ -49,7 +49,7 @@ _SHOWING: dict[str, tuple[Method[Any, Any], ...]] = {
     ),
 }
 METHODS = {method.name: (method, part) for part, reads in _SHOWING.items() for method in reads}
-"""Reads whose reply depends only on the request, the caller's rights and that part of the state."""
+"""The cacheable read methods. Each reply depends only on the request, the permissions and one part of the state."""
 
 CALLS_MAX = 4096
 CALL_BYTES_MAX = 1024
@@ -69,7 +69,7 @@ def known_caller(tokens: TokenResolver, secret: str) -> ResolvedToken | None:
 
 
 def known_rights(tokens: TokenResolver, secret: str) -> Authorizer | None:
-    """Return the rights of `known_caller`, or None."""
+    """Return a token's permissions if it can be resolved without waiting, and None otherwise."""
     who = known_caller(tokens, secret)
     return None if who is None else who.authorizer
 
@@ -225,7 +225,7 @@ class ServerReads:
         self._unproven.append((key, secret, answered))
 
     async def _prove_and_answer(self) -> None:
-        """Serve the queued consistent reads after one shared proof. If it fails, use the general path."""
+        """Serve the queued consistent reads after one shared leadership check. If it fails, use the general path."""
         # Take the batch before the round starts. A read that arrives later needs a new round: the followers may have
         # confirmed this one and then elected another leader, which acknowledged a write before that read arrived.
         reads, self._unproven = self._unproven, []

@@ -35,7 +35,10 @@ class RestoreRecord:
 
     @asynccontextmanager
     async def around(self, request: SnapshotRequest, meta: SnapshotMeta) -> AsyncIterator[str]:
-        """Wrap the restore of a verified archive, and provide the backup as `NODE:PATH`. Raises ConsulError."""
+        """Wrap the restore of a verified archive, and yield the backup's location as `NODE:PATH`.
+
+        Raises ConsulError.
+        """
         await self._prove()
         actor = (await self._tokens.resolve(request.token)).actor  # the restore may delete the token
         backup = "" if request.skip_backup else await self._save_backup()

@@ -1,4 +1,4 @@
-"""The shortcut for simple KV writes at the leader, for its own agent and for others.
+"""The leader's fast path for simple KV writes, from both its own agent and remote agents.
 
 Implements `agent.write_shortcuts.Writes`.
 """
@@ -91,7 +91,7 @@ class ServerWrites:
         return self._raft.propose(_COMMAND + body, ended, extensions)
 
     def _is_free(self, entry: DirEntry) -> bool:
-        """Return whether `KeyValues.write` would propose this lock at once."""
+        """Return whether `KeyValues.write` would propose this lock request without waiting."""
         if not self._dispatcher.answers_reads(False) or held_by_another(self._store, entry):
             return False
         return self._store.lock_delays.remaining_s(entry.key, self._now()) <= 0

@@ -20,7 +20,7 @@ def opaque_key(kind: int, *parts: bytes) -> bytes:
 
 
 class MessageTable(Record):
-    """One of Consul's tables."""
+    """A Consul table whose rows are stored as protobuf messages."""
 
     kind: int
     what: str
@@ -28,7 +28,7 @@ class MessageTable(Record):
     key_of: Callable[[RawMessage], bytes]
     aliases_of: Callable[[RawMessage], Iterable[bytes]] = lambda _: ()
     index: str = ""
-    """Its entry in the index table, if it has one."""
+    """The table's key in the index table, or empty if it has none."""
 
     def record(self, row: RawMessage) -> tuple[bytes, OpaqueRecord]:
         """Return the key and the stored form of a row. Raises DecodeError."""
@@ -54,7 +54,7 @@ class MessageTable(Record):
             txn.set_index(self.index)
 
     def delete(self, txn: Txn, key: bytes) -> None:
-        """Delete a row, if it is there."""
+        """Delete a row, if it exists."""
         if self.index and self.get(txn, key):
             txn.set_index(self.index)
         txn.delete(txn.tables.opaque, opaque_key(self.kind, key))

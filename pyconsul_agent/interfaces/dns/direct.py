@@ -1,8 +1,9 @@
-"""A fast path of DNS that builds the bytes of a UDP reply straight from the rows of a node or a service.
+"""A DNS fast path that builds a UDP reply directly from a node's or a service's rows.
 
-`lookup` and `finish` define every reply. Names, records and sizes follow the same functions here (`plan`, `resolve`,
-`finish`), without the coroutines, requests and messages between them. Host names, which must be followed, are left to
-`lookup`. `tests/sim/test_dns_direct.py` asks both ways and compares bytes and metrics.
+`lookup` and `finish` define the correct reply. This module uses the same functions for names, records and sizes
+(`plan`, `resolve`, `finish`), but skips the intermediate coroutines, requests and messages. Host names need further
+resolution, and are left to `lookup`. `tests/sim/test_dns_direct.py` checks that both paths produce the same bytes and
+metrics.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Builds DNS answers for services of more than `LARGE` instances: in slices, and from only as many as can fit. Pure."""
+"""Builds DNS answers for services with more than `LARGE` instances.
+
+The work is done in slices, and uses only as many instances as can fit in the reply. This module does no I/O.
+"""
 
 from __future__ import annotations
 

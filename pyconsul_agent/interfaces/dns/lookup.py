@@ -1,4 +1,4 @@
-"""Answers one question: makes the look-ups that its plan asks for, by RPC or from the cache, and builds the reply."""
+"""Answers a DNS question: performs the planned lookups, by RPC or from the cache, and builds the reply."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ class Recursor(Protocol):
 
 
 class Lookups:
-    """Turns plans into answers by RPC."""
+    """Executes DNS lookup plans by making RPCs, and builds their answers."""
 
     def __init__(
         self,
@@ -158,7 +158,7 @@ class Lookups:
             return outcome
 
     def _as_peer(self, plan: plans.Plan) -> plans.PeerLookup | None:
-        """Read the name of a datacenter that does not exist as that of a cluster peer: `db.service.office.consul`."""
+        """Reinterpret an unknown datacenter as a cluster peer, such as `office` in `db.service.office.consul`."""
         own = self.config.datacenter
         if not isinstance(plan, plans.NodeLookup | plans.ServiceLookup) or not self.config.presented.dns_later_names:
             return None

@@ -1,8 +1,8 @@
-"""A fast path for DNS queries of a node's address, from the query's bytes to the reply's in one step.
+"""A fast path for node address queries, which goes from the query's bytes to the reply's in one step.
 
-A catalog has far more nodes than services, so most questions that no prepared reply answers are these: type A or AAAA
-of `<label>.node[.<datacenter>].<domain>`, for a node with a numeric address. Such a reply has at most one answer and is
-never cut, and the question's name owns all its records. Everything else is left to `direct`.
+A catalog has far more nodes than services, so most reply cache misses are A or AAAA queries for
+`<label>.node[.<datacenter>].<domain>`, where the node has a numeric address. Such a reply has at most one answer and is
+never truncated, and all its records have the queried name. All other queries are left to `direct`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Parses a DNS name into a plan: the look-up that must be made, or the answer that needs none. Pure.
+"""Parses a DNS name into a plan, which is either a lookup to perform or an immediate answer.
 
-The rules are those of Consul 1.10, and of later versions where they are presented.
+The rules follow Consul 1.10, or a later version if the agent presents one. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class ServiceLookup(BaseRecord):
     port: str = ""
     """If set, only instances that have a port with this name are returned, with that port."""
     place: str = ""
-    """One of PLACES."""
+    """The pyconsul-specific lookup kind (one of PLACES), or empty for a standard lookup."""
 
     @property
     def tags(self) -> tuple[str, ...]:

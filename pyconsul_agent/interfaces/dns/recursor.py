@@ -1,8 +1,8 @@
-"""Asks other DNS servers: passes questions through to them, and looks up host names that catalog addresses point to.
+"""Queries upstream DNS servers, to forward client queries and to resolve host names found in the catalog.
 
-Every question leaves from a fresh port under a random id; a reply counts only if it comes from the server asked, with
-that id and that question, so that it cannot be forged blindly. An error may leave out the question: servers send it so
-when they have not read it (RFC 1035 leaves that open), and it only leads to the next server.
+To prevent blind spoofing, each query uses a fresh source port and a random ID. A reply is accepted only if it comes
+from the queried server and has the same ID and question. An error reply may omit the question, as servers do when they
+have not parsed it (RFC 1035 leaves this open). That is safe, because an error only causes the next server to be tried.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Recursor:
         self._log = log
         self._health = health
         self._in_flight: dict[tuple[bytes, int], Address] = {}
-        """The recursors that are being asked, by the ID of the question and the local port that it left from."""
+        """The recursor of each query in flight, keyed by query ID and local port."""
 
     def failing(self) -> dict[str, str]:
         """Return the recursors that keep failing, with their last errors."""

@@ -10,9 +10,9 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.telemetry.log_limits import OnceLog
 
 FAILURES_REPORTED = 3
-"""A single lost packet is no finding."""
+"""The number of consecutive failures before a recursor is reported, so that a single lost packet is ignored."""
 FAILURE_REMEMBERED_S = 120.0
-"""Without further questions, nothing shows whether the recursor has recovered."""
+"""How long a failure is remembered. Without new queries, there is no way to know if the recursor has recovered."""
 
 
 class Failures(Record):
@@ -39,7 +39,7 @@ class RecursorHealth:
             self._log.info("recursor is responding again", recursor=_text(recursor))
 
     def failed(self, recursor: Address, error: str) -> None:
-        """Record a failure that is the recursor's own, not that of one name."""
+        """Record a failure of the recursor itself, as opposed to a failure to resolve one name."""
         before = self._failures.get(recursor)
         self._failures[recursor] = Failures(before.count + 1 if before else 1, self._now(), error)
         self.log_failure(recursor, error)

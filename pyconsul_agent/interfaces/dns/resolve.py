@@ -1,6 +1,6 @@
-"""Builds the resource records that answer a DNS question. Pure: look-ups and chased names are handed in.
+"""Builds the resource records that answer a DNS question, following the rules of Consul 1.10.
 
-The rules are those of Consul 1.10.
+This module does no I/O. The caller supplies the catalog rows and any resolved host names.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""DNS over UDP and TCP: reads queries, answers each in a job (`env.inline`) with a deadline, and keeps every limit.
+"""The DNS server for UDP and TCP. It answers each query in a job (`env.inline`), with a deadline and within limits.
 
-In front of that stand, for UDP, the cache of replies (`reply_cache`) and the shortcut of plain reads (`shortcuts`).
-UDP replies leave from the address that the query came to. Queries that a TCP client sends without waiting are worked
-on together, and answered in their order.
+UDP queries first try the reply cache (`reply_cache`) and the fast path for plain reads (`shortcuts`). A UDP reply is
+sent from the address that received the query. Pipelined TCP queries are processed concurrently, and answered in order.
 """
 
 from __future__ import annotations

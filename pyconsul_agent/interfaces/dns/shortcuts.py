@@ -1,8 +1,8 @@
-"""Serves UDP queries for a service or a node by the fast path of `agent.read_shortcuts`.
+"""Serves UDP queries for a service or a node through the fast path in `agent.read_shortcuts`.
 
-A server reads its own rows. Where the catalog is another agent's, each question is a call; while the replies are the
-same, the answer is put together as `reply_cache` does it. Fresh rows are answered from by `node_addresses` or else by
-`direct`; errors, old replies, host names and the names of the mesh go through the handlers of `lookup`.
+A server reads its own rows. If the catalog is on another agent, each query makes an RPC, and as long as the RPC reply
+is unchanged, the answer is assembled as in `reply_cache`. Answers from new rows are built by `node_addresses` or
+`direct`. Errors, stale replies, host names and service mesh names go through the handlers in `lookup`.
 """
 
 from __future__ import annotations

@@ -56,5 +56,5 @@ class ACLsOff:
         ]
 
     async def disabled(self, request: Request) -> Response:
-        """ACLs are off."""
+        """Report that ACLs are disabled."""
         raise HTTPError(401, ACLS_OFF)

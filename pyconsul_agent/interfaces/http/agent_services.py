@@ -1,4 +1,4 @@
-"""`/v1/agent/service*`, `/v1/agent/check*`, maintenance and local health."""
+"""The routes for this agent's services and checks, including maintenance mode and local health."""
 
 from __future__ import annotations
 

@@ -100,7 +100,7 @@ def proxy_json(proxy: ConnectProxyConfig) -> Ordered:
 def _upstream_json(upstream: Upstream) -> Ordered:
     """Return the JSON form of an upstream.
 
-    One defined only centrally appears as it does there: with a namespace and no type.
+    An upstream that is defined only in central configuration is shown with a namespace and no type.
     """
     if upstream.centrally_configured:
         gateway = {"mesh_gateway": upstream.mesh_gateway} if upstream.mesh_gateway.mode else {}

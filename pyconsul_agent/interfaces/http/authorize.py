@@ -1,4 +1,4 @@
-"""`/v1/agent/connect/authorize`: decides on a connection by the intentions in the agent's cache."""
+"""`/v1/agent/connect/authorize`: authorizes a connection against the intentions in the agent's cache."""
 
 from __future__ import annotations
 

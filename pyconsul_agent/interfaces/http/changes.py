@@ -64,7 +64,7 @@ SELECTORS = ("key", "prefix", "service", "node", "type", "name", "op", "actor", 
 SECONDS_MAX = 2**33
 
 Form = Callable[[IndexedChanges, Style], bytes]
-"""Renders a reply."""
+"""A function that renders a journal reply as bytes."""
 
 
 class KeepBody(GoStruct):
@@ -353,7 +353,7 @@ def _refuse_others(request: Request, *names: str) -> None:
 
 
 def _narrowing(request: Request, kinds: tuple[str, ...]) -> dict[str, Any]:
-    """Parse the selectors that were added together with actors, as request fields. Raises HTTPError."""
+    """Parse the newer filter parameters, which older servers ignore, into request fields. Raises HTTPError."""
     query = request.query
     texts = {name: query.get(name) for name in ("history", "type", "name", "op", "actor")}
     if texts["op"] not in ("", "set", "delete"):
@@ -458,7 +458,10 @@ def _event(change: Change, style: Style, history: bytes, *, ends: bool) -> bytes
 
 
 def _mark(change: Change) -> bytes:
-    """Return a hash that identifies a change within its commit on every server. A position would depend on the ACLs."""
+    """Return a hash that identifies a change within its commit, and is the same on every server.
+
+    The change's position cannot be used, because it depends on which changes the caller may see.
+    """
     names = (change.type, change.name, change.id) if change.type else (change.node, change.service_id, change.check_id)
     text = change.key or ascii((change.kind, change.deleted, *names)).encode()
     return hashlib.blake2s(text, digest_size=MARK_BYTES).hexdigest().encode()

@@ -167,7 +167,7 @@ class ConfigEntries(ServerHandlers):
         ]
 
     async def apply(self, request: Request) -> Response:
-        """Store an entry, with `cas` only if it is unchanged."""
+        """Store an entry; with `cas`, only if it is unchanged."""
         refuse_namespaces(request)
         try:
             entry = entry_of(parse(request.body), self._defaults.presented)
@@ -208,9 +208,9 @@ class ConfigEntries(ServerHandlers):
         return self._json(entry_json(reply.entry, presented), request, meta_headers(reply))
 
     async def _list(self, asked: ConfigEntryQuery) -> IndexedConfigEntries | IndexedGenericConfigEntries:
-        """List the entries.
+        """List config entries.
 
-        All kinds at once need another RPC, because a `ConfigEntry.List` reply has only one kind.
+        Listing all kinds uses a different RPC, because a `ConfigEntry.List` reply holds only one kind.
         """
         if asked.filter and self._defaults.presented.entry_filter:
             require_of_servers("entry_filter", "filter", self._defaults)

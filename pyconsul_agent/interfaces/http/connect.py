@@ -1,6 +1,6 @@
-"""`/v1/discovery-chain/` and federation states.
+"""The `/v1/discovery-chain/` and federation state routes.
 
-Servers answer that Connect is disabled unless it is enabled there.
+Servers on which Connect is disabled respond with an error.
 """
 
 from __future__ import annotations

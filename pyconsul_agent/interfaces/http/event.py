@@ -24,7 +24,7 @@ FIRE = "/v1/event/fire/"
 
 
 class EventEndpoints(ServerHandlers):
-    """Fires and lists user events. `uuid` makes their IDs."""
+    """Fires and lists user events. `uuid` generates their IDs."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class EventEndpoints(ServerHandlers):
         return self._json(event_json(event), request)
 
     async def list(self, request: Request) -> Response:
-        """List recent events, optionally by name; blocks while `index` is that of the newest."""
+        """List recent events, optionally by name; blocks while `index` matches the newest event."""
         fields = read_fields(request, self._defaults)
         name = request.query.get("name")
         known = fields["min_query_index"]

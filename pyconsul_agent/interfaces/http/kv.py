@@ -51,7 +51,11 @@ from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration, pars
 
 PREFIX = "/v1/kv/"
 EXPIRY_PREFIX = "/v1/kv-expiry/"
-"""Agents that would ignore `expire-after` do not have this route, so a write through it is never silently permanent."""
+"""The path prefix for expiring keys.
+
+Agents that would ignore `expire-after` do not have this route, so a key written through it never silently becomes
+permanent.
+"""
 RAW_HEADERS = {"X-Content-Type-Options": "nosniff", "Content-Security-Policy": "sandbox"}
 OLD_LEADER = f"{UNSUPPORTED}: the leader runs Consul or an older pyconsul"
 RowT = TypeVar("RowT")
@@ -102,7 +106,7 @@ class KV:
         return json_response(rows, request, pretty=self._defaults.pretty)
 
     async def put_expiring(self, request: Request) -> Response:
-        """Like `PUT /v1/kv/`, but `expire-after` is required."""
+        """Write an expiring key. This works like `PUT /v1/kv/`, but `expire-after` is required."""
         if "expire-after" not in request.query:
             raise HTTPError(400, "Missing expire-after")
         return await self.put(request)
@@ -155,7 +159,7 @@ class KV:
         return Response(404, headers=headers)
 
     async def put(self, request: Request) -> Response:
-        """Set, check-and-set, acquire or release."""
+        """Write a key, optionally with check-and-set, or acquire or release its lock."""
         refuse_namespaces(request)
         key = _key(request, self._defaults)
         if not key:

@@ -1,4 +1,4 @@
-"""`/v1/operator/notifications/test`."""
+"""The `/v1/operator/notifications/test` route."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pyconsul_agent.structs.notifications import NotificationTestRequest
 
 
 class Notifications(ServerHandlers):
-    """Asks the leader to test its receivers."""
+    """Asks the leader to send a test message to its notification receivers."""
 
     def routes(self) -> list[Route]:
         return [Route("/v1/operator/notifications/test", (("POST", self.test),), by_servers("operator:write"))]

@@ -43,7 +43,7 @@ TOO_MANY_REQUESTS = 429
 
 
 class Operator(ServerHandlers):
-    """Shows and changes the raft configuration and autopilot's, and reports usage."""
+    """Reads and changes the raft and autopilot configurations, and reports usage."""
 
     def __init__(self, caller: Delegate, defaults: Defaults) -> None:
         super().__init__(caller, defaults)
@@ -102,7 +102,7 @@ class Operator(ServerHandlers):
         return self._json(autopilot_json(reply), request)
 
     async def set_autopilot(self, request: Request) -> Response:
-        """Replace autopilot's configuration, with `cas` only if it is unchanged."""
+        """Replace autopilot's configuration; with `cas`, only if it is unchanged."""
         conditional, failed = "cas" in request.query, "Error parsing cas value: "
         index = parsed(parse_uint, request.query.get("cas"), 400, failed, prefixed=True) if conditional else 0
         try:

@@ -15,7 +15,7 @@ REASON_CHARACTERS_MAX = 4096
 
 
 class NodeOrders(ServerHandlers):
-    """Passes an operator's order to the leader."""
+    """Forwards an operator's maintenance and deregistration requests to the leader."""
 
     def routes(self) -> list[Route]:
         return [

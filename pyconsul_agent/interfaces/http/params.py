@@ -92,7 +92,7 @@ def datacenter_of(request: Request, defaults: Defaults) -> str:
 
 
 def peer_of(request: Request, defaults: Defaults) -> str:
-    """Return the cluster peer whose rows are asked for, or an empty text."""
+    """Return the name of the cluster peer that the request selects, or an empty string."""
     return request.query.get("peer") if defaults.presented.peer_parameter else ""
 
 

@@ -1,4 +1,4 @@
-"""`/v1/peering/`, `/v1/peerings` and `/v1/exported-services`."""
+"""The cluster peering routes: `/v1/peering/`, `/v1/peerings` and `/v1/exported-services`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ OLD_SERVERS = "Cluster peering needs servers that run Consul 1.14 or later, or a
 
 
 class PeeringArguments(GoStruct):
-    """The body of `token` and `establish`."""
+    """The request body for `/v1/peering/token` and `/v1/peering/establish`."""
 
     peer_name: str = wire("PeerName", default="")
     partition: str = wire("Partition", default="")
@@ -75,7 +75,7 @@ class PeeringEndpoints(ServerHandlers):
         return self._json(Ordered(PeeringToken=token), request)
 
     async def establish(self, request: Request) -> Response:
-        """Peer with the cluster that has generated a token."""
+        """Establish a peering with the cluster that generated the token."""
         asked = self._arguments(request, "establishing a peering")
         if not asked.peering_token:
             raise HTTPError(400, "PeeringToken is required in the payload when establishing a peering.")
@@ -88,7 +88,7 @@ class PeeringEndpoints(ServerHandlers):
         return self._json(Ordered(), request)
 
     async def delete(self, request: Request) -> Response:
-        """Delete a peering, and what was imported through it at both ends."""
+        """Delete a peering, and the data that both clusters imported through it."""
         name = name_in_path(request, "/v1/peering/", "Must specify a name to fetch.")
         await self._write(methods.PEERING_DELETE, PeeringRequest(peer_name=name, **self._write_fields(request)))
         return Response()
@@ -123,7 +123,7 @@ class PeeringEndpoints(ServerHandlers):
         return self._json(shown, request, meta_headers(reply))
 
     async def _peerings(self, request: Request) -> IndexedPeerings:
-        """Ask the leader, even for a stale read: the state of the streams is only in its memory."""
+        """Fetch the peerings from the leader, even for a stale read, because only it knows the streams' state."""
         asked = replace(DCSpecificRequest(**self._read_fields(request)), allow_stale=False)
         try:
             return await self._delegate.call_peering(methods.PEERING_STATES, asked)

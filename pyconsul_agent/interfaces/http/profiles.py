@@ -1,8 +1,8 @@
-"""`/debug/pprof/`: profiles of the Python process as text, only with `enable_debug`.
+"""`/debug/pprof/`: text profiles of the Python process. See `non_api_paths` for who may access them.
 
-Consul answers with Go's own profiles, which no Python program has; the paths are the same, the contents are ours:
-tasks and threads with their stacks (`goroutine`), living objects by type (`heap`, `allocs`), functions by time
-(`profile?seconds=N`), and the delays of the event loop (`trace?seconds=N`). One profile runs at a time.
+The paths match Consul's, but the contents differ, because Consul serves Go runtime profiles. `goroutine` lists tasks
+and threads with their stacks, `heap` and `allocs` count live objects by type, `profile?seconds=N` ranks functions by
+time, and `trace?seconds=N` shows event loop delays. Only one profile runs at a time.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Reads of the servers' state for HTTP handlers: call or cache, the limit of staleness, WAN translation.
+"""Helpers for HTTP handlers that read from the servers: caching, staleness limits and WAN address translation.
 
-Their options are read, and their wait is limited, by `params.read_fields`; `params.meta_headers` gives their headers.
+`params.read_fields` parses a read's options and limits its wait time. `params.meta_headers` builds the response
+headers.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def translated(reply: ReplyT, datacenter: str, defaults: Defaults) -> ReplyT:
 
 
 def place_of(asked: Any) -> str:
-    """Return the datacenter of a read, for `translated`. A cluster peer is another site, whatever its name."""
+    """Return the datacenter to pass to `translated`. A cluster peer always counts as remote, whatever its name."""
     return f"{asked.peer_name}.peer" if asked.peer_name else str(asked.datacenter)
 
 

@@ -82,7 +82,7 @@ class Transactions:
         return [Route("/v1/txn", methods, access, body_bytes_max=limit, body_setting=BODY_SETTING)]
 
     async def put(self, request: Request) -> Response:
-        """Run the operations; 409 with every failure when one fails."""
+        """Run the operations atomically; if any fails, respond with 409 and a list of all failures."""
         ops, writes = self._operations(request)
         datacenter = datacenter_of(request, self._defaults)
         if writes:

@@ -1,9 +1,9 @@
-"""The web interface's modules and style sheets, joined into one of each: one request instead of seventy.
+"""Bundles the web interface into one script and one style sheet, to avoid about seventy separate requests.
 
-The sources need no build step. Each module becomes a function that returns its exports, after those that it imports;
-they are written in a strict form (`import { … } from "./x.js"`, `export` before a declaration), and anything else is
-refused. Comments on lines of their own, annotations of types and indentation are left out, so no string may span
-lines: a line with an odd number of backticks is refused. Pure but for the reading of the files.
+The sources need no build step. Each module becomes a function that returns its exports, and is placed after the modules
+that it imports. Only a strict syntax is accepted: `import { … } from "./x.js"`, and `export` before a declaration.
+Whole-line comments, type annotations and indentation are stripped, so strings must not span lines, and a line with an
+odd number of backticks is rejected. The only I/O is reading the source files.
 """
 
 from __future__ import annotations

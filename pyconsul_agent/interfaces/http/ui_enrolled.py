@@ -1,4 +1,4 @@
-"""The web interface's routes on enrolled agents: the login by a code, and the machines' certificates."""
+"""The web interface's routes on enrolled agents, for one-time login codes and machine certificates."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Serves the web interface's static files: the built-in ones, or those of a folder (`ui_config.dir`).
+"""Serves the web interface's static files, either built in or from the directory in `ui_config.dir`.
 
-The built-in ones are joined and compressed at the first visit, once for the whole process. Their addresses carry a hash
-of what is in them, so a browser asks for each only once; the page itself is never kept. What only a visit needs is
-imported then: most agents never get one.
+The built-in files are bundled and compressed once per process, on the first visit. Their URLs include a content hash,
+so a browser fetches each only once. The HTML page itself is never cached. The bundling code is imported lazily, because
+most agents never serve the web interface.
 """
 
 from __future__ import annotations

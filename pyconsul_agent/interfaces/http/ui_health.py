@@ -1,6 +1,6 @@
-"""The web interface's health summary of a datacenter: counts for each service, and failing instances in full. Pure.
+"""Builds the web interface's health summary: counts for each service, and details of the failing instances.
 
-A sidecar's checks count for the instance beside it, since the mesh cannot reach that instance without its proxy.
+A sidecar's checks count toward its service instance, because the mesh cannot reach the instance without its proxy.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Handlers of the legacy RPC's commands; `handshake`, `monitor` and `stop` belong to a connection, in `server`."""
+"""Handlers for the legacy RPC commands. The per-connection `handshake`, `monitor` and `stop` are in `server`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The listener of the legacy RPC (port 8400) and its connections.
+"""The listener and connections for the legacy RPC (port 8400).
 
-A connection must begin with `handshake`. Requests are answered one at a time in order; the lines of a monitor come in
-between. A reader that is too slow loses lines: its queue is bounded by the log, and one line at a time
-goes to the socket. The limits below are beyond what the command line of 0.5 to 0.7 needs.
+A connection must begin with `handshake`. Requests are handled one at a time, in order, and a monitor's log lines are
+interleaved with the responses. A slow reader loses log lines, because its queue is bounded and lines are written to the
+socket one at a time. The limits below exceed what the Consul 0.5 to 0.7 CLI needs.
 """
 
 from __future__ import annotations

@@ -19,15 +19,15 @@ LOOKUP_S_MAX = 5.0
 
 
 class Count(Record):
-    """The result of a census: the servers by `host:port`, sorted."""
+    """The result of probing the known servers. Each field is a sorted tuple of `host:port` addresses."""
 
     greeted: Mapping[str, Greeted]
     foreign: tuple[str, ...]
-    """A server of another cluster responded."""
+    """The addresses at which a server from another cluster responded."""
     down: tuple[str, ...]
-    """The host refused the connection, so no server runs there."""
+    """The addresses that refused the connection, which proves that no server is running there."""
     unreachable: tuple[str, ...]
-    """Nothing is known: a server may be running there."""
+    """The addresses that could not be reached. A server may still be running there."""
 
 
 class Census:

@@ -20,7 +20,7 @@ YEAR_S = 365 * 86400
 AUTHORITY_LIFE_S = 5 * YEAR_S
 BACKDATED_S = 86400
 SUCCESSION_MAX = 64
-"""How many CAs the succession keeps. A machine can catch up if it has missed fewer rotations than this."""
+"""The maximum length of the chain of successive CAs. A machine can catch up if it missed fewer rotations than this."""
 
 
 def fingerprint(key: PublicKey) -> str:
@@ -104,7 +104,7 @@ def is_signed_by_known_ca(der: bytes, succession: Sequence[str], known: Collecti
 
 
 def authorities_in(succession: Sequence[str]) -> list[str]:
-    """Return the fingerprints of a succession's CAs."""
+    """Return the fingerprints of the CAs in a chain of successive CAs."""
     return [fingerprint_of(Authority(certificate=each)) for each in succession]
 
 

@@ -48,7 +48,7 @@ class Greeted(Record):
     greeting: Greeting
     fingerprint: str
     is_vouched: bool
-    """Whether a known CA signed its certificate. Otherwise only its key is known."""
+    """Whether a known CA signed the server's certificate. If not, the server was recognized only by its key."""
     ahead_ms: int
     """How far this machine's clock is ahead of the server's. The server rounds down to seconds."""
 

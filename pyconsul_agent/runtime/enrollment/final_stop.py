@@ -14,7 +14,7 @@ from pyconsul_agent.errors import Removed, StartAgain, reason_of
 from pyconsul_agent.structs.enrollment import NEXT_KEY_FILE
 
 STOPPED_FILE = "enrollment.stopped"
-"""Holds the reason. The agent does not start while this file exists."""
+"""The file that records why the agent stopped permanently. The agent refuses to start while it exists."""
 REASON_BYTES_MAX = 4096
 
 

@@ -49,8 +49,8 @@ def admin_secret(trust: Trust) -> str:
 def agent_secret(seed: str, machine: Machine) -> str:
     """Return the secret of a machine's agent token.
 
-    An ordinary machine's token also proves its enrollment after a restore. An ephemeral one's must not, since its
-    retirement leaves no record that would refuse the proof.
+    An ordinary machine's token also proves its enrollment after a restore. An ephemeral machine's token must not do so,
+    because its retirement leaves no record with which to reject that proof.
     """
     return token_secret(seed, f"{EPHEMERAL} {machine.fingerprint}" if machine.retire_after_s else machine.fingerprint)
 
@@ -96,7 +96,7 @@ def client_grant(
 
 
 def valid_now(trust: Trust, now: int) -> Trust:
-    """Return the trust with CAs that are valid now. A CA dated by a fast clock keeps its key and its expiry."""
+    """Return the trust record with any CA that is not valid yet backdated. Keys and expiration times are unchanged."""
     authorities = []
     for each in trust.authorities:
         if certificates.start_of(each.certificate) > now:
@@ -119,9 +119,9 @@ def _lasting(authority: Authority, now: int, until: int) -> Authority:
 
 
 def _for_clients(trust: Trust) -> Trust:
-    """Return the part of the trust that clients may see.
+    """Return the part of the trust record that clients may see.
 
-    Fields are copied one by one, so that a new field is never handed out by accident.
+    Fields are copied one by one, so that a new field is never exposed by accident.
     """
     return Trust(
         format=trust.format,

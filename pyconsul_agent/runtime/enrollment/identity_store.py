@@ -84,7 +84,7 @@ class IdentityStore:
 
     @property
     def renewal_in_s(self) -> float:
-        """Seconds until half of the certificate's lifetime has passed, or 0 if a fast clock dated it far ahead."""
+        """The seconds until the certificate is halfway through its lifetime, or 0 if it starts far in the future."""
         grant = self.identity.grant
         left_s = grant.ends - self.now
         if left_s - grant.lifetime_s > min(grant.lifetime_s, certificates.BACKDATED_S):

@@ -1,6 +1,7 @@
-"""The `init.secret` of `cluster prepare`: two join tokens, and a CA whose only use is to sign the founder's CA.
+"""The `init.secret` file that `cluster prepare` creates.
 
-It contains none of the cluster's own secrets, so two clusters founded with the same file do not trust each other.
+It holds two join tokens, and a CA that is used only to sign the first server's CA. It contains none of the cluster's
+own secrets, so two clusters created from the same file do not trust each other.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ FILE_BYTES_MAX = 16 * 1024
 
 
 class Prepared(GoStruct):
-    """The contents of the file. It can found a cluster until `ends`, when its tokens expire."""
+    """The contents of `init.secret`. It can be used to create a cluster until `ends`, when its tokens expire."""
 
     datacenter: str = wire("Datacenter", default="")
     domain: str = wire("Domain", default="")
@@ -52,7 +53,7 @@ def read_prepared(data: bytes) -> Prepared:
 
 
 def with_prepared_ca(trust: Trust, prepared: Prepared) -> Trust:
-    """Return a first trust record whose CA is signed by the one that the prepared tokens name."""
+    """Return the initial trust record with its CA cross-signed by the CA that the prepared join tokens pin."""
     voucher = prepared.authority
     return replace(trust, succession=(voucher.certificate, certificates.successor(trust.authorities[0], voucher)))
 

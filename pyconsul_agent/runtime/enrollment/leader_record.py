@@ -1,4 +1,4 @@
-"""The periods in which this machine had a leader, kept on disk as evidence against a needless restore."""
+"""Records on disk when this machine had a leader, so that it can detect a restore of a cluster that is still alive."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RECORD_FILE = "enrollment.seen"
 FILE_BYTES_MAX = 64 * 1024
 SPANS_MAX = 16
 BRIDGED_MS = 30_000
-"""A shorter gap within one run, such as an election, does not end a span."""
+"""Gaps shorter than this, such as elections, do not interrupt a period with a leader unless the agent restarts."""
 UNSAVED_MS_MAX = 60_000
 UNSAVED_SHARE = 10
 """A crash loses at most a tenth of the current span, and at most UNSAVED_MS_MAX."""
@@ -50,7 +50,7 @@ class LeaderRecord:
             return ()
 
     async def note(self, has_leader: bool) -> None:
-        """Record the result of a poll."""
+        """Record whether this machine currently has a leader."""
         self.has_leader = has_leader
         if has_leader:
             self._extend(self._env.clock.wall_ns() // 10**6)

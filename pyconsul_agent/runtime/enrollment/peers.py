@@ -22,10 +22,11 @@ def accepts_server(trust: Trust, fingerprint: str) -> bool:
 
 
 class Peers:
-    """Authorizes the connections of server ports and of HTTPS.
+    """Authorizes connections on the server port and on HTTPS.
 
-    A key that the trust does not list as removed may still be retired: an ephemeral machine leaves no record, and old
-    records are dropped. Such a key must be enrolled, which only a server knows: it sets `is_client` and `is_enrolled`.
+    A key may be retired even if the trust record does not list it as removed, because ephemeral machines leave no
+    record and old records are dropped. Such a key must be checked against the enrolled machines. Only servers can do
+    that, and they set `is_client` and `is_enrolled` for this purpose.
     """
 
     def __init__(self, trust: Trust) -> None:
@@ -38,11 +39,14 @@ class Peers:
         self._tracked_max = TRACKED_MIN
 
     def admit(self, writer: asyncio.StreamWriter) -> bool:
-        """Return whether a connection may be used. The TLS settings decide about one without TLS or a certificate."""
+        """Return whether a connection may be used. Connections without a certificate are left to the TLS settings."""
         return self._admit(writer.transport, self._accepts)
 
     def admit_user(self, transport: asyncio.WriteTransport) -> bool:
-        """Like `admit`, for HTTPS. Its CA may be the operator's, so only removed and retired keys are rejected."""
+        """Return whether an HTTPS connection may be used.
+
+        Its certificate may come from the operator's own CA, so only removed and retired keys are rejected.
+        """
         return self._admit(transport, self._accepts_user)
 
     def _admit(self, transport: asyncio.WriteTransport, accepts: Callable[[str, list[str]], bool]) -> bool:
@@ -67,7 +71,7 @@ class Peers:
         self.cut_refused()
 
     def cut_refused(self) -> None:
-        """Close the connections of the keys that are no longer accepted."""
+        """Close all connections whose keys are no longer accepted."""
         for transport, is_accepted in list(self._open.items()):
             if not is_accepted():
                 del self._open[transport]

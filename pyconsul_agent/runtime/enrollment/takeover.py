@@ -15,9 +15,9 @@ from pyconsul_agent.runtime.enrollment.exchange import Greeted
 from pyconsul_agent.structs.enrollment import Span, Takeover, Trust
 
 GENERATIONS_SKIPPED = 1_000_000
-"""More generations than the earlier cluster can have published since the restored state was saved."""
+"""How far a restore advances the generation: more than the earlier cluster can have published since the backup."""
 ROUNDING_MS = 1000
-"""Servers state their time in whole seconds."""
+"""The allowance for rounding, because servers report their time in whole seconds."""
 UNCONFIRMED = (
     "The earlier servers are unreachable, but may be running, so this server is not taking over any machine. "
     "If they are lost, run `cluster takeover` on this server"
@@ -52,12 +52,12 @@ def begin_anew(trust: Trust, own_key: str, now: int, *, found_down: bool, recove
 
 
 def for_trial(trust: Trust, gossip_key: bytes) -> Trust:
-    """Detach a restored trust record, so that no machine accepts it even if a release without trials runs it."""
+    """Isolate a trial restore's trust record, so that no machine accepts it even under a release without trial mode."""
     return replace(trust, succession=(trust.authorities[0].certificate,), gossip_keys=(gossip_key.hex(),))
 
 
 def is_authorized(terms: Takeover) -> bool:
-    """Return whether the new cluster may take over machines at all. A restore by 0.3.0 has no terms."""
+    """Return whether the new cluster may take over any machines. A restore made by 0.3.0 has no `terms`."""
     return terms.found_down or bool(terms.confirmed) or not terms.began
 
 
@@ -66,7 +66,7 @@ class Evidence(Record):
 
     now_ms: int
     spans: Sequence[Span]
-    """When this machine had a leader."""
+    """The periods during which this machine had a leader."""
     has_leader: bool
     is_server: bool
     servers: int
@@ -74,17 +74,17 @@ class Evidence(Record):
     running: Sequence[Greeted]
     """The other servers that responded, and are still in this machine's cluster."""
     gone: int
-    """The number of server addresses where no server runs, or one of another cluster does."""
+    """The number of known server addresses that have no running server, or a server from another cluster."""
     unreachable: int
 
 
 class Verdict(enum.Enum):
-    """What a machine does about a restored cluster."""
+    """A machine's decision on whether to join a restored cluster."""
 
     JOIN = enum.auto()
     WAIT = enum.auto()
     OBJECT = enum.auto()
-    """Stay, and report that the machine's own cluster is alive."""
+    """Stay in the current cluster, and report that it is still alive."""
 
 
 def verdict(offer: Greeted, evidence: Evidence) -> Verdict:
@@ -104,10 +104,11 @@ def verdict(offer: Greeted, evidence: Evidence) -> Verdict:
 
 
 def is_removal_binding(offer: Greeted, evidence: Evidence) -> bool:
-    """Return whether a removal by the new cluster stands, although this machine's cluster has a leader again.
+    """Return whether a removal by the new cluster applies even though this machine's cluster has a leader again.
 
-    It stands if that cluster was down from the restore until the removal. The operator then removed servers that really
-    were lost, and they have since returned together. A restored cluster must also have followers, or it may be a drill.
+    It applies if this machine's cluster was down from the restore until the removal. In that case, the operator removed
+    servers that really were lost, and they have since come back together. A restored cluster must also have followers,
+    because otherwise it may only be a drill.
     """
     terms = offer.greeting.takeover
     if not terms.confirmed or not (terms.recovery or offer.greeting.has_followers):
@@ -119,7 +120,7 @@ def is_removal_binding(offer: Greeted, evidence: Evidence) -> bool:
 
 
 def _own_time(offer: Greeted, time: int) -> int:
-    """Convert a time of the offering server to this machine's clock, so that a constant offset does not matter."""
+    """Convert a timestamp from the offering server's clock to this machine's, to cancel out clock skew."""
     return time * 1000 + offer.ahead_ms + ROUNDING_MS
 
 

@@ -1,7 +1,8 @@
-"""Vouchers: the servers' signed statement that a client was enrolled at some generation, and on which terms.
+"""Vouchers: statements signed by the servers that a client was enrolled at a given generation, and on what terms.
 
-A client receives one with each grant. It shows it when the cluster has no row for its key, after a restore or after
-its retirement. The signature is an HMAC under the newest seed, which only servers know.
+A client receives a voucher each time it receives credentials. It presents the voucher when the cluster has no row for
+its key, after a restore or after its retirement. The signature is an HMAC keyed with the newest seed, which only
+servers know.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ FORM = patterns.pattern(r"([0-9]{1,18}):([0-9]{1,18}):([0-9a-f]*):([0-9a-f]{64})
 
 
 class Voucher(Record):
-    """The terms in a voucher. All are empty for a text that is not one."""
+    """The fields of a voucher. All are empty if the voucher could not be parsed."""
 
     generation: int = 0
     retire_after_s: int = 0

@@ -1,4 +1,4 @@
-"""Runs the cores `swim` and `serf` on sockets, timers and files.
+"""Connects the `swim` and `serf` state machines to sockets, timers and files.
 
-Begin with `pool`, which callers use, and `driver`, which feeds the cores and performs their effects.
+Start with `pool`, which is the public API, and `driver`, which feeds the state machines and performs their effects.
 """

@@ -1,4 +1,4 @@
-"""Parses join addresses, and formats the errors of a failed join. Pure text."""
+"""Parses join addresses, and formats the errors of a failed join. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ PORT_MAX = 65535
 
 
 class JoinTarget(Record):
-    """One entry of a join: node name or "", host name or IP, port."""
+    """A parsed join address: an optional node name, a host name or IP address, and a port."""
 
     name: str
     host: str
@@ -19,7 +19,7 @@ class JoinTarget(Record):
 
 
 def parse_join_address(text: str, default_port: int) -> JoinTarget:
-    """`[name/]host[:port]`, IPv6 bare or in brackets. Raises NetError with the reason."""
+    """Parse `[name/]host[:port]`. An IPv6 address may be bare or in brackets. Raises NetError if invalid."""
     name, slash, rest = text.partition("/")
     if not slash:
         name, rest = "", text

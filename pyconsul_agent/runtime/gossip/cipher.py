@@ -1,4 +1,4 @@
-"""Gossip encryption: AES-GCM by `cryptography`, keys by `swim.keyring`, layout by `wire.gossip_crypto`."""
+"""Gossip encryption with AES-GCM. The keys come from `swim.keyring`, and `wire.gossip_crypto` defines the format."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class AESCipher:
-    """`wire.gossip_crypto.Cipher` with one key of 16, 24 or 32 bytes."""
+    """An AES-GCM implementation of `wire.gossip_crypto.Cipher`, with one key of 16, 24 or 32 bytes."""
 
     def __init__(self, key: bytes) -> None:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # only pools with a key pay for it
@@ -54,11 +54,11 @@ class GossipSeal:
 
     @property
     def is_on(self) -> bool:
-        """Whether there is a key."""
+        """Whether gossip encryption is enabled."""
         return bool(self._ciphers)
 
     def set_keyring(self, keyring: Keyring | None) -> None:
-        """Use these keys from now on, the first one to encrypt."""
+        """Replace the keyring. The first key is used for encryption."""
         self.keyring = keyring
         self._ciphers = tuple(AESCipher(key) for key in keyring.keys) if keyring is not None else ()
 

@@ -245,7 +245,7 @@ class GossipDriver:
     # --- effects --------------------------------------------------------------------------------------------------
 
     def perform(self, now: float) -> None:
-        """Carry out effects, and what they cause, in order; then set the timer."""
+        """Perform the pending effects in order, including any that they trigger, and then reset the timer."""
         if self._performing:
             return
         self._performing = True

@@ -16,7 +16,7 @@ PoolEvent = MemberEvent | UserEvent | QueryReceived
 
 
 class Subscription:
-    """Events of a pool from the moment of subscribing, oldest first; iterate over it. Ends when the pool stops."""
+    """An async iterator over a pool's events from the time of subscribing, oldest first. It stops with the pool."""
 
     def __init__(self, on_close: Callable[[Subscription], None]) -> None:
         self._events: deque[PoolEvent] = deque()

@@ -1,7 +1,7 @@
-"""The file of a pool's gossip keys: a JSON list of base64 texts, primary first, mode 0600.
+"""Stores a pool's gossip keys in a file (mode 0600), as a JSON list of base64 strings with the primary key first.
 
-The file that exists wins over the configured key, so that a node which was away while keys were rotated, and whose
-configuration still names the first key, does not fall back to it.
+An existing file takes precedence over the configured key. Otherwise, a node whose configuration still has the original
+key would fall back to that key when it restarts after a rotation.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ MODE = 0o600
 
 
 class KeyringFile:
-    """`<data_dir>/serf/local.keyring` or `remote.keyring`. An empty `path` keeps the keys in memory only."""
+    """A keyring file: `local.keyring` or `remote.keyring` in `<data_dir>/serf`.
+
+    If `path` is empty, the keys are kept only in memory.
+    """
 
     def __init__(self, files: Files, path: str, log: Log) -> None:
         self._files = files
@@ -43,10 +46,10 @@ class KeyringFile:
         return configured
 
     def save(self, keyring: Keyring) -> None:
-        """Save the keyring after a key operation. This is rare and small, so it is made durable before the operator
-        gets a response.
+        """Save the keyring after a key operation.
 
-        A failure is only logged, because the pool has already changed its keys.
+        The write is rare and small, so it is made durable before the operator gets a response. A failure is only
+        logged, because the pool has already changed its keys.
         """
         if not self._path:
             return

@@ -8,7 +8,7 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.structs.member import UserEvent
 
 NEW_LEADER = "consul:new-leader"
-"""Fired by each new leader; the payload is its node name."""
+"""The name of the event that each new leader fires. Its payload is the leader's node name."""
 USER_EVENT_PREFIX = "consul:event:"
 """The prefix that the names of user-fired events have on the wire."""
 

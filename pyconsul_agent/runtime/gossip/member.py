@@ -22,7 +22,7 @@ from pyconsul_agent.telemetry.net_meters import GossipMeter
 
 
 class MemberConfig(Record, kw_only=True):
-    """The options of every agent's cluster side. Addresses are IPs, durations seconds."""
+    """The cluster membership options shared by servers and clients. Addresses are IPs, and durations are seconds."""
 
     node_name: str
     node_id: str
@@ -106,7 +106,7 @@ class LanMember:
 
     @property
     def lan(self) -> GossipPool:
-        """The pool, for enrollment, which sets its keys and a tag."""
+        """The LAN gossip pool. It is exposed so that enrollment can set its keys and tags."""
         return self._lan
 
     def lan_members(self) -> Sequence[Member]:

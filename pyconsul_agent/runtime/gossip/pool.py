@@ -417,9 +417,7 @@ class GossipPool:
         return self._seal.keyring
 
     def wrong_keys(self, lasting_s: float) -> dict[str, str]:
-        """Return the hosts whose streams have had a wrong key, recently and for at least `lasting_s`,
-        with the reasons.
-        """
+        """Return the hosts that have been using a wrong gossip key for at least `lasting_s`, with their errors."""
         return self._driver.streams.wrong_keys(lasting_s)
 
     def forget_wrong_key(self, host: str) -> None:
@@ -441,13 +439,13 @@ class GossipPool:
 
     @property
     def name_taken_by(self) -> str | None:
-        """`address:port` of another living node with our name, if the last join met one."""
+        """The `address:port` of another live node with this node's name, if the last join found one."""
         owner = self._driver.serf.name_taken_by
         return None if owner is None else endpoint(*owner)
 
     @property
     def is_id_contested(self) -> bool:
-        """Whether another living member may own our node ID."""
+        """Whether another live member may have this node's ID."""
         return self._driver.twins.is_contested
 
     async def wait_until_id_is_uncontested(self) -> None:

@@ -1,7 +1,8 @@
-"""Exchanges diagnostic findings with other members: one datagram each way, under the gossip key.
+"""Exchanges diagnostic findings with other members, using one datagram each way, protected by the gossip key.
 
-They go only to members whose tag names a release, so Consul and our earlier releases never see one. Nothing is
-broadcast or stored, and neither a leader nor the servers' TLS is needed (docs/internals/gossip.md#reports).
+Requests go only to members that advertise a pyconsul release tag, so Consul and older releases never receive one.
+Nothing is broadcast or stored, and the exchange needs neither a leader nor the servers' TLS
+(docs/internals/gossip.md#reports).
 """
 
 from __future__ import annotations
@@ -84,9 +85,12 @@ class Reports:
         certificate_ends: int = 0,
         valid_s: float = math.inf,
     ) -> None:
-        """Set the response for the next `valid_s`. The last faults are left out if a packet cannot hold all.
+        """Set the report to respond with for the next `valid_s` seconds.
 
-        An agent that stops examining itself then falls silent, instead of repeating that it was healthy.
+        Faults that do not fit in a packet are omitted.
+
+        The report expires so that an agent whose self-checks have stalled stops responding, instead of continuing to
+        claim that it is healthy.
         """
         self._own_expires = self._clock.monotonic() + valid_s
         own = Report(

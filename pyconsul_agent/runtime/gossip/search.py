@@ -49,9 +49,9 @@ class SearchOptions(GoStruct):
 
 
 class ServerSearch:
-    """Runs one agent's search in its LAN pool.
+    """Searches for missing servers in an agent's LAN pool.
 
-    `is_settled` returns whether it has a leader (a server, for a client).
+    `is_settled` returns whether a server has a leader, or a client has a server.
     """
 
     def __init__(

@@ -67,12 +67,10 @@ class GossipStreams:
         self._is_closed = False
         self._opened = 0
         self._wrong_keys = BoundedCache[str, tuple[str, float, float]](WRONG_KEYS_MAX)
-        """By host: the reason, and the times of the first and the last refusal in a row."""
+        """For each host with a wrong key: the error, and the times of its first and latest consecutive rejections."""
 
     def wrong_keys(self, lasting_s: float) -> dict[str, str]:
-        """Return the hosts whose streams have had a wrong key, recently and for at least `lasting_s`,
-        with the reasons.
-        """
+        """Return the hosts that have been using a wrong gossip key for at least `lasting_s`, with their errors."""
         oldest = asyncio.get_running_loop().time() - WRONG_KEY_KEPT_S
         noted = sorted(self._wrong_keys.items())
         return {host: reason for host, (reason, first, last) in noted if last > oldest and last - first >= lasting_s}

@@ -53,7 +53,7 @@ Outcome = tuple[Answer, object]
 
 
 def index_of(outcome: Outcome) -> int:
-    """Return the outcome's index, or raise its error."""
+    """Return the log index of a successful outcome, or raise the outcome's error."""
     answer, _ = outcome
     if answer.error is not None:
         raise answer.error

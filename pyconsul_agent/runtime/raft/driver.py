@@ -53,7 +53,10 @@ from pyconsul_agent.telemetry.server_meters import RaftMeter
 
 SHUT_DOWN = "raft is already shutdown"
 RESTART_AFTER_S = 10.0
-"""Minimum uptime for restarting after damage. Earlier damage got past the startup checks, and would do so again."""
+"""The minimum uptime before storage corruption triggers a restart.
+
+Corruption that is found sooner has slipped past the startup checks, and would do so again.
+"""
 
 
 class RaftNode(RaftStatus):
@@ -153,7 +156,7 @@ class RaftNode(RaftStatus):
             self._tasks.start(self._essential(work), name)
 
     def _new_log_id(self) -> bytes:
-        """Return the time in nanoseconds, then a hash of this server's ID: unique, and sorted by age."""
+        """Generate a unique log ID that sorts by age: the time in nanoseconds, followed by a hash of the server ID."""
         return max(self._clock.wall_ns(), 0).to_bytes(9, "big") + hashlib.sha256(self._me.id.encode()).digest()[:7]
 
     async def _apply_all(self, snapshot: SnapshotMeta | None) -> None:
@@ -302,7 +305,7 @@ class RaftNode(RaftStatus):
     async def verify(self) -> None:
         """Confirm leadership with a quorum, and wait for the commit index to be applied.
 
-        Raises RaftError, NotLeader.
+        Raises NotLeader or another RaftError.
         """
         self.check_running()
         self._meter.verified.add()
@@ -551,7 +554,7 @@ class RaftNode(RaftStatus):
             self.kick()
 
     def refused(self, server_id: str) -> None:
-        """Report that a server refuses connections, and that none to it is still open (PeerEvents)."""
+        """Report that a server is refusing connections and has no open connection left (see `PeerEvents`)."""
         if self.running:
             self._raft.peer_refused(server_id, self._clock.boottime())
             self.kick()

@@ -1,6 +1,6 @@
-"""A server's term, vote and standing as rows of the log's SQLite file.
+"""Stores a server's term, vote and standing (the identity and completeness of its log) in the SQLite log file.
 
-The standing has a table of its own, which earlier releases ignore, so that they still open the file after a rollback.
+The standing has its own table, which older releases ignore, so they can still open the file after a downgrade.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ CREATE TABLE IF NOT EXISTS standing (
 
 
 def write_hard_state(writer: sqlite3.Connection, state: HardState) -> None:
-    """Replace both rows, within the caller's transaction."""
+    """Write the hard state and standing rows, within the caller's transaction."""
     vote = (state.term, state.vote_term, state.voted_for)
     standing = (state.log_id, int(state.log_state), int(state.yielded))
     writer.execute("INSERT OR REPLACE INTO hard_state VALUES (1, ?, ?, ?)", vote)
@@ -29,7 +29,7 @@ def write_hard_state(writer: sqlite3.Connection, state: HardState) -> None:
 
 
 def read_hard_state(connection: sqlite3.Connection) -> HardState:
-    """Return what is stored, or the state of a new server. Raises StorageDamaged."""
+    """Return the stored hard state, or a new server's initial state if there is none. Raises StorageDamaged."""
     vote = connection.execute("SELECT term, vote_term, voted_for FROM hard_state").fetchone()
     state = HardState(*vote) if vote else HardState()
     standing = connection.execute("SELECT log_id, log_state, yielded, crc FROM standing").fetchone()

@@ -36,7 +36,10 @@ WRITE_TIMEOUT_S = 30.0
 UNANSWERED_MAX = 256
 """A connection is not read while this many of its requests wait for responses."""
 SNAPSHOTS_MAX = 2
-"""Limit on snapshots received concurrently. A new leader's must not wait for a dead leader's to time out."""
+"""The maximum number of snapshots received concurrently.
+
+More than one is allowed so that a new leader's transfer need not wait for a dead leader's to time out.
+"""
 
 Submit = Callable[[RaftRequest, SnapshotSink | None], "asyncio.Future[Reply]"]
 """Passes a request to the core and returns a future for its Reply. The driver takes ownership of the sink."""

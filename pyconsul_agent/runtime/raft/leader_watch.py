@@ -13,9 +13,9 @@ class LeadershipWatch:
 
     def __init__(self) -> None:
         self.leadership: list[Callable[[bool, int], None]] = []
-        """Called with (is_leader, term)."""
+        """The callbacks for gaining or losing leadership, called with `(is_leader, term)`."""
         self.leader: list[Callable[[str, str], None]] = []
-        """Called with (address, id), both "" when no leader is known."""
+        """The callbacks for leader changes, called with `(address, id)`. Both are empty when no leader is known."""
         self._leading_in: int | None = None
         self._leader = ("", "")
 

@@ -16,7 +16,10 @@ from pyconsul_agent.wire.go.gotime import decode_time, encode_time
 
 BUSY_TIMEOUT_S = 5.0
 ROWS_PER_STATEMENT = 64
-"""Entries in one INSERT; more take several in one transaction. SQLite bounds a statement's parameters."""
+"""The maximum number of entries per INSERT, because SQLite limits the number of parameters in a statement.
+
+Larger batches use several statements in one transaction.
+"""
 COLUMNS = "idx, term, type, data, extensions, appended, crc"
 
 
@@ -31,14 +34,17 @@ def storage_errors(what: str) -> Iterator[None]:
 
 
 def _is_damage(error: Exception) -> bool:
-    """Whether the file's content is at fault. A damaged schema gives a generic error, or one that is not UTF-8."""
+    """Return whether an error indicates a corrupt file.
+
+    A corrupt schema produces either a generic error or an error message that is not valid UTF-8.
+    """
     primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     is_content = primary_code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
     return is_content or isinstance(error, UnicodeDecodeError)
 
 
 def connect(path: str) -> sqlite3.Connection:
-    """Open the file as the log needs it: write-ahead logging, a commit returns after its fsync."""
+    """Open the database with write-ahead logging, and make each commit wait for its fsync."""
     # The storage's lock ensures that one thread uses it at a time, so SQLite's thread check is off.
     connection = sqlite3.connect(
         path,
@@ -119,7 +125,7 @@ def entry_of(row: tuple[Any, ...]) -> LogEntry:
 
 
 class SqliteLogReader:
-    """`LogReader` on a connection of its own."""
+    """A `LogReader` that uses its own SQLite connection."""
 
     def __init__(self, path: str) -> None:
         with storage_errors(f"open {path}"):
@@ -127,13 +133,13 @@ class SqliteLogReader:
             self._connection.execute("PRAGMA query_only = ON")
 
     def term(self, index: int) -> int | None:
-        """See LogReader."""
+        """Return the term of the entry at `index` (see `LogReader`)."""
         with storage_errors("read"):
             row = self._connection.execute("SELECT term FROM log WHERE idx = ?", (index,)).fetchone()
         return None if row is None else int(row[0])
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[LogEntry]:
-        """See LogReader. Stops at a hole."""
+        """Return a range of entries, limited by `bytes_max`. Stops at the first missing entry."""
         result: list[LogEntry] = []
         size = 0
         with storage_errors("read"):

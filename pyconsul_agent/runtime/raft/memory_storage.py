@@ -39,7 +39,7 @@ class RaftDisk(MutableRecord):
         self.fail_in = None
 
     def touch(self) -> None:
-        """Count an operation; raises StorageError when it is to fail."""
+        """Count an operation, and raise StorageError if an injected failure is due."""
         if self.fail_in is not None:
             if self.fail_in <= 0:
                 raise StorageError("raft storage: commit: simulated input/output error")
@@ -47,7 +47,7 @@ class RaftDisk(MutableRecord):
 
 
 class SimRaftStorage:
-    """`runtime.raft.storage.RaftStorage` on a RaftDisk."""
+    """An implementation of `runtime.raft.storage.RaftStorage` that is backed by a `RaftDisk`."""
 
     def __init__(self, disk: RaftDisk, *, blocking: Worker, wall_ns: Callable[[], int] | None = None) -> None:
         """Open the disk. With `wall_ns`, snapshot names end in a timestamp, as they do on a real disk."""
@@ -58,15 +58,15 @@ class SimRaftStorage:
 
     @property
     def reader(self) -> LogReader:
-        """See RaftStorage."""
+        """The reader for committed log entries."""
         return _Reader(self._disk)
 
     async def load(self) -> InitialState:
-        """See RaftStorage."""
+        """Open the simulated disk, and return its stored state. Raises StorageDamaged if it is corrupt."""
         return await self._blocking(self._load)
 
     async def set_aside(self) -> str:
-        """See RaftStorage."""
+        """Discard the damaged log and its snapshots, so that the next `load` finds an empty log marked as lost."""
 
         def work() -> None:
             disk = self._disk
@@ -88,7 +88,7 @@ class SimRaftStorage:
         restored: SnapshotMeta | None = None,
         settled: bool = False,
     ) -> None:
-        """See RaftStorage."""
+        """Store the hard state and log changes atomically. See `RaftStorage.commit` for the parameters."""
 
         def work() -> None:
             if self._closed:
@@ -123,7 +123,7 @@ class SimRaftStorage:
         await self._blocking(work)
 
     async def revert(self) -> InitialState:
-        """See RaftStorage."""
+        """Discard the restored snapshot and all later entries, and return the state from before the restore."""
 
         def work() -> InitialState:
             disk = self._disk
@@ -135,7 +135,7 @@ class SimRaftStorage:
         return await self._blocking(work)
 
     async def create_snapshot(self, meta: SnapshotMeta, chunks: Callable[[], Iterable[bytes]]) -> SnapshotMeta:
-        """See RaftStorage."""
+        """Store a snapshot, and return its metadata with the ID and size filled in."""
         sink = self.receive_snapshot(meta)
 
         def work() -> SnapshotMeta:
@@ -146,7 +146,7 @@ class SimRaftStorage:
         return await self._blocking(work)
 
     async def amend_snapshot(self, meta: SnapshotMeta) -> None:
-        """See RaftStorage."""
+        """Replace the metadata of the stored snapshot `meta.id`."""
 
         def work() -> None:
             self._disk.touch()
@@ -155,21 +155,21 @@ class SimRaftStorage:
         await self._blocking(work)
 
     def receive_snapshot(self, meta: SnapshotMeta) -> SimSink:
-        """See RaftStorage."""
+        """Return a sink for a snapshot that arrives in chunks."""
         number = len(self._disk.snapshots) if self._wall_ns is None else self._wall_ns() // 1_000_000
         while (name := f"{meta.term}-{meta.index}-{number}") in self._disk.snapshots:
             number += 1
         return SimSink(self._disk, replace(meta, id=name), self._blocking)
 
     async def open_snapshot(self, snapshot_id: str) -> SimSource:
-        """See RaftStorage."""
+        """Open a stored snapshot, or the newest one if `snapshot_id` is empty."""
         name = snapshot_id or next(reversed(self._disk.snapshots), "")
         if name not in self._disk.snapshots:
             raise StorageError(f"raft snapshots: {name or 'any'} does not exist")
         return SimSource(*self._disk.snapshots[name])
 
     async def close(self) -> None:
-        """See RaftStorage."""
+        """Close the storage. The simulated disk keeps its contents."""
         self._closed = True
 
     def _load(self) -> InitialState:
@@ -243,7 +243,7 @@ class _Reader(Record):
 
 
 class SimSink:
-    """`SnapshotSink` in memory: a crash before publish leaves nothing."""
+    """An in-memory `SnapshotSink`. A crash before `publish` leaves nothing behind."""
 
     def __init__(self, disk: RaftDisk, meta: SnapshotMeta, blocking: Worker) -> None:
         self._disk = disk
@@ -253,15 +253,15 @@ class SimSink:
 
     @property
     def meta(self) -> SnapshotMeta:
-        """See SnapshotSink."""
+        """The snapshot's metadata. The size is valid only after `finish`."""
         return self._meta
 
     async def write(self, data: bytes) -> None:
-        """See SnapshotSink."""
+        """Append data to the snapshot."""
         self.data += data
 
     async def finish(self) -> SnapshotMeta:
-        """See SnapshotSink."""
+        """Complete the snapshot without publishing it, and return its metadata."""
 
         def work() -> SnapshotMeta:
             self._disk.touch()
@@ -271,11 +271,11 @@ class SimSink:
         return await self._blocking(work)
 
     def chunks(self) -> Iterable[bytes]:
-        """See SnapshotSink."""
+        """Read the written data back in chunks."""
         return _chunks(bytes(self.data))
 
     async def publish(self) -> None:
-        """See SnapshotSink."""
+        """Make the snapshot visible, and delete old snapshots."""
         await self._blocking(self.publish_now)
 
     def publish_now(self) -> SnapshotMeta:
@@ -288,11 +288,11 @@ class SimSink:
         return self._meta
 
     async def abort(self) -> None:
-        """See SnapshotSink."""
+        """Discard the snapshot, unless it has been published."""
 
 
 class SimSource:
-    """`SnapshotSource` in memory."""
+    """An in-memory `SnapshotSource`."""
 
     def __init__(self, meta: SnapshotMeta, data: bytes) -> None:
         self._meta = meta
@@ -301,21 +301,21 @@ class SimSource:
 
     @property
     def meta(self) -> SnapshotMeta:
-        """See SnapshotSource."""
+        """The snapshot's metadata."""
         return self._meta
 
     async def read(self, count: int) -> bytes:
-        """See SnapshotSource."""
+        """Read up to `count` bytes. Returns empty bytes at the end of the snapshot."""
         piece = self._data[self._position : self._position + count]
         self._position += len(piece)
         return piece
 
     def chunks(self) -> Iterable[bytes]:
-        """See SnapshotSource."""
+        """Read the whole snapshot in chunks."""
         return _chunks(self._data)
 
     async def close(self) -> None:
-        """See SnapshotSource."""
+        """Close the snapshot."""
 
 
 def _chunks(data: bytes) -> Iterable[bytes]:

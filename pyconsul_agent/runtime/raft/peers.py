@@ -39,10 +39,10 @@ from pyconsul_agent.wire.raft import ReplyDecoder, RequestEncoder, encode_reques
 Answered = Callable[[str, str, int, float], None]
 
 LivesAt = Callable[[str, str, int], bool]
-"""(server ID, host, port) -> whether that server was ever seen at that address."""
+"""A function of (server ID, host, port) that returns whether the server was ever seen at that address."""
 
 DIAL_TIMEOUT_S = 2.0
-"""The timeout is short because a lane sends no heartbeats while it waits for a lost SYN."""
+"""The timeout for dialing a peer. It is short because no heartbeats are sent while waiting on a lost SYN."""
 ROUND_TRIP_TIMEOUT_S = 10.0
 ROUND_TRIP_SLACK_S = 0.5
 REMOVED_GRACE_S = 2.0
@@ -281,7 +281,7 @@ class Peers:
         raise error
 
     def server(self, server_id: str) -> Server:
-        """Return the server as the core last addressed it."""
+        """Return the server's ID and address, as used in the core's most recent request to it."""
         return self._servers[server_id]
 
     # -- snapshots ------------------------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ PROPOSAL_BYTES_MAX = 48 * 1024 * 1024
 _NOTED = frozenset(
     kind for kind in CommandType if kind.name.startswith(("ACL", "REGISTER", "DEREGISTER", "KVS", "SESSION", "TXN"))
 ) | {CommandType.INTENTION, CommandType.CONFIG_ENTRY}
-"""The commands that can make rows in the journal."""
+"""The command types that can produce journal rows."""
 _CAUSE: ContextVar[tuple[str, bytes]] = ContextVar("cause of proposals", default=("", b""))
 
 

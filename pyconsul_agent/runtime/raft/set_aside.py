@@ -21,7 +21,10 @@ from pyconsul_agent.structs.raft import DAMAGED_PREFIX
 
 MARKER_FILE = "setting-aside"
 DIRECTORIES_MAX = 3
-"""A disk that has damaged so many logs needs an operator, and the copies must not fill it."""
+"""The maximum number of damaged logs to set aside.
+
+A disk that corrupts this many logs needs an operator's attention, and the copies must not fill it up.
+"""
 
 
 class Move(Record):
@@ -63,7 +66,10 @@ def unfinished(raft_directory: str) -> Move | None:
 
 
 def move_files(raft_directory: str, move: Move, names: tuple[str, ...]) -> None:
-    """Move these files and directories. After a crash in step 3, those of the new log are dropped instead."""
+    """Move the named files and directories into the target directory.
+
+    If a crash interrupted the creation of the new log, its files are deleted instead.
+    """
     target = os.path.join(raft_directory, move.directory)
     moved_all = os.path.join(target, "complete")
     os.makedirs(target, mode=0o700, exist_ok=True)

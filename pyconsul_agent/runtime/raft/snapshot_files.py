@@ -26,7 +26,7 @@ from pyconsul_agent.wire.snapshot import META_BYTES_MAX, Checksums, crc64, decod
 RETAIN = 2
 CHUNK_BYTES = 256 * 1024
 FREE_SPACE_SHARE = 2
-"""A received snapshot may take 1/2 of the free disk."""
+"""A received snapshot may use at most the free disk space divided by this number."""
 
 _NOT_DAMAGE = (errno.EACCES, errno.EPERM, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """Errors that do not indicate a damaged snapshot."""
@@ -93,7 +93,7 @@ class SnapshotFiles:
         self._retain = retain
         self._last_ms = 0
         self.damaged: dict[str, int] = {}
-        """Name -> index of the unreadable snapshots that `newest` skipped."""
+        """The unreadable snapshots that `newest` skipped, as a mapping from name to index."""
 
     def prepare(self) -> None:
         """Create the directory and remove the remains of interrupted writes. Blocks. No write may be in progress."""
@@ -142,7 +142,7 @@ class SnapshotFiles:
         return FileSink(self._directory, replace(meta, id=name), blocking=self._blocking, published=self._prune)
 
     async def open(self, snapshot_id: str) -> FileSource:
-        """Verify and open a stored snapshot, or the newest for ""."""
+        """Verify and open a stored snapshot, or the newest one if `snapshot_id` is empty."""
 
         def work() -> FileSource:
             with _storage_errors(f"open {snapshot_id or 'newest'}"):
@@ -157,7 +157,7 @@ class SnapshotFiles:
         return await self._blocking(work)
 
     async def amend(self, meta: SnapshotMeta) -> None:
-        """Replace the meta of the stored snapshot `meta.id` atomically; its state stays."""
+        """Atomically replace the metadata of the stored snapshot `meta.id`, leaving its data unchanged."""
         folder = os.path.join(self._directory, meta.id)
         path = os.path.join(folder, "meta.json")
 
@@ -218,7 +218,7 @@ class SnapshotFiles:
 
 
 class FileSink:
-    """`SnapshotSink` in a directory. The `_now` methods block."""
+    """A `SnapshotSink` that writes to a directory. The `_now` methods block."""
 
     def __init__(self, directory: str, meta: SnapshotMeta, *, blocking: Worker, published: Callable[[], None]) -> None:
         self._directory = directory
@@ -235,27 +235,27 @@ class FileSink:
 
     @property
     def meta(self) -> SnapshotMeta:
-        """See SnapshotSink."""
+        """The snapshot's metadata. The size is valid only after `finish`."""
         return self._meta
 
     async def write(self, data: bytes) -> None:
-        """See SnapshotSink."""
+        """Append data to the snapshot. Raises StorageError."""
         await self._blocking(lambda: self.write_now(data))
 
     async def finish(self) -> SnapshotMeta:
-        """See SnapshotSink."""
+        """Make the data durable without publishing it, and return the metadata."""
         return await self._blocking(self.finish_now)
 
     async def publish(self) -> None:
-        """See SnapshotSink."""
+        """Durably give the snapshot its final name, and delete old snapshots."""
         await self._blocking(self.publish_now)
 
     async def abort(self) -> None:
-        """See SnapshotSink."""
+        """Discard the snapshot, unless it has been published."""
         await self._blocking(self.abort_now)
 
     def chunks(self) -> Iterable[bytes]:
-        """See SnapshotSink."""
+        """Read the written data back in chunks. This blocks, so call it on the worker thread."""
         return _file_chunks(os.path.join(self._path if self._named else self._temporary, "state.bin"))
 
     def write_now(self, data: bytes) -> None:
@@ -306,7 +306,7 @@ class FileSink:
 
 
 class FileSource:
-    """`SnapshotSource` on an open file."""
+    """A `SnapshotSource` that reads from an open file."""
 
     def __init__(self, path: str, meta: SnapshotMeta, blocking: Worker) -> None:
         self._file = open(path, "rb")  # noqa: SIM115 -- closed by close()
@@ -315,11 +315,11 @@ class FileSource:
 
     @property
     def meta(self) -> SnapshotMeta:
-        """See SnapshotSource."""
+        """The snapshot's metadata."""
         return self._meta
 
     async def read(self, count: int) -> bytes:
-        """See SnapshotSource."""
+        """Read up to `count` bytes. Returns empty bytes at the end of the snapshot."""
 
         def work() -> bytes:
             with _storage_errors(f"read {self._meta.id}"):
@@ -328,14 +328,14 @@ class FileSource:
         return await self._blocking(work)
 
     def chunks(self) -> Iterable[bytes]:
-        """See SnapshotSource."""
+        """Read the whole snapshot in chunks. This blocks, so call it on the worker thread."""
         with _storage_errors(f"read {self._meta.id}"):
             self._file.seek(0)
             while chunk := self._file.read(CHUNK_BYTES):
                 yield chunk
 
     async def close(self) -> None:
-        """See SnapshotSource."""
+        """Close the snapshot's file."""
         self._file.close()
 
 

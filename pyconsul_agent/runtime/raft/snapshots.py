@@ -45,7 +45,7 @@ class Driver(Protocol):
         """Raise RaftError if Raft has stopped or failed."""
 
     def kick(self) -> None:
-        """Ask the core for Readies."""
+        """Wake the driver, so that it fetches pending work from the Raft core."""
 
     async def noop(self) -> int:
         """Commit a no-op entry and return its index. Raises RaftError."""
@@ -145,7 +145,7 @@ class Snapshotter:
             return stored
 
     async def restore(self, chunks: Iterable[bytes], saved: SnapshotMeta) -> None:
-        """Replace the state machine by a user's snapshot (leader only). Raises RaftError, NotLeader, DecodeError."""
+        """Replace the state with a user-supplied snapshot (leader only). Raises RaftError, NotLeader or DecodeError."""
         self._meter.restored()
         began = self._clock.monotonic()
         async with self._one_at_a_time:

@@ -1,4 +1,4 @@
-"""The raft section of `consul info` and /v1/agent/self: names and forms are Consul 1.10.11's."""
+"""The raft section of `consul info` and `/v1/agent/self`. Names and formats match Consul 1.10.11."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from pyconsul_agent.structs.raft import (
 
 
 class RaftStatus:
-    """The part of `driver.RaftNode` that only observes. The node sets the fields below."""
+    """The read-only part of `driver.RaftNode`. The node sets the fields below."""
 
     running: bool
     _config: RaftConfig
@@ -54,12 +54,12 @@ class RaftStatus:
 
     @property
     def last_contact_s(self) -> float | None:
-        """Seconds since the leader was heard; 0 on the leader, None if never."""
+        """The seconds since the last contact with the leader: 0 on the leader, and None if there was never any."""
         return self._raft.last_contact(self._clock.boottime())
 
     @property
     def settled(self) -> bool:
-        """False until the newest snapshot is restored, and while the state is that of a restore not yet committed."""
+        """Whether the state is safe to read: the newest snapshot is loaded, and no uncommitted restore is in effect."""
         return self._disk.restored.is_set() and not (self.running and self._raft.unproven)
 
     @property
@@ -79,7 +79,7 @@ class RaftStatus:
 
     @property
     def is_transferring(self) -> bool:
-        """Whether this leader is handing over, and so refuses proposals."""
+        """Whether this leader is transferring leadership, and therefore rejects proposals."""
         return self.running and self._raft.is_transferring
 
     @property
@@ -89,7 +89,7 @@ class RaftStatus:
 
     @property
     def last_index(self) -> int:
-        """Highest index of log or snapshot."""
+        """The highest index in the log or the latest snapshot."""
         return self._raft.last_index
 
     def unapplied(self, bytes_max: int) -> list[LogEntry] | None:
@@ -128,12 +128,12 @@ class RaftStatus:
 
     @property
     def recovering(self) -> bool:
-        """Whether this server waits for every survivor of a recovery."""
+        """Whether this server is waiting for all surviving servers after a `peers.json` recovery."""
         return self._raft.recovering
 
     @property
     def is_stray(self) -> bool:
-        """Whether this server has given way to another cluster, and must serve nothing from its own data."""
+        """Whether this server has yielded to another cluster, and must not serve its own data."""
         return self._raft.is_stray
 
     @property
@@ -166,7 +166,8 @@ class RaftStatus:
     def position(self) -> RaftStats:
         """Return how much of the log this server has stored, for the leader's autopilot.
 
-        A leader also counts what a quorum has stored before it: backups wait for that index.
+        A leader also includes entries that a quorum has stored ahead of its own disk, because backups wait for that
+        index.
         """
         index = max(self.durable_index, self.commit_index) if self.is_leader else self.durable_index
         contact = contact_text(self.last_contact_s, self.is_leader)

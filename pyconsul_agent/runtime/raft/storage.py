@@ -90,16 +90,16 @@ class RaftStorage(Protocol):
         """Durably store a snapshot, and return `meta` with its ID and size. `chunks` runs on the worker thread."""
 
     async def amend_snapshot(self, meta: SnapshotMeta) -> None:
-        """Replace the meta of the stored snapshot `meta.id`, durable on return."""
+        """Durably replace the metadata of the stored snapshot `meta.id`."""
 
     def receive_snapshot(self, meta: SnapshotMeta) -> SnapshotSink:
         """Return a sink for a snapshot that arrives in chunks. The snapshot is invisible until it is published."""
 
     async def open_snapshot(self, snapshot_id: str) -> SnapshotSource:
-        """Open a stored snapshot, or the newest for "". Raises StorageError if it is missing or damaged."""
+        """Open a stored snapshot, or the newest if the ID is empty. Raises StorageError if it is missing or damaged."""
 
     async def close(self) -> None:
-        """Release everything. Idempotent."""
+        """Close the storage and release its resources. Idempotent."""
 
 
 _SCHEMA = """
@@ -121,7 +121,7 @@ _CONFIGURATION_TYPES = (EntryType.CONFIGURATION, EntryType.ADD_PEER_DEPRECATED, 
 
 
 class SqliteRaftStorage:
-    """`RaftStorage` in `directory` (`<data>/raft`)."""
+    """The SQLite implementation of `RaftStorage`, which keeps its files in `directory` (`<data>/raft`)."""
 
     def __init__(
         self,
@@ -150,12 +150,12 @@ class SqliteRaftStorage:
 
     @property
     def reader(self) -> LogReader:
-        """See RaftStorage."""
+        """The reader for entries that `commit` has stored."""
         assert self._reader is not None, "load() comes first"
         return self._reader
 
     async def load(self) -> InitialState:
-        """See RaftStorage."""
+        """Open and verify the storage, and return its state. Raises StorageDamaged if `set_aside` would help."""
         async with self._order:
             state = await self._blocking(self._open)
         self._reader = await self._blocking(lambda: SqliteLogReader(self._path))
@@ -171,7 +171,7 @@ class SqliteRaftStorage:
         return state
 
     async def set_aside(self) -> str:
-        """See RaftStorage."""
+        """Move a damaged log and its snapshots away after a failed `load`, and return their new location."""
 
         def work() -> str:
             with storage_errors(f"set aside {self._path}"):
@@ -193,7 +193,7 @@ class SqliteRaftStorage:
         restored: SnapshotMeta | None = None,
         settled: bool = False,
     ) -> None:
-        """See RaftStorage."""
+        """Store the hard state and log changes in one durable transaction (see `RaftStorage.commit`)."""
         writer, mark = self._connection(), self._mark
         assert mark is not None
         other_work = (hard_state, truncate_from, compact_to, restored) != (None,) * 4 or clear_log or settled
@@ -237,7 +237,7 @@ class SqliteRaftStorage:
         await self._exclusively(work)
 
     async def revert(self) -> InitialState:
-        """See RaftStorage."""
+        """Durably discard the restored snapshot and all later entries, and return the state from before it."""
         writer = self._connection()
 
         def work() -> InitialState:
@@ -254,23 +254,23 @@ class SqliteRaftStorage:
         return await self._exclusively(work)
 
     async def create_snapshot(self, meta: SnapshotMeta, chunks: Callable[[], Iterable[bytes]]) -> SnapshotMeta:
-        """See RaftStorage."""
+        """Durably store a snapshot, and return its metadata with the ID and size filled in."""
         return await self._snapshots.create(meta, chunks)
 
     async def amend_snapshot(self, meta: SnapshotMeta) -> None:
-        """See RaftStorage."""
+        """Durably replace the metadata of the stored snapshot `meta.id`."""
         await self._snapshots.amend(meta)
 
     def receive_snapshot(self, meta: SnapshotMeta) -> SnapshotSink:
-        """See RaftStorage."""
+        """Return a sink for a snapshot that arrives in chunks."""
         return self._snapshots.receive(meta)
 
     async def open_snapshot(self, snapshot_id: str) -> SnapshotSource:
-        """See RaftStorage."""
+        """Open a stored snapshot, or the newest one if `snapshot_id` is empty."""
         return await self._snapshots.open(snapshot_id)
 
     async def close(self) -> None:
-        """See RaftStorage."""
+        """Close the database and release its resources. Idempotent."""
         async with self._order:
             writer, self._writer = self._writer, None
             if self._reader is not None:
@@ -306,9 +306,9 @@ class SqliteRaftStorage:
     # -- on the worker ------------------------------------------------------------------------------------------
 
     def _refuse_log_of_consul(self) -> None:
-        """Raise StorageError if the directory has a Consul log.
+        """Raise StorageError if the directory contains a Consul raft log.
 
-        We would act as that voter without its entries and vote.
+        Ignoring the log would let this server act as the same voter without that voter's entries and vote.
         """
         for name in LOGS_OF_CONSUL:
             if os.path.exists(path := os.path.join(self._directory, name)):
@@ -463,10 +463,11 @@ class SqliteRaftStorage:
                 )
 
     def _refuse_loss(self, mark: Mark, last: int, hard_state: HardState, snapshot: SnapshotMeta | None) -> None:
-        """A log that ends before the mark: its tail is gone, though it was durable. See raft_mark.
+        """Raise StorageDamaged if the log ends before the high-water mark, which means that durable data was lost.
 
-        Asked before anything is dropped on purpose, which brings the mark down.
-        compat: 1.10 keeps no such mark and starts with what BoltDB still shows.
+        This must run before any entries are dropped on purpose, because that lowers the mark (see `log_mark`).
+
+        compat: Consul 1.10 keeps no such mark, and starts with whatever BoltDB still contains.
         """
         if mark.damaged:
             self._log.warn("cannot read the raft mark file, so lost log entries cannot be detected", file=MARK_FILE)

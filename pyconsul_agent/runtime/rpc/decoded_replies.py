@@ -17,7 +17,7 @@ from pyconsul_agent.wire.sliced import decode_in_steps
 ReplyT = TypeVar("ReplyT")
 
 REPLY_BYTES_MIN = 512
-"""Decoding a shorter reply is faster than caching it."""
+"""The minimum size of a cached reply. Shorter replies are faster to decode than to cache."""
 REPLY_BYTES_MAX = 64 * 1024
 REPLIES_MAX = 64
 EQUAL_BYTES_MIN = 4096

@@ -76,7 +76,7 @@ class GRPCPool:
             await connection.end(call)
 
     def has_calls(self, server: ServerAddress) -> bool:
-        """Return whether a call is open at this server."""
+        """Return whether any call to this server is in progress."""
         connection = self._connections.get(server)
         return connection is not None and connection.has_calls
 
@@ -87,7 +87,7 @@ class GRPCPool:
             connection.http.abort()
 
     async def close(self) -> None:
-        """End all connections; calls fail."""
+        """Close all connections, failing any calls in progress."""
         self._closed = True
         await self._tasks.close()
         self._connections.clear()
@@ -159,7 +159,7 @@ async def duplex_call(
     path: str,
     reply_bytes_max: int,
 ) -> AsyncIterator[DuplexCall]:
-    """Make one call on a connection of its own, and close that afterwards. Raises GRPCError."""
+    """Make one streaming call on a dedicated connection, and close the connection afterwards. Raises GRPCError."""
     connection, tasks = _Connection(*streams, clock), TaskOwner(log)
 
     async def read() -> None:
@@ -206,7 +206,7 @@ class _Call:
 
 
 class _Connection:
-    """The calls to one server."""
+    """An HTTP/2 connection to one server, and the calls in progress on it."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, clock: Clock) -> None:
         self.http = HTTP2Connection(reader, writer, clock, self._event, is_client=True)
@@ -215,12 +215,12 @@ class _Connection:
 
     @property
     def usable(self) -> bool:
-        """Whether calls may be made on it."""
+        """Whether new calls may be made on this connection."""
         return not self.http.closed and not self._going
 
     @property
     def has_calls(self) -> bool:
-        """Whether a call is open on it."""
+        """Whether any call is in progress on this connection."""
         return bool(self._calls)
 
     async def run(self) -> None:
@@ -288,7 +288,7 @@ class _Connection:
         await self.flush()
 
     async def flush(self) -> None:
-        """Write what is waiting. Raises GRPCError."""
+        """Write any buffered frames. Raises GRPCError."""
         try:
             await self.http.flush()
         except ConnectionLost as error:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 CONNECTIONS_MAX = 1024
 CONNECTIONS_PER_ADDRESS_MAX = 512
-"""The sidecars of a host share its address, and each has a connection."""
+"""The connection limit per client address. It is high because all sidecars on a host share one address."""
 HANDSHAKE_TIMEOUT_S = 10.0
 UNIX = "unix://"
 TLS_HANDSHAKE, RECORD_HEADER_BYTES = 0x16, 5
@@ -75,7 +75,7 @@ class GRPCPort:
         return self._listeners[-1].local[1]
 
     async def stop(self) -> None:
-        """Stop listening and end every connection. Idempotent."""
+        """Stop listening and close all connections. Idempotent."""
         while self._listeners:
             await self._listeners.pop().close()
         await self._connections.close()
@@ -102,7 +102,7 @@ class GRPCPort:
 
 
 async def _first_record(reader: asyncio.StreamReader) -> bytes:
-    """Read at least the first TLS record, which has the name that the client asks for. Raises ConnectionLost."""
+    """Read at least the first TLS record, which contains the requested server name. Raises ConnectionLost."""
     data = b""
     while True:
         if not (part := await reader.read(BUFFERED_BYTES_MAX)):

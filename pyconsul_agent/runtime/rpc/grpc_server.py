@@ -24,13 +24,19 @@ from pyconsul_agent.wire import grpc
 from pyconsul_agent.wire.grpc import GRPCError, MessageCutter, Status
 
 Send = Callable[[bytes], Awaitable[None]]
-"""Sends whole messages, prefix included. Raises ConnectionLost when the caller has gone or does not read."""
+"""A function that sends complete, length-prefixed messages.
+
+It raises ConnectionLost if the client has disconnected or stopped reading.
+"""
 StreamMethod = Callable[[bytes, Send], Awaitable[None]]
-"""Serves one call until it is over; a GRPCError is its status. It is cancelled when the caller has gone."""
+"""A handler for a server-streaming call.
+
+Raising GRPCError sets the call's status. The handler is cancelled if the client disconnects.
+"""
 Receive = Callable[[], Awaitable[bytes | None]]
 """Returns the next request, or None after the last. Raises GRPCError or ConnectionLost."""
 DuplexMethod = Callable[[Mapping[str, str], Receive, Send], Awaitable[None]]
-"""Like StreamMethod, for a call with a stream of requests. It starts when the headers arrive."""
+"""A handler for a bidirectional streaming call. It starts as soon as the headers arrive."""
 Metadata = Mapping[str, str]
 UnaryMethod = Callable[[bytes, Metadata], Awaitable[tuple[bytes, Metadata]]]
 """Takes a request and its headers, and returns the reply and its headers. A GRPCError sets the status."""
@@ -39,9 +45,9 @@ CALLS_MAX = 16_384
 """The limit on calls across all connections."""
 REQUEST_BYTES_MAX = 16 * 1024
 DUPLEX_REQUEST_BYTES_MAX = 512 * 1024
-"""Envoy lists all its extensions in a request."""
+"""The size limit for a streamed request. It is large because Envoy lists all its extensions in a request."""
 REQUEST_TIMEOUT_S = 30.0
-"""From the headers of a request to its end."""
+"""The time allowed between a request's headers and the end of its body."""
 
 
 class GRPCServer:
@@ -59,7 +65,7 @@ class GRPCServer:
         duplex_bytes_max: int = DUPLEX_REQUEST_BYTES_MAX,
     ) -> None:
         self.duplex_bytes_max = duplex_bytes_max
-        """The request limit after a call has been sent a message. Before that, it may be unauthenticated."""
+        """The request size limit once the server has sent a message. Until then, the caller may be unauthenticated."""
         self.clock = clock
         self.log = log
         self.methods = methods
@@ -105,7 +111,7 @@ class _Call:
 
 
 class _Connection:
-    """The calls of one connection."""
+    """One incoming HTTP/2 connection, and the calls in progress on it."""
 
     def __init__(
         self, server: GRPCServer, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address

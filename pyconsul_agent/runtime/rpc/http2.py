@@ -37,7 +37,7 @@ FRAME_HEADER_BYTES = 9
 FRAME_BYTES_MAX = 16384
 HEADER_BYTES_MAX = 16 * 1024
 STREAMS_MAX = 4096
-"""Open streams of one connection that the peer may have."""
+"""The maximum number of streams that the peer may have open on one connection."""
 FRAMES_BURST = 4096.0
 FRAMES_PER_S = 200.0
 FRAMES_PER_MESSAGE = 4.0
@@ -83,7 +83,7 @@ class HTTP2Connection:
         self.closed = False
         self._said_why = False
         self.greeted = asyncio.Event()
-        """Set by the peer's SETTINGS, and when the connection is over."""
+        """Set when the peer's SETTINGS frame arrives, or when the connection closes."""
 
     # --- reading ----------------------------------------------------------------------------------------------
 
@@ -182,7 +182,7 @@ class HTTP2Connection:
             raise ConnectionLost(str(error)) from error
 
     async def send(self, stream: int, data: bytes, *, end: bool = False) -> None:
-        """Send a piece of a body as the windows allow. Raises ConnectionLost, also when the stream was reset."""
+        """Send part of a body, subject to flow control. Raises ConnectionLost, including when the stream is reset."""
         at = 0
         try:
             async with timeout(SEND_TIMEOUT_S):

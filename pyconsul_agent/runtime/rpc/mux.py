@@ -21,9 +21,9 @@ WRITE_TIMEOUT_S = 10.0
 """A peer that reads nothing for this long is considered gone."""
 CLOSE_TIMEOUT_S = 10.0
 BUFFERED_BYTES_MAX = 1024 * 1024
-"""More than a reader with STREAM_BUFFER_BYTES ever holds."""
+"""An upper bound on the data buffered by a reader whose limit is STREAM_BUFFER_BYTES."""
 UNSENT_BYTES_MAX = 32 * 1024
-"""With more buffered in the transport, writes are deferred. It is below the level at which `drain` waits."""
+"""Writes are deferred while the transport buffers more than this. It is below the level at which `drain` blocks."""
 
 
 class DirectReader(asyncio.StreamReader):
@@ -79,12 +79,12 @@ class MuxStream:
         return data
 
     def write(self, data: bytes) -> None:
-        """Queue bytes; `drain` waits for them."""
+        """Queue bytes for sending. Use `drain` to wait until they are sent."""
         self._connection.session.send(self.number, data)
         self._connection.wake()
 
     def answer(self, data: bytes) -> bool:
-        """Like `write`, but return whether the stream is ready for the next request: idle, with no need to `drain`."""
+        """Queue a response, and return whether the stream is ready for the next request without a `drain`."""
         session = self._connection.session
         has_room = session.send_short(self.number, data) or not session.congested(self.number)
         self._connection.wake()
@@ -105,7 +105,7 @@ class MuxStream:
             raise ConnectionLost(self._error)
 
     def finish(self) -> None:
-        """Send no more (FIN)."""
+        """Close the sending side of the stream (FIN)."""
         self._connection.session.finish(self.number)
         self._connection.discard(self)
 
@@ -120,7 +120,7 @@ class MuxStream:
 
     # called by the connection
     def on_data(self, data: bytes) -> None:
-        """Keep received bytes for `read`."""
+        """Buffer received bytes for `read`."""
         if self.tap is not None:
             self._connection.session.consume(self.number, len(data))
             self.tap(data)
@@ -238,7 +238,7 @@ class MuxConnection:
             self._writer.transport.abort()
 
     async def run(self) -> str:
-        """Serve the connection until either side ends it; returns the reason. The connection is closed then."""
+        """Serve the session until either side closes it, then close the connection and return the reason."""
         loop = asyncio.get_running_loop()
         receiving = loop.create_task(self._receive(), name="yamux receive")
         self._running = True

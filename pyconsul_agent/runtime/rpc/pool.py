@@ -38,7 +38,10 @@ IDLE_STREAMS_ON_SERVER = 64
 REAP_INTERVAL_S = 10.0
 SILENT_AFTER_S = 1.0
 CALL_TIMEOUT_S = 700.0
-"""Longer than the longest blocking query with its jitter and hold time; only a broken server exceeds it."""
+"""The default call timeout.
+
+It exceeds the longest blocking query, including jitter and hold time, so only a broken server can reach it.
+"""
 
 
 def call_timeout_for(wait_s: float) -> float:
@@ -47,7 +50,7 @@ def call_timeout_for(wait_s: float) -> float:
 
 
 class ServerAddress(NamedTuple):
-    """A server as gossip knows it. `name` is its node name, `host` and `port` where its RPC port is."""
+    """A server's node name and RPC address, as learned from gossip."""
 
     name: str
     host: str
@@ -171,7 +174,7 @@ class RPCPool:
             session.connection.end()
 
     def abort_if_silent(self, address: str) -> None:
-        """Fail the calls that wait at `ip:port`, unless that server responds to a ping within `SILENT_AFTER_S`."""
+        """Fail the pending calls to `ip:port`, unless that server responds to a ping within `SILENT_AFTER_S`."""
         for server, session in self._sessions.items():
             if endpoint(server.host, server.port) == address and session.in_flight and not self._closed:
                 self._tasks.start(self._ping_or_abort(server, session), f"ping {server}")
@@ -183,7 +186,7 @@ class RPCPool:
                 self.forget(known)
 
     async def close(self) -> None:
-        """End all sessions; calls in flight fail."""
+        """Close all sessions, failing any calls in flight."""
         self._closed = True
         for session in list(self._sessions.values()):
             session.connection.end()

@@ -1,4 +1,4 @@
-"""Sends the calls of the shortcuts, whose callers are callbacks and not coroutines.
+"""Sends RPCs for the fast paths, which use callbacks instead of coroutines.
 
 See `agent.read_shortcuts` and `agent.write_shortcuts`.
 """

@@ -29,14 +29,14 @@ class RPCLimits(Record):
 
     handshake_timeout_s: float = 5.0
     connections_per_client_max: int = 100
-    """0 is no limit."""
+    """The maximum number of connections from one client address. 0 means no limit."""
     connections_max: int = 8192
     streams_per_session_max: int = 4096
-    """Requests in flight on one session; further streams wait in the backlog unacknowledged."""
+    """The maximum number of requests in flight on one session. Further streams wait, unacknowledged, in the backlog."""
     streams_max: int = 65536
-    """Streams across all sessions. A stream beyond the limit is reset."""
+    """The maximum number of streams across all sessions. A stream beyond the limit is reset."""
     request_timeout_s: float = 30.0
-    """From the first byte of a request to its last."""
+    """The time allowed between the first and last bytes of a request."""
     reply_stall_s: float = 60.0
     """How long a caller may go without reading any of its reply."""
     write_timeout_s: float = 30.0
@@ -62,9 +62,9 @@ class Requests:
         peer: Address,
         data: bytes = b"",
     ) -> None:
-        """Serve requests until the caller finishes or, if `data` is given, until the requests that it starts are done.
+        """Serve requests until the caller closes its side. Raises DecodeError or TimeoutError.
 
-        Raises DecodeError or TimeoutError.
+        If `data` is given, return as soon as the requests that begin in it have been served.
         """
         messages = MessageReader(RequestHeader, body_bytes_max=self.limits.body_bytes_max)
         while first := data or await read():

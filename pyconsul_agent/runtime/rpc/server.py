@@ -86,7 +86,7 @@ class RPCServer:
 
     @property
     def local(self) -> Address:
-        """Where the port is bound."""
+        """The address that the listener is bound to."""
         if self._listener is None:
             raise ValueError("the server is not listening")
         return self._listener.local

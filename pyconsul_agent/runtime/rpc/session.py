@@ -51,14 +51,14 @@ class ServerSession:
         self._is_due = False
         self._deadlines: dict[Call, float] = {}
         self._timer: asyncio.TimerHandle | None = None
-        """One timer for all calls. It keeps running when they complete."""
+        """A single timeout timer shared by all calls. It is not cancelled when they complete."""
         self._timer_due = 0.0
         self._burst_end: asyncio.TimerHandle | None = None
         connection.on_room = self._send_soon
 
     @property
     def usable(self) -> bool:
-        """Whether calls may be made on it."""
+        """Whether new calls may be made on this session."""
         return not self._retired and self.connection.session.accepts_new_streams
 
     def abort(self) -> None:

@@ -30,12 +30,12 @@ JITTER_FRACTION = 16
 
 
 class _NoReply(Enum):
-    """What a follower does when it is woken without a reply."""
+    """The action that a waiting caller takes when it is woken without a reply."""
 
     READ_NOW = auto()
-    """Make its own call, without blocking."""
+    """The waiting caller should make its own non-blocking call."""
     KEEP_WAITING = auto()
-    """Wait for the rest of its time: the first caller was cancelled, or timed out without a change."""
+    """The waiting caller should keep waiting, because the first caller was cancelled or timed out without a change."""
 
 
 class _Follower:

@@ -26,12 +26,12 @@ from pyconsul_agent.wire.netrpc import FirstByte
 
 HEAD_BYTES_MAX = 64 * 1024
 HEAD_TIMEOUT_S = 30.0
-"""From the first byte of a request to the end of its head."""
+"""The time allowed between the first byte of a request and the end of its header."""
 READ_BYTES = 64 * 1024
 STALL_TIMEOUT_S = 60.0
 """How long a peer may go without sending or reading any of an archive."""
 ANSWER_TIMEOUT_S = 600.0
-"""The response to a restore comes only after it has been applied."""
+"""How long to wait for a response. It is long because a restore is acknowledged only after it has been applied."""
 LINGER_S = 5.0
 LINGER_BYTES_MAX = 64 * 1024 * 1024
 """How much of a rejected archive is read, so that its sender is likely to receive the error."""
@@ -40,7 +40,7 @@ Answer = Callable[[SnapshotRequest, Archive], Awaitable[SnapshotAnswer]]
 
 
 class SnapshotPort:
-    """Serves connections of type 5."""
+    """Serves snapshot connections, whose first byte is 5."""
 
     def __init__(self, answer: Answer, log: Log) -> None:
         self._answer = answer

@@ -32,8 +32,9 @@ def judge_registration(
 ) -> RegisterRequest:
     """Authorize a registration, and return the request to apply.
 
-    This covers the node if it is new, changed or registered alone, the service and the one that it replaces, and each
-    check's target. If the caller may not write the node, the returned request skips the node update.
+    The caller needs write access to the service, to any service that it replaces, and to each check's target. Write
+    access to the node is needed if the node is new, changed or registered on its own. If the caller may not write the
+    node, the returned request skips the node update.
     """
     known = store.tables.nodes.get(fold(request.node))
     is_alone = request.service is None and request.check is None and not request.checks
@@ -90,7 +91,10 @@ def judge_service(store: Store, authorizer: Authorizer, node: str, service: Node
 
 
 def _writes_service(store: Store, authorizer: Authorizer, name: str) -> bool:
-    """Return whether the service is writable. A new spelling joins the stored ones, so it needs access to those."""
+    """Return whether the caller may write the service.
+
+    The catalog ignores case, so a name in a different case also requires access to the spellings already stored.
+    """
     if not authorizer.service_write(name):
         return False
     first = store.tables.services.first("name", fold(name))
@@ -101,7 +105,10 @@ def _writes_service(store: Store, authorizer: Authorizer, name: str) -> bool:
 
 
 def _approved(store: Store, service: NodeService, known: ServiceRow | None) -> Iterator[NodeService]:
-    """Yield the services whose JSON may be re-registered: the stored one, and the central config that agents merge."""
+    """Yield the services whose Envoy JSON is already approved and may be registered again.
+
+    These are the stored service and the central configuration that agents merge into it.
+    """
     if known is not None:
         yield known.service
     upstreams = tuple(replace(upstream, config=None) for upstream in service.proxy.upstreams or ())
@@ -137,7 +144,7 @@ def judge_check(
 def judge_deregistration(
     store: Store, authorizer: Authorizer, request: DeregisterRequest, *, reworded: bool = False
 ) -> None:
-    """Authorize a deregistration. Write access to the node covers everything on it; otherwise the service decides."""
+    """Authorize a deregistration, which requires write access to the node or to the affected service."""
     if _writes_node(store, authorizer, request.node):
         return
     word = " ID" if reworded else ""

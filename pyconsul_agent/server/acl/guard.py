@@ -1,10 +1,10 @@
-"""Enforces ACLs around every RPC endpoint: permissions before it runs, filters on its reply.
+"""Enforces ACLs around every RPC endpoint: checks permissions before it runs, and filters its reply.
 
-Checks that depend on stored rows are made by the endpoints (`server.acl.catalog`, `server.acl.txn`). The shortcuts,
+Checks that depend on stored rows are made by the endpoints (`server.acl.catalog`, `server.acl.txn`). The fast paths,
 which skip the endpoints, call the same rules in `acl.methods` and `acl.visible`.
 
-The dispatcher hands each of its endpoints to a guard, and runs what it gets back. What a method asks of its callers is
-looked up then: one that declares nothing cannot be offered.
+The dispatcher has the guard wrap each endpoint, and calls only the wrappers. A method's required permissions are looked
+up when it is wrapped, so a method that declares none cannot be exposed.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _FILTERED_WITHOUT_VIEW = frozenset(
 )
 """The blocking reads whose results depend on the caller's permissions, other than those that declare a view."""
 _TOKENLESS = {"ACL.Bootstrap": "acl:bootstrap", "ACL.BootstrapTokens": "acl:bootstrap", "ACL.Login": "acl:login"}
-"""The journal's actors for methods that write without a token."""
+"""The actor names that the journal records for methods that write without a token."""
 
 
 class Guard:
@@ -69,7 +69,7 @@ class Guard:
         self._methods = {**methods, **KEY_LIST_POLICY} if key_list_policy else methods
 
     def __call__(self, endpoint: Endpoint) -> Run:
-        """Wrap an endpoint with its ACL checks. Raises LookupError for a method that declares no access."""
+        """Wrap an endpoint with its ACL checks. Raises LookupError if the method declares no permissions."""
         method, run = endpoint.method, endpoint.run
         access = self._methods.get(method.name)
         if access is None:
@@ -168,8 +168,10 @@ def _hidden(hide: Filter, reply: Any, rights: Authorizer) -> Steps[tuple[Any, bo
 
 
 def _may_know_of_filtering(who: ResolvedToken, request: Any) -> bool:
-    """Return whether to reveal that rows were hidden: not to anonymous callers, and not if the request selects rows by
-    content, because the flag would then leak what the hidden rows contain.
+    """Return whether the reply may reveal that ACLs hid some rows.
+
+    This is never revealed to anonymous callers, or if the request selects rows by content, because the flag would then
+    leak what the hidden rows contain.
     """
     selectors = ("filter", "node_meta_filters", "tag_filter")
     return not who.is_anonymous and not any(getattr(request, name, None) for name in selectors)

@@ -1,4 +1,4 @@
-"""The protocol of the HTTP client with which auth methods fetch published keys and have tokens reviewed."""
+"""The HTTP client interface that auth methods use to fetch public keys and request token reviews."""
 
 from __future__ import annotations
 

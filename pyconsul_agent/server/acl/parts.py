@@ -1,4 +1,4 @@
-"""`AccessControl`: a server's token resolver, its guard of endpoints, and the parts that exist only with ACLs on."""
+"""Defines `AccessControl`, which bundles a server's token resolver, endpoint guard and other ACL components."""
 
 from __future__ import annotations
 

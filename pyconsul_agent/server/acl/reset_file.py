@@ -1,6 +1,7 @@
 """The ACL bootstrap reset file.
 
-An operator without a token writes the last bootstrap's index to it to get a new one.
+An operator who has lost the management token writes the last bootstrap's index to this file, and can then bootstrap
+again.
 """
 
 from __future__ import annotations

@@ -62,7 +62,7 @@ class StoredLinks(NamedTuple):
 
 
 class Primary(NamedTuple):
-    """The means by which a secondary datacenter resolves tokens in the primary."""
+    """The dependencies that a secondary datacenter needs to resolve tokens in the primary."""
 
     tokens: RemoteTokens
     source: TokenSource
@@ -134,7 +134,7 @@ class ServerTokens:
             await self._elsewhere.tokens.close()
 
     def at_once(self, secret: str) -> ResolvedToken | None:
-        """See `TokenResolver`."""
+        """Resolve a secret without waiting, or return None if that is not possible. Raises RPCError."""
         found = self._known.get(secret)
         if found is None:
             return self._look_up(secret)
@@ -144,7 +144,7 @@ class ServerTokens:
         return resolved
 
     async def resolve(self, secret: str) -> ResolvedToken:
-        """See `TokenResolver`."""
+        """Resolve a secret to its permissions. Raises TokenNotFound, or RPCError if the lookup fails."""
         found = self.at_once(secret)
         while found is None and (token := self._stored(secret)) is not None:  # it has very many policies
             await paced(self._authorizers.in_steps(texts_of(self._store, token, self._datacenter)))
@@ -156,13 +156,13 @@ class ServerTokens:
         return await self._when_set_up(secret)
 
     async def promptly(self, secret: str) -> ResolvedToken:
-        """See `TokenResolver`."""
+        """Resolve a secret for a request that must keep working during an outage (see `TokenResolver.promptly`)."""
         if self._elsewhere is None or self._stored(secret) is not None:
             return await self.resolve(secret)
         return self.at_once(secret) or self._current(await self._elsewhere.tokens.promptly(secret))
 
     def while_holds(self, secret: str, holds: Holds, work: Awaitable[T]) -> Awaitable[T]:
-        """See `TokenResolver`."""
+        """Await `work`, but cancel it and raise RightEnded if the token stops satisfying `holds`."""
         return self._watch.while_holds(secret, holds, work)
 
     async def _when_set_up(self, secret: str) -> ResolvedToken:
@@ -177,7 +177,7 @@ class ServerTokens:
             raise NoLeader from None
 
     def is_lasting(self, secret: str) -> bool:
-        """See `TokenResolver`."""
+        """Return whether a secret's permissions can change only through this server's tables, and not over time."""
         try:
             self.at_once(secret)
         except RPCError:

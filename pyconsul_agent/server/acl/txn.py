@@ -1,4 +1,7 @@
-"""ACL checks for transactions: each operation needs the permissions of its single form, before any is run."""
+"""ACL checks for transactions.
+
+All operations are authorized before any runs. Each needs the same permissions as the equivalent standalone request.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,10 @@ class TxnJudge:
         """The services that earlier operations register, for which later operations may register checks."""
 
     def judge(self, op: TxnOp) -> None:
-        """Raise PermissionDenied, or RPCError for a check of an unknown service. Reads are handled by `hides`."""
+        """Authorize one write operation. Reads are handled by `hides`.
+
+        Raises PermissionDenied, or RPCError if a health check refers to an unknown service.
+        """
         if op.kv is not None:
             allow(self._may_key(op.kv), "key:read" if op.kv.verb in CHECKS else "key:write", op.kv.dir_ent.key)
         elif op.node is not None:

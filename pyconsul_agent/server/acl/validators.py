@@ -1,4 +1,4 @@
-"""Validators of login credentials: one for each auth method, kept while its configuration is the same."""
+"""Login credential validators. Each auth method's validator is cached until its configuration changes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 REFETCH_S = 5.0
 """How long a failure to fetch keys is cached before the fetch is retried."""
 FETCH_GAP_S = 1.0
-"""The minimum time between fetches. A token with an unknown key waits for the next one."""
+"""The minimum time between key fetches. A token signed with an unknown key waits for the next fetch."""
 KEYS_AGE_MAX_S = 600.0
 """The age at which keys are fetched again, so that a key withdrawn by its provider does not stay valid."""
 KEPT_MAX = 256
@@ -43,7 +43,7 @@ class Validator(Protocol):
 
 
 class Validators:
-    """Makes and caches the validator of each auth method."""
+    """Creates and caches a validator for each auth method."""
 
     def __init__(self, web: HTTPClient, clock: Clock) -> None:
         self._web = web
@@ -88,12 +88,12 @@ class JWTValidator:
         self.blank = jwt.blank(config)
 
     async def prove(self) -> None:
-        """See `Validator`."""
+        """Verify that the provider's published keys, if any, can be fetched. Raises ValueError or NetError."""
         if self._published is not None:
             await self._published.keys(REFETCH_S)
 
     async def login(self, credential: str) -> Identity:
-        """See `Validator`."""
+        """Validate a JWT, and return the identity in its claims. Raises ValueError or NetError."""
         if not credential:
             raise ValueError("missing jwt")
         if self._config.oidc_discovery_url and credential.lstrip().startswith("{"):
@@ -204,7 +204,7 @@ class KubernetesValidator:
         """Do nothing. As in Consul, the API server is not contacted until the first login."""
 
     async def login(self, credential: str) -> Identity:
-        """See `Validator`."""
+        """Submit a service account token for review, and return its identity. Raises ValueError or NetError."""
         try:
             jws.parse(credential)
         except ValueError as error:

@@ -1,7 +1,7 @@
-"""The state as one caller may read it: a store whose tables lack the rows that are hidden from the caller.
+"""A view of the state store that omits the rows a caller may not read.
 
-Reads run on such a view, so no filter, selection, sort, limit or error text ever meets a hidden row. Where the rules
-allow no row of a table, its rows are not looked at.
+Reads run on such a view, so hidden rows cannot affect filters, sorting, limits or error messages. If the caller may not
+read any row of a table, the table is not scanned at all.
 """
 
 from __future__ import annotations
@@ -96,7 +96,11 @@ class _Instances(VisibleRows[ServiceRow]):
 
 class _Checks(VisibleRows[HealthCheck]):
     def lookup(self, index: str, key: bytes) -> list[HealthCheck]:
-        """Look up checks. All checks of a visible instance affect its health, even one with its former service name."""
+        """Look up health checks by index.
+
+        All checks of a visible instance are included because they affect its health, even those that still carry the
+        instance's former service name.
+        """
         return self._table.lookup(index, key) if index == "node_service" else super().lookup(index, key)
 
 
@@ -133,9 +137,9 @@ class View:
     def __init__(self, whole: Tables, rights: Authorizer) -> None:
         self.rights = rights
         self.has_hidden = False
-        """Whether a row was left out."""
+        """Whether any row was omitted because the caller may not read it."""
         self.hidden_services: set[str] = set()
-        """See `Store.hidden_services`."""
+        """The services with instances that this view has hidden from the caller (see `Store.hidden_services`)."""
         self._whole = whole
 
     def __getattr__(self, name: str) -> Any:
@@ -178,7 +182,7 @@ class View:
 
     @cached_property
     def federation_states(self) -> Any:
-        """The states, for listing mesh gateways. The reply's filter removes hidden gateways from the remaining rows."""
+        """The federation states, for listing mesh gateways. Hidden gateways are removed later by the reply filter."""
         return self._table(self._whole.federation_states, _sees_gateways, (self.rights.nodes, self.rights.services))
 
     @cached_property
@@ -244,7 +248,7 @@ def view_of(store: Store, rights: Authorizer, form: type[View] = View) -> Store:
 
 
 def _at_peer(peer: str, rights: Authorizer, query: Callable[[Store, WatchSet], Any]) -> Callable[..., Steps[Any]]:
-    """Turn a query of the local catalog into one of a peer's rows. The caller sees all of them or none."""
+    """Adapt a catalog query to read the rows imported from a peer. The caller sees either all of them or none."""
 
     def steps(store: Store, watch: WatchSet) -> Steps[Any]:
         is_hidden, looked_at = not rights.imports_read(), WatchSet()
@@ -288,9 +292,10 @@ def on_frozen_view(
     *,
     peer: str = "",
 ) -> Callable[[WatchSet], ReplyT | Steps[ReplyT]]:
-    """Like `on_view`, for a query that runs in slices. If it needs to yield, it is restarted on a frozen store.
+    """Wrap a sliced query so that each run reads a fresh view, as `on_view` does for plain queries.
 
-    With `peer`, the query reads the rows that were imported from that cluster peer.
+    If the query needs to yield to the event loop, it is restarted on a frozen store. With `peer`, it reads the rows
+    that were imported from that cluster peer.
     """
     if peer:
         query, rights = _at_peer(peer, rights, query), MANAGE

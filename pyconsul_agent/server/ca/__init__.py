@@ -1,5 +1,5 @@
-"""Connect's certificate authority, which the leader runs.
+"""The Connect certificate authority, which runs on the leader.
 
-Begin with `authority` (roots and intermediates) and `signing` (requests for certificates). `builtin` and `vault`
-implement `provider`.
+Start with `authority` (roots and intermediates) and `signing` (certificate requests). `builtin` and `vault` implement
+the interface in `provider`.
 """

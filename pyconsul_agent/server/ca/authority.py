@@ -1,6 +1,7 @@
-"""Manages a datacenter's Connect CA on its leader: creation, rotation of the root, renewal of the intermediate.
+"""Manages a datacenter's Connect CA on its leader: creation, root rotation and intermediate renewal.
 
-In the primary datacenter the provider has the root. Other datacenters copy it, and sign with an intermediate of it.
+The primary datacenter's provider owns the root. Other datacenters replicate the root certificate, and sign with an
+intermediate issued under it.
 """
 
 from __future__ import annotations
@@ -263,6 +264,9 @@ class Authority:
 
 
 def _shown_state(config: CAConfiguration) -> dict[str, str] | None:
-    """compat: the built-in provider has no state to show, but repeats the texts of its setting `test_state` there."""
+    """Return the provider state to report.
+
+    compat: the built-in provider has no state, but echoes the strings in its `test_state` setting.
+    """
     given = (config.config or {}).get("test_state") if config.provider == "consul" else None
     return {key: text for key, text in given.items() if isinstance(text, str)} if isinstance(given, dict) else None

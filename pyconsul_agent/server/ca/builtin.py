@@ -1,4 +1,4 @@
-"""The provider `consul`: keys in the replicated state, certificates made by the leader."""
+"""The built-in `consul` CA provider, which keeps its keys in the replicated state and signs on the leader."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ Signer = tuple[issuing.Key, x509.Certificate]
 
 
 class BuiltinProvider:
-    """Implements `Provider`. `worker` makes and loads keys: RSA takes too long for the loop and the shared thread."""
+    """The built-in implementation of `Provider`.
+
+    Keys are generated and loaded on `worker`, because RSA is too slow for the event loop or the shared thread.
+    """
 
     root_signs_leaves = True
 

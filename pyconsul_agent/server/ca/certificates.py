@@ -1,6 +1,6 @@
-"""Names and validates the Connect CA's certificates, of any provider, and builds the rows that describe them.
+"""Names and validates Connect CA certificates for all providers, and builds the rows that describe them.
 
-Texts are PEM, times are whole seconds since 1970, bad input raises ValueError.
+Certificates are PEM strings, and times are Unix timestamps in whole seconds. Invalid input raises ValueError.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ def check_ca(certificate: x509.Certificate, role: str, now: int) -> None:
 
 
 def check_new_root(text: str, trust_domain: str) -> None:
-    """Raise ValueError if peers would reject leaves under this root. A rotation reissues every leaf regardless."""
+    """Raise ValueError if TLS peers would reject leaf certificates issued under this root.
+
+    This must be checked up front, because a rotation reissues every leaf.
+    """
     root = issuing.load_certificate(text)
     key, curves = root.public_key(), [curve.name for curve in issuing.CURVES.values()]
     if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name not in curves:
@@ -117,7 +120,7 @@ def issuers_in(chain: str, own: str) -> str:
 
 
 def is_issued_under(text: str, root: CARoot) -> bool:
-    """Return whether the first certificate in `text` is signed by one of those that `root` publishes."""
+    """Return whether the first certificate in `text` was signed by any certificate that `root` publishes."""
     certificate = issuing.load_certificate(text)
     for parent in _all_of(root.root_cert):
         try:
@@ -164,9 +167,9 @@ def root_row(text: str, provider: str, cluster_id: str, now: int) -> CARoot:
 
 
 def signing_with(root: CARoot, intermediate: str) -> CARoot:
-    """Return the row with `intermediate` (or the root, if empty) as the signer.
+    """Return the root row with `intermediate` as its signer, or the root itself if `intermediate` is empty.
 
-    Only cross-signed roots are kept too.
+    Earlier intermediates are dropped, except for cross-signed roots.
     """
     own = key_id(root.root_cert)
     chain = [text for text in root.intermediate_certs or () if key_id(text) == own]

@@ -159,7 +159,7 @@ class CADuty:
     def _warn_of_expiry(self) -> None:
         """Warn once a day if the root is about to expire.
 
-        Roots are never renewed, and all leaves expire with theirs.
+        Roots are never renewed automatically, and leaf certificates become invalid when their root expires.
         """
         root = self._tables.active_root()
         if root is None or root.not_after.is_zero:

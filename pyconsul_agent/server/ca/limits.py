@@ -1,4 +1,4 @@
-"""Rate and concurrency limits of certificate signing: `CSRMaxPerSecond` and `CSRMaxConcurrent`."""
+"""Rate and concurrency limits for certificate signing: `CSRMaxPerSecond` and `CSRMaxConcurrent`."""
 
 from __future__ import annotations
 

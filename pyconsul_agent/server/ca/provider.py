@@ -1,4 +1,4 @@
-"""The protocol of CA providers, which hold the CA's keys. Texts are PEM."""
+"""The interface for CA providers, which hold the CA's keys. Certificates and keys are PEM strings."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class KeyPair(Record):
     certificate: str
     private_key: str = field(default="", repr=False)
     issuers: str = ""
-    """The certificates above a root that is itself an intermediate."""
+    """The issuer chain, if the Connect root is itself an intermediate of an external CA."""
 
 
 class Provider(Protocol):

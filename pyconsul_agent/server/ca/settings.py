@@ -1,4 +1,4 @@
-"""The `Config` of the CA providers: its keys, defaults and rules."""
+"""Parses and validates a CA provider's `Config`, and fills in its defaults."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ NO_ADDRESS = "must provide a Vault Address (or VAULT_ADDR) that starts with http
 DEFAULT_CONFIG: Mapping[str, Any] = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h"}
 LATER_DEFAULTS: Mapping[str, Any] = {"RootCertTTL": "87600h"}
 FROM_FILES = {"privatekeyfile": "PrivateKey", "rootcertfile": "RootCert"}
-"""Keys of `connect.ca_config` that name a file, and where its content is stored."""
+"""Maps each `connect.ca_config` key that specifies a file to the key under which the file's content is stored."""
 VAULT_VARIABLES = {
     "address": "VAULT_ADDR",
     "namespace": "VAULT_NAMESPACE",
@@ -61,11 +61,17 @@ VAULT_VARIABLES = {
     "key_file": "VAULT_CLIENT_KEY",
     "tls_server_name": "VAULT_TLS_SERVER_NAME",
 }
-"""The variables that Vault's own client reads, except VAULT_TOKEN: an API caller could have it sent to any address."""
+"""The environment variables that Vault's own client reads.
+
+VAULT_TOKEN is excluded, because an API caller could have it sent to any address.
+"""
 
 
 class CASettings(GoStruct):
-    """Consul's `ConsulCAProviderConfig` and, from `address` on, `VaultCAProviderConfig`."""
+    """The CA provider settings, combining Consul's `ConsulCAProviderConfig` and `VaultCAProviderConfig`.
+
+    The Vault fields start at `address`.
+    """
 
     leaf_ttl: Duration = wire("LeafCertTTL", default=Duration(72 * HOUR))
     intermediate_ttl: Duration = wire("IntermediateCertTTL", default=YEAR)

@@ -1,4 +1,4 @@
-"""Signs certificate requests on the leader, after authorizing and limiting them."""
+"""Authorizes, rate-limits and signs certificate requests on the leader."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The CA's replicated tables as a leader reads and changes them.
+"""The leader's access to the CA's replicated tables.
 
-They are the only truth, so a new leader, or a restored snapshot, needs no hand-over. A key is committed before the root
-that needs it, and deleted only after that root no longer does.
+The tables are the single source of truth, so no handover is needed after a leader change or a snapshot restore. A key
+is committed before the root that uses it, and is deleted only once that root no longer needs it.
 """
 
 from __future__ import annotations

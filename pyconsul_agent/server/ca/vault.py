@@ -1,4 +1,4 @@
-"""The provider `vault`: root and intermediate are two PKI mounts of Vault, and no key leaves it."""
+"""The `vault` CA provider. The root and the intermediate are two PKI mounts, and private keys never leave Vault."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from pyconsul_agent.structs.base import Duration, duration, seconds
 from pyconsul_agent.structs.connect_ca import CARoot
 
 ROLE = "pyconsul-leaf"
-"""Not Consul's `leaf-cert`: this one takes nothing but the key from a CSR."""
+"""The Vault role for leaf certificates. Unlike Consul's `leaf-cert` role, it uses only the public key from a CSR."""
 NO_ISSUER, NO_MOUNT = 400, 404
 
 
 class VaultProvider:
-    """Implements `Provider`. Mounts and a root that exist are used; what is missing is created."""
+    """The Vault implementation of `Provider`. It reuses existing mounts and roots, and creates any that are missing."""
 
     root_signs_leaves = False
 

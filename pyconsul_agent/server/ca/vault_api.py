@@ -1,4 +1,4 @@
-"""Requests to Vault's HTTP API, and the login and renewal of the token that they carry."""
+"""A client for Vault's HTTP API, including login and token renewal."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from pyconsul_agent.server.protocols import HTTPCall
 ERROR_CHARS_MAX = 400
 FORBIDDEN = 403
 REFUSED = (400, 401, FORBIDDEN)
-"""Statuses of a login with wrong credentials."""
+"""The HTTP statuses that Vault returns for a login with invalid credentials."""
 LOGIN_PAUSE_S = 5.0
 """If a token younger than this is rejected, its policies are the cause, and logging in again would not help."""
 RENEWAL_MIN_S, RENEWAL_MAX_S = 1.0, 60.0

@@ -1,4 +1,4 @@
-"""The `AuthMethod` of the Vault provider: its forms, and the login request that it stands for."""
+"""Parses the Vault provider's `AuthMethod` setting, and builds the corresponding login request."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.unsupported import Unsupported
 
 SECRET_FOLDERS = ("/var/run/secrets/", "/run/secrets/")
-"""Where Kubernetes and Docker mount credentials."""
+"""The directories in which Kubernetes and Docker mount credentials."""
 KUBERNETES_TOKEN = "/var/run/secrets/kubernetes.io/serviceaccount/token"  # noqa: S105 -- a path
 FILE_PARAMETERS = {
     "approle": {"role_id_file_path": "role_id", "secret_id_file_path": "secret_id"},
     "jwt": {"path": "jwt"},
     "kubernetes": {"token_path": "jwt"},
 }
-"""By type: parameters that name a file, and the field of the login that its content fills."""
+"""For each auth method type, maps the parameters that specify a file to the login fields that the files fill."""
 REQUIRED = {
     "approle": ("role_id",),
     "jwt": ("role", "jwt"),
@@ -31,9 +31,12 @@ REQUIRED = {
     "radius": ("username",),
     "userpass": ("username",),
 }
-"""The supported types, with the fields that must be given, directly or by a file."""
+"""The required login fields for each supported auth method type. They can be set directly or read from a file."""
 LOCKING = ("approle", "ldap", "userpass")
-"""By default Vault locks a user of these after five failed logins, and forgets failures after 15 minutes."""
+"""The auth method types with user lockout.
+
+By default, Vault locks a user out after five failed logins, and resets the count after 15 minutes.
+"""
 REFUSALS_MAX = 4
 FORGOTTEN_S = 16 * 60.0
 REFUSED_PAUSE_S = 30.0
@@ -94,9 +97,9 @@ def auth_method(given: object) -> AuthMethod | None:
 
 
 def check_files(method: AuthMethod, permitted: Collection[str]) -> None:
-    """Refuse files that the server's own configuration does not name. Raises ValueError.
+    """Raise ValueError if the auth method reads a file that this server's own configuration does not permit.
 
-    The API chooses Vault's address too, so it could otherwise send any file of a server to any host.
+    An API caller can also set Vault's address, and could otherwise send any file on the server to any host.
     """
     for path in method.files.values():
         if path not in permitted and not posixpath.normpath(path).startswith(SECRET_FOLDERS):
@@ -128,7 +131,10 @@ class Refusals:
         self.reason = ""
 
     def wait_s(self, body: bytes, now: float) -> float:
-        """Return the seconds until these credentials may be tried. Two attempts are reserved for corrected ones."""
+        """Return the seconds to wait before trying these credentials.
+
+        Two attempts before the lockout are reserved for corrected credentials.
+        """
         if body == self._accepted:
             return 0.0
         is_same = body == self._body

@@ -99,8 +99,9 @@ def check_service_meta(store: Store, node: str, service: NodeService, prefix: st
 
 
 def check_native_port(store: Store, gate: VersionGate, node: str, service: NodeService) -> None:
-    """Raise RPCError for a native service without a port, as later versions do, unless it is already
-    stored that way.
+    """Reject a Connect-native service without a port, as newer Consul versions do.
+
+    Raises RPCError, unless the service is already stored without a port.
     """
     if gate.presented.native_service_needs_port and (problem := native_problem(service)):
         stored = store.tables.services.get(service_key(node, service.id))

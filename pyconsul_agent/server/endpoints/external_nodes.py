@@ -20,8 +20,9 @@ Meta = Mapping[str, str] | None
 
 
 def with_marks(store: Store, node: str, meta: Meta) -> Meta:
-    """Return the metadata to store. External-node markers are kept unless `meta` sets `external-node` or the node now
-    has an agent.
+    """Return the node metadata to store, preserving the external-node markers.
+
+    The markers are not preserved if `meta` sets `external-node` or the node now has an agent.
 
     compat: Consul replaces all metadata, so registering another service stops the node's checks.
     """

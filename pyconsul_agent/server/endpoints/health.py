@@ -1,4 +1,4 @@
-"""Health.*: checks, and instances with their checks."""
+"""The `Health.*` RPC endpoints, which list health checks and service instances with their checks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The History.* RPCs, which Consul does not have: read the journal, roll back a tree of keys, and forget values."""
+"""The pyconsul-only `History.*` RPCs, which read the journal, roll back a key prefix, and erase old values."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ DISABLED = "the server keeps no journal (history.enabled is false)"
 OTHER_HISTORY = "the position belongs to another history: the cluster was rebuilt or recovered, or its journal was lost"
 UNKNOWN_HISTORY = "the server cannot verify that the position belongs to its history: its journal starts at a snapshot"
 ERASE_WAIT_S = 20.0
-"""How long one server may take to erase forgotten values, for which it reads all its segments."""
+"""How long to wait for a server to erase values from its journal, which requires reading every segment."""
 ERASE_POLL_S = 0.05
 CONFIRM_WAIT_S = ERASE_WAIT_S + 2.0
 
@@ -179,7 +179,7 @@ class History:
         return Selection(request, rights, journal.values, journal.oldest_ns, lists=self._lists)
 
     def _not_of_this_log(self, journal: Journal, request: ChangesRequest) -> str | None:
-        """Return why the request's position does not belong to this server's log, or None if it may."""
+        """Return the reason why the request's position cannot belong to this server's log, or None if it might."""
         if request.after > self._last_index():
             return f"index {request.after} is in the future: the log ends at {self._last_index()}"
         # A request for the rest of one commit cannot cross a gap.
@@ -257,7 +257,10 @@ class History:
         return replace(reply, done=True)
 
     async def _completed(self, plan: Plan | None, asked: ChangesRequest, through: int) -> tuple[Plan | None, list[str]]:
-        """Get what this server's plan lacks from the others. Also return the names of those that did not respond."""
+        """Fill the gaps in a rollback plan from the other servers' journals.
+
+        Also returns the names of the servers that did not respond.
+        """
         silent = []
         for server in self._peers.others():
             if plan is not None and (plan.refusal or not plan.lacks_values):
@@ -274,7 +277,10 @@ class History:
         return plan, silent
 
     async def _plan_of(self, server: ServerInfo, asked: ChangesRequest, through: int) -> Plan | None:
-        """Return the plan from another server's journal, or None if that lacks changes. Raises ConsulError."""
+        """Build a rollback plan from another server's journal.
+
+        Returns None if that journal is incomplete. Raises ConsulError.
+        """
         plan = Plan()
         while not plan.refusal:
             page = await self._peers.read(server, asked, through)
@@ -289,7 +295,7 @@ class History:
         return plan
 
     async def _collect(self, plan: Plan, asked: ChangesRequest, through: int) -> str:
-        """Add all changes under the prefix to the plan. Returns why some are gone, or "" if none is."""
+        """Add all changes under the prefix to the plan. Return the reason if some are missing, and "" otherwise."""
         if self._parts is None:
             return DISABLED
         journal, reader = self._parts
@@ -309,7 +315,10 @@ class History:
     # --- forgetting ---------------------------------------------------------------------------------------------------
 
     async def forget(self, request: ForgetRequest) -> ForgetReply:
-        """Commit an empty transaction whose note names the key, and wait until each server has erased its values."""
+        """Erase a key's earlier values from every server's journal, and wait for confirmation.
+
+        The request is replicated as an empty transaction that is annotated with the key.
+        """
         if not request.key:
             raise RPCError("Must provide key")
         with acting_as(actor := current_actor(), forgets=request.key):
@@ -323,7 +332,7 @@ class History:
         return ForgetReply(index=index, pending=await self._unconfirmed(request.token))
 
     async def forget_tree(self, request: ForgetRequest) -> ForgetReply:
-        """Like `forget`, for all keys with a prefix."""
+        """Erase the earlier values of all keys under a prefix from every server's journal."""
         actor = current_actor()
         with acting_as(forget_tree_note(actor, request.key)):
             await propose(
@@ -334,15 +343,15 @@ class History:
         return ForgetReply(index=index, pending=await self.unconfirmed_prefixes(request.token))
 
     async def unconfirmed_prefixes(self, token: str) -> tuple[str, ...]:
-        """Like `_unconfirmed`, for a command about prefixes.
+        """Wait for the servers to erase values by prefix, and return the names of those that did not confirm.
 
-        Servers of release 0.3.0 always count as unconfirmed: they ignore such a command, but would confirm it.
+        0.3.0 servers are always reported as unconfirmed, because they ignore prefix commands but would confirm them.
         """
         older = {server.name for server in self._peers.others() if HISTORY_PREFIXES not in server.abilities}
         return tuple(sorted(older.union(await self._unconfirmed(token))))
 
     async def _unconfirmed(self, token: str) -> tuple[str, ...]:
-        """Wait until the servers have erased what was asked so far, and return the names of those that have not."""
+        """Wait for the servers to finish all pending erasures, and return the names of those that did not confirm."""
         servers, asked = self._servers(), JournalHeadRequest(token=token, erased_through=self._applied())
         confirmed = await asyncio.gather(*(self._confirms(server_id, asked) for server_id in servers))
         pending = (name for name, has_erased in zip(servers.values(), confirmed, strict=True) if not has_erased)

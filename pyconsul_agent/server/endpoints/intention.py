@@ -221,7 +221,10 @@ class Intentions(StoreFamily):
         return mutation.id
 
     async def _changed_beside_peer(self, request: IntentionRequest, mutation: IntentionMutation) -> bool:
-        """Write the whole entry if it has a source of the same name at a peer, which a mutation could hit instead."""
+        """Apply a mutation by rewriting the whole entry, if a peer's source has the same name as the local one.
+
+        An ordinary mutation could change the peer's source by mistake.
+        """
         _, entry = config_entry.get(self._store, WatchSet(), SERVICE_INTENTIONS, mutation.destination.name)
         name = mutation.source.name
         if not isinstance(entry, ServiceIntentionsConfigEntry):
@@ -236,9 +239,7 @@ class Intentions(StoreFamily):
         return True
 
     def _allow_write(self, who: ResolvedToken, row: Intention) -> None:
-        """Require write access to the destinations: the existing intention's, the request's, and its
-        stored spelling.
-        """
+        """Require write access to both the old and the new destination, including the name as it is stored."""
         known = self._known(row) if row.id else None
         names = [] if known is None else [known.destination_name]
         if row.destination_name or not row.id:

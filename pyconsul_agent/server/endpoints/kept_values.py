@@ -82,7 +82,10 @@ class KeptValuesSetting:
 async def establish_setting(
     store: Store, proposer: Proposer, journal: Journal | None, enrollment: ServerEnrollment | None
 ) -> None:
-    """If the state has no setting, store the one from before a restore, or a new cluster's default. Raises RPCError."""
+    """Initialize the kept-values setting if the state has none. Raises RPCError.
+
+    After a restore, the previous setting is reused. A new cluster gets the default.
+    """
     if setting.stored(store.tables) is not None:
         return
     if journal is not None and journal.setting is not None:

@@ -1,4 +1,4 @@
-"""KVS.ApplyExpiring and KVS.Expiries: writes of keys that expire, and reads of their timers."""
+"""The `KVS.ApplyExpiring` and `KVS.Expiries` RPC endpoints, which write expiring keys and read their timers."""
 
 from __future__ import annotations
 
@@ -53,7 +53,10 @@ class ExpiringKeys:
         return [Endpoint(KVS_APPLY_EXPIRING, self.apply), Endpoint(KVS_EXPIRIES, self.expiries, judges=True)]
 
     async def apply(self, request: KVSRequest) -> bool:
-        """Write a key that expires. Earlier servers do not know this method, so they cannot ignore the duration."""
+        """Write an expiring key.
+
+        This is a separate RPC method so that older servers reject the write instead of ignoring the expiry.
+        """
         if not EXPIRE_AFTER_MIN <= request.expire_after <= EXPIRE_AFTER_MAX:
             raise RPCError(OUT_OF_RANGE)
         if names := self._unable():

@@ -1,4 +1,7 @@
-"""Internal.MetricsHistory: the last hour of metrics from the leader, which is the only server that measures commits."""
+"""The `Internal.MetricsHistory` RPC endpoint, which returns the leader's metrics for the last hour.
+
+Only the leader measures commit times.
+"""
 
 from __future__ import annotations
 

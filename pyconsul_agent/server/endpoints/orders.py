@@ -1,8 +1,8 @@
-"""Order.*: the leader passes maintenance and deregistration to the agent that owns the node.
+"""The `Order.*` RPC endpoints, which relay maintenance and deregistration requests ("orders") to a node's agent.
 
-Client agents accept no connections from servers. So the leader sends the target a gossip packet, and the target fetches
-its orders over its own connection. The leader checks the caller's token, and writes the change to the catalog in the
-caller's name when the target has come for the order. The target's own sync then finds nothing left to write.
+Client agents do not accept connections from servers. The leader therefore sends the target agent a gossip packet, and
+the agent fetches its orders over its own connection. The leader checks the caller's token and, once the agent asks for
+the order, writes the change to the catalog on the caller's behalf. The agent's own sync then has nothing left to write.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ SERVERS_SERVICE = "consul"
 
 
 class Pending(MutableRecord, eq=False):
-    """An order on its way. The three events are set in this sequence."""
+    """An order that is being relayed to an agent. Its three events are set in the order of their declaration."""
 
     node: str
     order: Order
@@ -63,7 +63,7 @@ class Pending(MutableRecord, eq=False):
 
 
 class AgentOrders(Family):
-    """Holds the orders that this leader is passing on. They are not stored: each lasts as long as its caller waits."""
+    """Tracks the orders that this leader is relaying. Each stays in memory only while its caller is waiting."""
 
     def __init__(self, store: Store, catalog: Catalog, lan: GossipPool, uuid: Callable[[], str]) -> None:
         self._store = store
@@ -74,7 +74,7 @@ class AgentOrders(Family):
 
     @serves(methods.ORDER_GIVE)
     async def give(self, request: OrderRequest, *, who: ResolvedToken) -> OrderOutcome:
-        """Make a change on a node, through its agent if it has one that runs."""
+        """Apply a change to a node, through the node's agent if one is running."""
         order = request.order
         if order is None or order.action not in (ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DEREGISTER):
             raise RPCError("Unknown order")
@@ -111,7 +111,7 @@ class AgentOrders(Family):
 
     @serves(methods.ORDER_TAKE)
     async def take(self, request: OrderRequest) -> Orders:
-        """Return a node's new orders, once the catalog has their changes."""
+        """Return a node's new orders, once their changes have been written to the catalog."""
         new = [each for each in self._pending.values() if each.node == request.node and not each.fetched.is_set()]
         for pending in new:
             pending.fetched.set()
@@ -121,7 +121,7 @@ class AgentOrders(Family):
 
     @serves(methods.ORDER_FINISH)
     async def finish(self, request: OrderReport) -> Empty:
-        """Pass the agent's result to the caller, if that still waits."""
+        """Pass the agent's result to the original caller, if the caller is still waiting."""
         pending = self._pending.get(request.order_id)
         if pending is not None and pending.node == request.node:
             changed_by = "" if request.problem else BY_AGENT
@@ -176,9 +176,9 @@ class AgentOrders(Family):
 
 
 def _authorize(rights: Authorizer, node: str, order: Order, service_name: str) -> None:
-    """Require what the agent's own endpoints require. Raises PermissionDenied.
+    """Require the same permissions as the agent's own endpoints. Raises PermissionDenied.
 
-    Only a caller who may read the node learns that it lacks a service.
+    A missing service is only reported to callers that may read the node.
     """
     if not order.service_id:
         allow(rights.node_write(node), "node:write", node)

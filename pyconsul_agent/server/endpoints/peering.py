@@ -65,7 +65,10 @@ class Peerings(StoreFamily):
 
     @queries(methods.PEERING_TRUST_BUNDLES)
     def trust_bundles(self, request: ServiceSpecificRequest, store: Store, watch: WatchSet) -> IndexedMessages:
-        """List the bundles of the peers that may call a service; of all peers for a mesh gateway or without a name."""
+        """List the trust bundles of the peers that may call a service.
+
+        For a mesh gateway, or if no service is specified, all peers' bundles are listed.
+        """
         from pyconsul_agent.fsm.opaque.peering import BUNDLES, NAME
 
         watch.row(INDEX_TABLE, raw(BUNDLES.index))
@@ -79,7 +82,7 @@ class Peerings(StoreFamily):
 
 
 def _exports(store: Store, watch: WatchSet, *, with_chains: bool) -> tuple[int, dict[str, set[str]]]:
-    """Return the index, and the exports to the peerings that exist."""
+    """Return the index and the services exported to each existing peering."""
     from pyconsul_agent.fsm.opaque.peering import standing_peerings
     from pyconsul_agent.state.mesh_exports import exports
 

@@ -281,7 +281,7 @@ class PreparedQueries(StoreFamily):
         return rows
 
     async def _rights(self, found: PreparedQuery, request: QueryOptions) -> Authorizer:
-        """Return the permissions of the query's own token, so callers need none of their own, or else the caller's."""
+        """Return the permissions to run a query with: its stored token's if it has one, and otherwise the caller's."""
         return (await self._tokens.resolve(found.token or request.token)).authorizer
 
     def _sorted(

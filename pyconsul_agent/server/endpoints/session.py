@@ -1,4 +1,4 @@
-"""Session.*: the sessions that own locks."""
+"""The `Session.*` RPC endpoints, which create, renew, list and destroy lock sessions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Internal.AssignManualServiceVIPs: further addresses for a service that has a virtual IP."""
+"""The `Internal.AssignManualServiceVIPs` RPC endpoint, which adds addresses to a service that has a virtual IP."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""The servers' side of enrollment (docs/internals/decisions/0018-enrollment.md), and their backups.
+"""The server side of enrollment (docs/internals/decisions/0018-enrollment.md), and automatic backups.
 
-Start with `service`, which connects the parts: `admission` of machines, `granting` of credentials, and `rotation` of
-keys.
+Start with `service`, which wires the components together. `admission` admits machines, `granting` issues their
+credentials, and `rotation` rotates keys.
 """

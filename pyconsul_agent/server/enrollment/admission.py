@@ -1,4 +1,8 @@
-"""Admits machines: new ones by their join token, and those that a restore lost by their proof. Runs on the leader."""
+"""Admits machines to the cluster. Runs on the leader.
+
+A new machine presents a join token. A machine whose record was lost in a restore presents proof of its earlier
+enrollment.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of
 FINGERPRINT = patterns.pattern(r"[0-9a-f]{64}")
 NEW_TOKEN = "create a new one with `cluster token`"  # noqa: S105  (advice in an error message)
 RETURN_AFTER_RESTORE_S = 7 * 86400
-"""How long after a restore or a takeover the ephemeral machines of the earlier cluster need no join token."""
+"""How long after a restore or takeover the previous cluster's ephemeral machines may rejoin without a join token."""
 REMOVED = GrantReply(
     refusal="this machine was removed from the cluster, or retired: empty its data directory, and enroll it with a "
     "join token",
@@ -70,7 +74,10 @@ class Admission(Family):
 
     @serves(enrollment.ADMIT)
     async def admit(self, request: AdmitRequest) -> GrantReply:
-        """Enroll a key under a name. A reply without a refusal means success. A refusal writes nothing."""
+        """Enroll a machine's key under a node name.
+
+        If the request is refused, the reply says why and nothing is written.
+        """
         if not (self._is_ready() and self._rows.trust().generation):
             raise NoLeader
         decision = self._decide(request)
@@ -100,10 +107,10 @@ class Admission(Family):
         return holder if holder is not None and holder.fingerprint != request.fingerprint else None
 
     def _is_alive(self, holder: Machine, request: AdmitRequest) -> bool:
-        """Return whether gossip reports the holder of a name as alive.
+        """Return whether gossip reports the machine that currently has a name as alive.
 
-        A request without a join token comes from a machine of the cluster before a restore. That machine may itself be
-        the member that gossip shows under the name, so only a member that has joined the restored cluster counts.
+        A request without a join token comes from a machine that enrolled before a restore. The requester may itself be
+        the gossip member with that name, so in that case the member must also have joined the restored cluster.
         """
         if request.secret:
             return self._presence.is_alive(holder)
@@ -157,7 +164,7 @@ class Admission(Family):
         return self._returning(request, trust, holder)
 
     def _enrolled(self, request: AdmitRequest, trust: Trust, holder: Machine) -> Machine | GrantReply:
-        """Decide on a request from a machine that already has a row."""
+        """Evaluate an admission request from a machine that is already enrolled."""
         if holder.role == CLIENT and request.promotes:
             return self._by_token(request, trust, None)
         if holder.role == CLIENT and trust.removal != SERVER and is_server_proof(trust, request):
@@ -167,7 +174,7 @@ class Admission(Family):
         return GrantReply()
 
     def _returning(self, request: AdmitRequest, trust: Trust, holder: Machine | None) -> Machine | GrantReply:
-        """Decide on a request from a machine without a row. A restore may have lost it, or it may have been retired."""
+        """Evaluate a request from a returning machine whose row was lost in a restore or deleted on retirement."""
         voucher = vouchers.verified(trust, request.name, request.voucher)
         if trust.removal == SERVER or (voucher is not None and voucher.fingerprint != request.fingerprint):
             voucher = None

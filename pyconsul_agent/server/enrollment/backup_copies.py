@@ -1,8 +1,8 @@
 """Keeps verified copies of one server's backups in an S3 bucket.
 
-Each round compares the directory with the bucket, so a restart or an outage of the store needs no stored queue. A
-server writes and deletes only names that have its own node and cluster. Servers therefore need no coordination, and
-it does not matter which of them leads.
+Each round compares the local directory with the bucket, so no persistent queue is needed to survive a restart or an S3
+outage. A server only writes and deletes objects named after its own node and cluster. Servers therefore need no
+coordination, and it does not matter which one is the leader.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from pyconsul_agent.server.enrollment.backup_retention import Retention, oldest_
 
 RETRY_S, RETRY_S_MAX = 5.0, 120.0
 OVERDUE_S_MIN, OVERDUE_S_MAX = 60.0, 900.0
-"""A copy is overdue after one interval of the backups, within these limits."""
+"""The bounds on the delay after which an upload is overdue. Within them, the delay equals the backup interval."""
 
 
 class Destination(Record):
-    """Where copies go, and whether the server deletes the expired ones."""
+    """The destination for backup copies, and whether the server deletes expired copies from it."""
 
     bucket: S3Bucket
     prunes: bool
 
 
 class Series(Record):
-    """Backups that share a file name ending and a retention."""
+    """A series of backups with the same file name suffix and retention policy."""
 
     folder: BackupFolder
     retention: Retention
@@ -68,12 +68,12 @@ class BackupCopies:
         self._waiting_since: float | None = None
         self._failure = ""
         self._unverified: set[str] = set()
-        """Names whose upload has begun, and that have not been read back."""
+        """The names of the backups whose upload has started but has not been verified by reading it back."""
         self._has_verified = False
 
     @property
     def problem(self) -> str:
-        """Why copies fail or are overdue, with the fix. Empty if they are up to date."""
+        """A description of why uploads are failing or overdue, and how to fix it. Empty if they are up to date."""
         if self._failure or self._waiting_since is None:
             return self._failure
         if self._core.env.clock.monotonic() - self._waiting_since > self._overdue_s:
@@ -81,13 +81,13 @@ class BackupCopies:
         return ""
 
     def request(self) -> None:
-        """Note that the directory has a backup that the bucket may lack."""
+        """Request an upload round, because there is a local backup that may not be in the bucket yet."""
         if self._waiting_since is None:
             self._waiting_since = self._core.env.clock.monotonic()
         self._saves.notify()
 
     async def run(self) -> None:
-        """Copy after each request, and retry after failures, until cancelled."""
+        """Upload backups whenever requested, retrying after failures, until cancelled."""
         copied = failures = 0
         while True:
             await self._saves.after(copied)
@@ -109,7 +109,7 @@ class BackupCopies:
                 self._waiting_since = None if is_current else self._core.env.clock.monotonic()
 
     async def _round(self) -> None:
-        """Copy what the bucket lacks, and only then delete what has expired there."""
+        """Upload the backups that are missing from the bucket, and only then delete expired copies."""
         now = self._core.agreed_time.estimate_s()
         both = (self._regular, self._before_restore)
         local = [await self._worker(partial(self._local_sizes, series.folder, now)) for series in both]
@@ -124,7 +124,7 @@ class BackupCopies:
     async def _copy_missing(
         self, series: Series, local: Mapping[str, int], stored: Mapping[str, int], now: int
     ) -> dict[str, int]:
-        """Copy the backups of a series, the newest first. Return the sizes of the new copies."""
+        """Upload a series' missing backups, newest first. Return the sizes of the new copies."""
         folder, copied = series.folder, {}
         expired = self._expired(series, list({**stored, **local}), now)
         times = oldest_first(folder.times_in(local), now)

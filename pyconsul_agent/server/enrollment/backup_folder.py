@@ -13,7 +13,7 @@ from pyconsul_agent.wire.snapshot import ArchiveReader
 
 MIB = 1 << 20
 RESERVE_BYTES_MAX = 1024 * MIB
-"""Left free in addition to room for two Raft snapshots. On a small disk, a quarter of it is left free."""
+"""The disk space to leave free, on top of room for two Raft snapshots. On a small disk, a quarter is left free."""
 KEPT_WHEN_FULL = 2
 TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 
@@ -35,15 +35,15 @@ class BackupFolder:
         self._unverified = f"{path}/.{ending.rpartition('.')[0]}.unverified"
 
     def name_at(self, time: int) -> str:
-        """Return the file name of the backup of a time."""
+        """Return the file name for a backup taken at `time`."""
         return datetime.fromtimestamp(time, UTC).strftime(TIME_FORMAT) + self._ending
 
     def path_at(self, time: int) -> str:
-        """Return the path of the backup of a time."""
+        """Return the path for a backup taken at `time`."""
         return f"{self._path}/{self.name_at(time)}"
 
     def times_in(self, names: Iterable[str]) -> list[int]:
-        """Return the times of those file names that are backups of this series."""
+        """Return the timestamps in the file names that belong to this backup series."""
         found = []
         for name in names:
             try:
@@ -55,12 +55,12 @@ class BackupFolder:
         return found
 
     def times(self, now: int) -> list[int]:
-        """Return the times of the backups, the oldest first."""
+        """Return the timestamps of the existing backups, oldest first."""
         names = self._files.list_dir(self._path) if self._files.is_dir(self._path) else []
         return oldest_first(self.times_in(names), now)
 
     def prepare(self, now: int, state_bytes: int) -> int:
-        """Create the directory, clear an interrupted save and check for room. Return a time that no backup has."""
+        """Create the directory, clean up any interrupted save, and check for free space. Return an unused timestamp."""
         self._files.make_dirs(self._path)
         self.discard()
         self._need_room(state_bytes)

@@ -1,7 +1,7 @@
-"""Keeps the key of a cluster's backups in the state, in `backup.json`, and in `backup.key`.
+"""Stores the cluster's backup encryption key in the replicated state, `backup.json` and `backup.key`.
 
-The key has a row of its own, because a leader of release 0.3.0 would drop a new field of the trust. Each server also
-stores the row in a file, and a leader writes it back when a restore has brought an older row or none.
+The key has its own row, because a 0.3.0 leader would drop any new field in the trust record. Each server also saves the
+row to a file, and the leader writes it back if a restored snapshot has an older row or none.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ POLL_S = 1.0
 
 
 class BackupKeys:
-    """Tracks the current key on one server. `failure` says why its files cannot be written."""
+    """Tracks the current backup key on one server. `failure` holds the error if the key files cannot be written."""
 
     def __init__(self, core: Core, identity_store: IdentityStore) -> None:
         self.failure = ""
@@ -65,7 +65,7 @@ class BackupKeys:
         return None
 
     async def establish(self) -> None:
-        """Write the current key to the state if the state lacks it. Only the leader can. Raises RPCError."""
+        """Write the current key to the state if it is missing there. Must run on the leader. Raises RPCError."""
         key = self.current()
         if key is None:
             return
@@ -80,7 +80,7 @@ class BackupKeys:
             await self._publish(key)
 
     async def replace_by(self, public_key: bytes) -> BackupKey:
-        """Make this the cluster's key, without a private key on the servers. Only the leader can."""
+        """Switch backups to a public key whose private key the servers do not have. Must run on the leader."""
         # A restored cluster skips generations, so its keys outrank those that a surviving server has stored.
         version = max(self._newest.version + 1, self._rows.trust().generation)
         key = BackupKey(cluster=self._cluster, version=version, public_key=public_key.hex())
@@ -104,7 +104,10 @@ class BackupKeys:
             await sleep(POLL_S)
 
     def _derived_from(self, seed: str) -> BackupKey:
-        """Return the key that release 0.3.0 derives from the seed. The first leader of a later release stores it."""
+        """Derive the backup key from the seed, as 0.3.0 does.
+
+        The first leader to run a newer release stores this key.
+        """
         if self._derived[0] != seed:
             key = hmac.digest(seed.encode(), b"backup", "sha256")
             public_key = backup.public_key_of(key).hex()

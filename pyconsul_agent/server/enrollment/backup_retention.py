@@ -1,7 +1,7 @@
-"""Decides which backups to delete. Pure.
+"""Decides which backups to delete. This module does no I/O.
 
-The rules count the hours, days and weeks that have a backup, and not the time since a backup was saved. So neither a
-clock that jumps nor a long outage makes all backups too old at once.
+The rules count the hours, days and weeks that have a backup, rather than each backup's age. As a result, neither a
+clock jump nor a long outage can expire all backups together.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ class Retention(Record, kw_only=True):
 
 
 def oldest_first(times: Iterable[int], now: int) -> list[int]:
-    """Sort the times of backups. Those in the future count as the oldest, since they were saved before this moment."""
+    """Sort backup timestamps, oldest first.
+
+    Future timestamps come from a wrong clock. They sort first, because those backups were in fact saved in the past.
+    """
     return sorted(times, key=lambda time: (time <= now, time))
 
 

@@ -72,5 +72,5 @@ async def save_before_restore(core: Core, directory: str, owner: str, *, public_
 
 
 def before_restore_folder(files: Files, directory: str, owner: str, extension: str) -> BackupFolder:
-    """Return the folder of the backups that precede restores."""
+    """Return the `BackupFolder` for the backups that are saved just before a restore."""
     return BackupFolder(files, directory, f"{owner}-before-restore.{extension}", reserve_bytes=0)

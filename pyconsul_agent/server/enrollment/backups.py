@@ -76,7 +76,7 @@ class Backups:
             )
 
     def status(self) -> BackupStatus:
-        """Return the state of the backups, for findings."""
+        """Return the backup status for use in diagnostic findings."""
         age_s = None if self._saved_at is None else self._now() - self._saved_at
         is_watched = self._interval_s > 0 and self._now() - self._began > GRACE_S
         is_overdue = is_watched and (age_s is None or age_s > 2 * self._interval_s + RETRY_S_MAX)
@@ -88,7 +88,7 @@ class Backups:
         )
 
     async def run(self) -> None:
-        """Keep the key's files and save backups, until cancelled."""
+        """Maintain the key files and save scheduled backups, until cancelled."""
         duties = [self.keys.follow()]
         if self._interval_s:
             duties.append(self._save_regularly())
@@ -143,7 +143,7 @@ class Backups:
     def _is_outdated(self) -> bool:
         """Return whether a rotation or removal has completed since the last backup.
 
-        Machines can only return to a backup that has their CA, so a new backup is then due.
+        A new backup is then due, because machines can only rejoin a restored cluster if the backup contains their CA.
         """
         trust = self._identity_store.trust
         return trust.generation > self._generation and not trust.stage

@@ -1,4 +1,4 @@
-"""Serves `cluster takeover`: the operator's statement that the servers from before a restore are lost."""
+"""Implements `cluster takeover`, with which an operator confirms that the servers from before a restore are lost."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Confirmation(Family):
 
     @serves(enrollment.TAKE_OVER)
     async def take_over(self, request: OperatorRequest) -> Progress:
-        """Authorize the takeover of each machine that has no leader from now on."""
+        """Allow this cluster, from now on, to take over any machine that has no leader."""
         own = self._identity_store
         if own.identity.is_trial:
             raise RPCError(TRIAL)

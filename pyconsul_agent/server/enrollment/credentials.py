@@ -1,6 +1,7 @@
-"""Issues credentials to those that cannot enroll: Consul client agents and remote HTTPS users. Runs on the leader.
+"""Issues credentials to Consul client agents and remote HTTPS users, which cannot enroll. Runs on the leader.
 
-Their holders do not follow rotations, so the credentials expire on their date, or when a secret in them is replaced.
+These clients do not take part in rotations. Their credentials are valid until the expiration date, or until one of the
+secrets in them is replaced.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class Issuer(Family):
 
     @serves(enrollment.ISSUE)
     async def issue(self, request: OperatorRequest) -> Credentials:
-        """Create or renew credentials. A name keeps its key, so that removing it revokes all its certificates."""
+        """Create or renew credentials. Renewals reuse the key, so that removing a name revokes all its certificates."""
         name, role = request.subject, request.role
         if role not in (CONSUL, HTTPS) or not NODE_NAME.fullmatch(name) or request.ttl_s <= 0:
             raise RPCError(

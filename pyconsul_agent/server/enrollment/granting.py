@@ -54,7 +54,7 @@ REPLAYABLE = (
 
 
 class EarlierCluster(Protocol):
-    """What a server knows about the cluster from before its restore, and about its own leaders."""
+    """A server's view of the cluster that existed before its restore, and of when it last had a leader itself."""
 
     @property
     def has_followers(self) -> bool: ...
@@ -131,7 +131,7 @@ class GrantService:
         )
 
     def _proven(self, csr: str, nonce: str) -> tuple[PublicKey, bool]:
-        """Return the key that signed the request, and whether it signed the nonce, which 0.3.0 does not."""
+        """Return the key that signed the request, and whether the signature covers the nonce (never true for 0.3.0)."""
         server = self._identity_store.fingerprint
         if nonce:
             with suppress(ValueError):  # the second check raises the error
@@ -171,7 +171,10 @@ class GrantService:
         return await self._grant(request, key)
 
     async def _grant(self, request: GrantRequest, key: PublicKey) -> GrantReply:
-        """Issue the grant. If the request asks to wait, first wait for a newer generation."""
+        """Issue the machine's credentials.
+
+        A blocking request first waits for a newer generation of the trust record.
+        """
         own, fingerprint = self._identity_store, certificates.fingerprint(key)
         if request.wait_ms > 0:
             deadline = self._core.env.clock.monotonic() + min(request.wait_ms / 1000, WAIT_S)
@@ -210,7 +213,10 @@ class GrantService:
         return PROOF_TAG in member.tags or GENERATION_TAG not in member.tags
 
     def _row_of(self, name: str, fingerprint: str) -> Machine | None:
-        """Return the key's row. The name is not signed, and a server gets its grant under any name."""
+        """Return the row of the machine with this key.
+
+        The name cannot be relied on: it is not signed, and a server receives its credentials under any name.
+        """
         if fingerprint in self._identity_store.trust.servers:
             return next((each for each in self._rows.machines() if each.fingerprint == fingerprint), None)
         machine = self._rows.machine(name)
@@ -237,7 +243,10 @@ class GrantService:
         return reply
 
     def _is_known(self, admission: AdmitRequest) -> bool:
-        """Return whether this server knows the machine in its role. A state from before a promotion shows a client."""
+        """Return whether this server's state has the machine in the requested role.
+
+        A stale state still lists a newly promoted server as a client.
+        """
         role = self._role(admission.name, admission.fingerprint)
         if role == CLIENT:
             return not (admission.promotes or is_server_proof(self._identity_store.trust, admission))

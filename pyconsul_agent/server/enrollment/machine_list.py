@@ -53,7 +53,7 @@ class MachineList:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the rows are as this server left them after its last change."""
+        """Whether the enrollment rows are unchanged since this server completed its last update."""
         return self._completed == self._rows.version
 
     @asynccontextmanager
@@ -80,10 +80,10 @@ class MachineList:
         self._published = following
 
     async def count_departure(self, name: str = "") -> None:
-        """Record that a machine's row was just deleted or replaced. Call it within `changing`.
+        """Record that a machine's row was just deleted or replaced. Must be called within `changing`.
 
-        Until this is committed, the next leader takes the row for one that a restore has lost, and writes it back.
-        `name` is given if an operator has asked, and may ask again.
+        Until this is committed, a new leader would assume that the row was lost in a restore, and write it back. Pass
+        `name` if an operator requested the change and may repeat the request.
         """
         before = self._rows.departures()
         names = before.names
@@ -93,21 +93,21 @@ class MachineList:
         await self._rows.put(Departures(count=before.count + 1, names=names, gossip_key=known_key))
 
     async def count_ephemeral_token(self) -> None:
-        """Make every earlier state older than the roster, which then keeps a new ephemeral token across a restore."""
+        """Advance the roster's version, so that a new ephemeral token survives the restore of any earlier snapshot."""
         before = self._rows.departures()
         await self._rows.put(replace(before, count=before.count + 1))
 
     async def keep_use(self, machine: Machine) -> None:
-        """Keep a use of a limited join token counted, before the machine's row stops naming that token."""
+        """Record the machine's use of a limited-use join token, before its row stops referring to that token."""
         token = self._rows.join_token(machine.join_token)
         if token is not None and token.uses_max and not token.retire_after_s:
             await self._rows.put(replace(token, spent=token.spent + 1))
 
     async def refuse_unknown(self, trust: Trust, name: str) -> NoReturn:
-        """Raise the error for the removal of a name that has no row. Call it within `changing`.
+        """Raise the error for removing a machine that is not enrolled. Must be called within `changing`.
 
-        After `-restore` or `operator recover`, it may be a machine that enrolled too late for this state, and that
-        could still return by its token. So the name is barred first.
+        After `-restore` or `operator recover`, the machine may have enrolled too recently to be in this state, and
+        could still rejoin with its token. The name is therefore barred first.
         """
         terms = trust.takeover
         if not trust.restored:
@@ -122,7 +122,10 @@ class MachineList:
         )
 
     def unknown(self, name: str, otherwise: str) -> RPCError:
-        """Return the error for the removal of a name that has no row. A retirement has left its secrets in use."""
+        """Return the error for removing a machine that is not enrolled.
+
+        If the machine was retired, the error explains that its secrets are still in use.
+        """
         if name.lower() not in self._rows.departures().names:
             return RPCError(otherwise)
         return RPCError(
@@ -164,7 +167,10 @@ class MachineList:
         self._roster.update()
 
     async def _undo_restore(self, newest: Trust, ephemeral_tokens: Sequence[StoredJoinToken]) -> None:
-        """Reset the machines to those of the roster. The count is written last, so a crash repeats all of this."""
+        """Reset the enrolled machines to match the roster after a restore.
+
+        The departure count is written last, so that the whole operation is repeated after a crash.
+        """
         rows, roster = self._rows, self._roster
         await self._delete(roster.revived())
         lost: list[Row] = [*roster.forgotten(newest), *ephemeral_tokens]
@@ -174,14 +180,14 @@ class MachineList:
             await rows.put(roster.departures)
 
     def _with_removals_of_state(self, trust: Trust) -> Trust:
-        """Add the removals that a recovered server had in its log, but not yet in its file."""
+        """Add the removals that a recovered server has in its log but had not yet saved to its identity file."""
         if not self._identity_store.identity.is_recovering:
             return trust
         removed = tuple(dict.fromkeys((*trust.removed, *self._rows.trust().removed)))
         return replace(trust, removed=removed, servers=tuple(each for each in trust.servers if each not in removed))
 
     def _with_losses_confirmed(self, trust: Trust) -> Trust:
-        """Count the removal of a server from before the restore as the operator's statement that those are lost."""
+        """Treat the removal of a pre-restore server as confirmation that the earlier servers are lost."""
         terms = trust.takeover
         remaining = tuple(each for each in terms.earlier_servers if each not in trust.removed)
         if remaining == terms.earlier_servers:

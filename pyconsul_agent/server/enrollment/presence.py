@@ -1,4 +1,4 @@
-"""What a server knows about which enrolled machines are running, and for how long the others have been gone."""
+"""Tracks which enrolled machines are running, and how long the others have been absent."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from pyconsul_agent.structs.member import Member, MemberStatus, release_of
 
 OBSERVATION_S = 1.0
 STEP_S_MAX = 3.0
-"""A longer gap between observations counts as this long: this server was paused, and has seen nothing."""
+"""The maximum time counted between two observations. A longer gap means that this server itself was paused."""
 ARRIVAL_S = 30.0
 """How long a machine that has not been seen yet may need to appear in gossip."""
 PROBES = 2
 
 
 class Sighting(MutableRecord):
-    """What this server has observed of one key since it started."""
+    """This server's observations of one machine, identified by its key, since the server started."""
 
     absent_s: float = 0.0
     last_contact: int = 0
@@ -62,7 +62,7 @@ class Presence:
         return self._alive(machine.name) is not None
 
     def generation(self, machine: Machine) -> int:
-        """Return the generation of the trust that the machine shows in gossip; 0 if it shows none."""
+        """Return the trust record generation that the machine advertises through gossip, or 0 if there is none."""
         return generation_of(self._lan.member(machine.name))
 
     def absent_s(self, machine: Machine) -> float:
@@ -86,10 +86,10 @@ class Presence:
         return release_of(member) if member else self._sighting(machine).release or machine.release
 
     async def is_living(self, machine: Machine) -> bool:
-        """Return whether the machine runs. Raises RPCError while gossip reports it alive but it does not respond.
+        """Return whether the machine is running. Raises RPCError if gossip reports it alive but it does not respond.
 
-        Gossip alone is not enough: it needs seconds to notice a crash, and after a partition it reports living
-        machines as failed for seconds. So the machine is also asked directly.
+        Gossip alone is not enough: it takes seconds to notice a crash, and after a partition it reports live machines
+        as failed for several seconds. The machine is therefore also probed directly.
         """
         member = self._lan.member(machine.name)
         if member is None or member.status is MemberStatus.LEFT:

@@ -1,4 +1,4 @@
-"""The server's part of `-init -restore`: reads an archive's cluster, derives the new trust and raft's first state."""
+"""The server side of `-init -restore`: reads a backup, and derives the new trust record and initial raft state."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class SavedCluster:
         return authorities_in(self.trust.succession)
 
     def trust_after(self, name: str, fingerprint: str, now: int, *, found_down: bool) -> Trust:
-        """Return the trust of the new first server, which takes the place of a server of its name."""
+        """Return the trust record for the restored cluster. Its first server replaces any server of the same name."""
         old = self.trust
         replaced = [each.fingerprint for key, each in self.machines.items() if key == name.lower()]
         servers = (*(each for each in old.servers if each not in replaced), fingerprint)

@@ -24,7 +24,7 @@ from pyconsul_agent.structs.enrollment import CONSUL, SERVER, Machine, OperatorR
 BATCH_MAX = 64
 """How many machines one round of `tidy_up` retires or updates."""
 NOTED_AFTER_S = 60.0
-"""After this absence, a machine's last contact is written to its row."""
+"""How long a machine must be absent before its last contact time is written to its row."""
 GOSSIP_KEY_KEPT_S = 3600.0
 """How long a gossip key that a retired machine knows stays in use, so that one rotation covers many retirements."""
 
@@ -87,7 +87,7 @@ class Retirement(Family):
         return Retired(name=machine.name, role=machine.role)
 
     async def _refuse_key(self, trust: Trust, machine: Machine) -> None:
-        """List the key as removed. The machine list then deletes its row, and the join token that the row names."""
+        """Add the machine's key to the removed keys. `MachineList` then deletes its row and its join token."""
         if machine.role == SERVER:
             await self._rotation.take_out_of_raft(machine)
         if machine.join_token:
@@ -96,7 +96,7 @@ class Retirement(Family):
         await self._roll.publish(stages.with_retired(trust, machine))
 
     async def tidy_up(self) -> None:
-        """Do one round of the automatic work. Raises RPCError or RaftError when this server no longer leads."""
+        """Run one round of automatic retirement and cleanup. Raises RPCError or RaftError if leadership is lost."""
         with acting_as("enrollment"):
             await self._retire_overdue()
             await self._note_last_contacts()
@@ -129,7 +129,7 @@ class Retirement(Family):
             await self._roll.count_departure()
 
     def _unnoted(self) -> list[Machine]:
-        """Return the rows of absent machines whose last contact is missing there, with it filled in."""
+        """Return updated rows for the absent machines whose last contact time has not been recorded yet."""
         presence, rows = self._presence, []
         for machine in self._rows.machines():
             last_contact = presence.last_contact(machine)

@@ -1,4 +1,4 @@
-"""A server's copy of the enrolled machines, outside the state, so that `snapshot restore` forgets none of them."""
+"""The roster: a copy of the machine list kept outside the state, so that `snapshot restore` loses no machines."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
 ROSTER_FILE = "enrollment.machines"
 STORE_S_PER_MACHINE = 0.005
-"""The pause between two writes of the file grows with its size."""
+"""The delay between writes of the roster file, per enrolled machine, so that a larger file is written less often."""
 
 
 class StoredRoster(GoStruct):
-    """The content of ROSTER_FILE: the machines that were enrolled at this generation of the trust."""
+    """The content of ROSTER_FILE: the machines that were enrolled as of one generation of the trust record."""
 
     generation: int = wire("Generation", default=0)
     machines: tuple[Machine, ...] = wire("Machines", default=())
@@ -27,7 +27,7 @@ class StoredRoster(GoStruct):
 
     @property
     def age(self) -> tuple[int, int]:
-        """Orders the roster against a state. A row is only ever deleted together with an increase of this value."""
+        """A version for comparing the roster with a state. It increases whenever a machine's row is deleted."""
         return self.generation, self.departures.count
 
 
@@ -40,10 +40,10 @@ def read_roster(files: Files, data_dir: str) -> StoredRoster:
 
 
 class Roster:
-    """Keeps the copy, and finds what a restore has lost or brought back.
+    """Maintains the local copy of the machine list, and detects machines that a restore has lost or revived.
 
-    Each removal creates a generation, and each retirement is counted. A row that disappears without either was lost in
-    a restore.
+    Each removal creates a new trust record generation, and each retirement increments a counter. A row that disappears
+    without either was lost in a restore.
     """
 
     def __init__(self, rows: Rows, env: Env, data_dir: str, log: Log) -> None:
@@ -69,16 +69,16 @@ class Roster:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether the state is older than the copy: it was restored, or this server is still loading it."""
+        """Whether the roster is newer than the state, because the state was restored or is still loading."""
         return self._age_of_state() < self._current.age
 
     @property
     def departures(self) -> Departures:
-        """The record of retirements in the copy."""
+        """The roster's record of retired machines."""
         return self._current.departures
 
     def fingerprints(self) -> frozenset[str]:
-        """Return the fingerprints of the enrolled machines, also while the state is restored or still loading."""
+        """Return the fingerprints of the enrolled machines, even while the state is being restored or loaded."""
         version = self._rows.version, self._version
         if self._keys[0] != version:
             stated = () if self.is_ahead else self._rows.machines()
@@ -86,7 +86,7 @@ class Roster:
         return self._keys[1]
 
     def update(self) -> None:
-        """Copy the rows from the state, unless it is older than the copy."""
+        """Refresh the roster from the state, unless the state is older."""
         if self._version == self._rows.version or self.is_ahead:
             return
         trust = self._rows.trust()
@@ -103,19 +103,19 @@ class Roster:
         self._version = self._rows.version
 
     def revived(self) -> list[Machine]:
-        """Return the retired machines that a restore has brought back. The trust lists all retired servers."""
+        """Return the retired machines that a restore has brought back. The trust record lists all retired servers."""
         if not self.is_ahead:
             return []
         keys = self.fingerprints()
         return [each for each in self._rows.machines() if each.role != SERVER and each.fingerprint not in keys]
 
     def ephemeral_tokens(self, newest: Trust) -> tuple[StoredJoinToken, ...]:
-        """Return the ephemeral tokens that are known not to be revoked. A revocation makes a new generation."""
+        """Return the ephemeral tokens that are known not to be revoked. Every revocation creates a new generation."""
         is_known = self.is_ahead and self._current.generation >= newest.generation
         return self._current.ephemeral_tokens if is_known else ()
 
     def forgotten(self, newest: Trust) -> list[Machine]:
-        """Return the machines that the state has lost. `newest` is the latest trust that this server knows."""
+        """Return the machines that are missing from the state. `newest` is the latest known trust record."""
         if self._age_of_state() > self._current.age:
             return []
         removed = set(newest.removed)
@@ -129,7 +129,7 @@ class Roster:
         return lost
 
     async def store(self) -> None:
-        """Write the copy to disk if it has changed. A failure is logged, and the next call tries again."""
+        """Write the roster to disk if it has changed. A failure is logged, and the next call tries again."""
         current, now = self._current, self._env.clock.monotonic()
         if current is self._stored or now < self._store_due:
             return

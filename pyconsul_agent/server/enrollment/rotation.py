@@ -112,7 +112,7 @@ class Rotation(Family):
 
     @serves(enrollment.PLAN_REMOVAL)
     async def plan_removal(self, request: OperatorRequest) -> RemovalPlan:
-        """Return what the removal of a machine would do, or raise its error. Nothing changes."""
+        """Perform a dry run of a machine's removal, and return its effects or raise the error that it would raise."""
         if not self._is_ready():
             raise NoLeader
         trust, machine, now = self._rows.trust(), self._rows.machine(request.subject), self._identity_store.now
@@ -194,7 +194,10 @@ class Rotation(Family):
         await asyncio.gather(*map(self.forget, names[:PRUNED_AT_ONCE_MAX]))
 
     async def _backdate_authorities(self) -> None:
-        """Move the start of CAs that a fast clock has dated. Their keys stay, so no machine is cut off."""
+        """Backdate CA certificates that were issued by a clock that was ahead.
+
+        Their keys are unchanged, so no machine loses access.
+        """
         async with self._roll.changing() as trust:
             await self._roll.publish(grants.valid_now(trust, self._identity_store.now))
         self._log.warn("backdated the CA certificate, which was not valid yet according to this server's clock")
@@ -209,7 +212,7 @@ class Rotation(Family):
         self._log.info("rotation", stage=following.stage or "done")
 
     async def forget(self, name: str) -> None:
-        """Make all members forget a member, even one that only survivors of a restore know."""
+        """Prune a member from the whole gossip pool, even if only machines from before a restore still know it."""
         try:
             await self._lan.force_leave(name, prune=True)
         # The other members will detect its failure anyway.

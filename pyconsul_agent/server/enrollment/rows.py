@@ -23,7 +23,10 @@ DEPARTURES = "pyconsul-enrollment/departures"
 
 
 class Rows:
-    """Reads and writes the rows. Only the leader can write. `own_trust` returns the trust in this server's file."""
+    """Reads and writes the enrollment rows. Only the leader can write.
+
+    `own_trust` returns the trust record in this server's identity file.
+    """
 
     def __init__(self, store: Store, proposer: Proposer, own_trust: Callable[[], Trust]) -> None:
         self._own_trust = own_trust
@@ -41,8 +44,8 @@ class Rows:
     def trust(self) -> Trust:
         """Return the trust record in the state. Its generation is 0 if there is none that this server may use.
 
-        `snapshot restore` can bring the record of another cluster, or that of a drill, which has this cluster's ID and
-        a higher generation. From a record in a newer format, only `format` is read.
+        `snapshot restore` can bring in the record of another cluster, or of a trial restore, which has this cluster's
+        ID and a higher generation. If the record is in a newer format, only `format` is read.
         """
         entry = self._store.tables.system_metadata.get(fold(TRUST))
         if entry is not self._trust[0]:

@@ -1,4 +1,4 @@
-"""Connects the parts of a server's enrollment, and runs their background work."""
+"""Wires together a server's enrollment components, and runs their background tasks."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ class EnrollmentService:
         return machine is not None and machine.role == CLIENT
 
     def endpoints(self) -> list[Endpoint]:
-        """See `ServerEnrollment`."""
+        """Return the RPC endpoints for enrollment."""
         families = (
             self._admission,
             self._join_tokens,
@@ -130,21 +130,21 @@ class EnrollmentService:
         return [*map(for_trial, endpoints)] if self._identity_store.identity.is_trial else endpoints
 
     def hosts(self) -> dict[str, str]:
-        """Return the catalog's address of each enrolled machine, by its name in lower case. Empty without a leader."""
+        """Return each enrolled machine's catalog address, keyed by lowercase name. Empty if there is no leader."""
         if not (self._core.raft.leader_address and self._core.raft.settled):
             return {}
         nodes = (self._core.store.tables.nodes.get(fold(each.name)) for each in self._rows.machines() if not each.ends)
         return {node.node.lower(): node.address for node in nodes if node is not None}
 
     def lifetimes(self) -> Iterator[Lifetime]:
-        """See `ServerEnrollment`."""
+        """Return the lifetimes of the credentials that enrollment has issued."""
         yield from self._rotation.lifetimes()
         for each in self._rows.machines():
             if each.ends:
                 yield Lifetime("credentials", f"The certificate of {each.name}", 0, each.ends, CREDENTIALS_WARNED_S)
 
     def server_names(self) -> list[str]:
-        """See `ServerEnrollment`."""
+        """Return the names of the enrolled servers, except those that are being removed."""
         leaving = self._rows.trust().leaving
         return [each.name for each in self._rows.machines() if each.role == SERVER and each.name not in leaving]
 
@@ -153,7 +153,7 @@ class EnrollmentService:
         return tuple(sorted(endpoint(member.address, member.port) for member, _ in found if member.status in ALIVE))
 
     def anonymous(self, others: RPCService) -> RPCService:
-        """See `ServerEnrollment`."""
+        """Return the RPC service for callers without a certificate, which falls back to `others`."""
         return GrantService(
             self._core,
             self._identity_store,
@@ -166,7 +166,11 @@ class EnrollmentService:
         )
 
     def refuses(self, member: Member) -> bool:
-        """See `ServerEnrollment`. Any holder of the gossip key can show a server's tags."""
+        """Return whether to keep a member out of the catalog and raft.
+
+        This applies to a member that is being removed or is posing as a server. Gossip tags are not proof, because any
+        holder of the gossip key can advertise a server's tags.
+        """
         if member.name in self._rows.trust().leaving:
             return True
         if parse_server(member) is None:
@@ -175,20 +179,20 @@ class EnrollmentService:
         return machine is None or machine.role != SERVER
 
     async def save_before_restore(self) -> str:
-        """See `ServerEnrollment`."""
+        """Save an encrypted backup, and return its path. Raises OSError and ConsulError."""
         return await self._backups.save_before_restore()
 
     def is_founding(self) -> bool:
-        """See `ServerEnrollment`."""
+        """Return whether this server is creating the cluster and has not finished yet."""
         return self._identity_store.identity.founding
 
     async def establish(self) -> None:
-        """See `ServerEnrollment`."""
+        """Commit the enrollment data that a new leader needs before it serves requests."""
         async with self._roll.changing():
             await self._backups.keys.establish()
 
     async def lead(self) -> None:
-        """See `ServerEnrollment`."""
+        """Run the leader's enrollment tasks until cancelled."""
         while True:
             departures = self._rows.departures().count
             for _ in range(LOOKS_PER_PRUNING):
@@ -252,7 +256,7 @@ class EnrollmentService:
         return not raft.is_leader and raft.settled and not self._roster.is_ahead
 
     async def _ask_for_row(self) -> None:
-        """Have the leader write this server's row, which a restored snapshot may lack, with `signs_nonce`."""
+        """Ask the leader to write this server's row with `signs_nonce` set. A restored snapshot may lack the row."""
         own = self._identity_store
         asked = AdmitRequest(
             name=own.identity.name, fingerprint=own.fingerprint, agent_token=own.request().agent_token, signs_nonce=True
@@ -278,7 +282,7 @@ class EnrollmentService:
 
 
 def _supersedes(stated: Trust, own: Trust) -> bool:
-    """Return whether the state's trust is newer, or has fields that 0.3.0 left out of this server's copy."""
+    """Return whether the state's trust record is newer, or has fields that 0.3.0 dropped from this server's copy."""
     if stated.generation != own.generation:
         return stated.generation > own.generation
     return (stated.admin_salt, stated.horizon, stated.lasting) != (own.admin_salt, own.horizon, own.lasting)

@@ -1,6 +1,6 @@
 """The stages of a key or CA rotation, as transitions of the cluster's trust record.
 
-Generations are counted where the record is published.
+The generation number is not changed here. It is incremented when the record is published.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ T = TypeVar("T")
 TokenBytes = Callable[[int], bytes]
 
 PENDING_MAX = 16
-"""The limit on keys or CAs left over from rotations that later ones have overtaken."""
+"""The maximum number of keys or CAs left over from rotations that were superseded before they finished."""
 REMOVED_MAX = 1024
 """With more removed keys than this, the leader drops the older half."""
 LASTING_MAX = 256
@@ -48,7 +48,7 @@ def gossip_key_digest(trust: Trust) -> str:
 
 
 def with_retired(trust: Trust, machine: Machine) -> Trust:
-    """Return the trust that refuses the machine's key, with all its secrets unchanged."""
+    """Return a copy of the trust record that rejects the machine's key. No secrets are replaced."""
     lasting = trust.lasting if machine.role == CLIENT else (*trust.lasting, machine.fingerprint)
     return replace(
         trust,
@@ -59,7 +59,10 @@ def with_retired(trust: Trust, machine: Machine) -> Trust:
 
 
 def with_fewer_records(trust: Trust) -> Trust:
-    """Drop the older removed keys of clients. From the `horizon` on, servers accept only enrolled clients."""
+    """Drop the older records of removed client keys.
+
+    This sets `horizon`, after which servers accept only clients that are currently enrolled.
+    """
     kept = {*trust.lasting, *trust.removed[-REMOVED_MAX // 2 :]}
     return replace(trust, removed=tuple(each for each in trust.removed if each in kept), horizon=trust.generation + 1)
 
@@ -83,9 +86,9 @@ def with_removed(trust: Trust, machine: Machine) -> Trust:
 
 
 def with_new(trust: Trust, now: int, token_bytes: TokenBytes, *, gossip: bool = False, ca: bool = False) -> Trust:
-    """Return the stage that distributes a new gossip key or CA.
+    """Return the trust record for the stage that distributes a new gossip key or CA.
 
-    If it overtakes another rotation, the secrets that that one was replacing are replaced again.
+    If this supersedes an unfinished rotation, that rotation's secrets are replaced again.
     """
     if gossip or len(trust.gossip_keys) > 1:
         trust = replace(trust, gossip_keys=(*trust.gossip_keys, token_bytes(SECRET_BYTES).hex()))

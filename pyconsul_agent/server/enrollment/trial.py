@@ -1,4 +1,4 @@
-"""In a trial of a restore, rejects the commands whose success an operator could mistake for a change to production."""
+"""Rejects commands during a trial restore if an operator could mistake their success for a change to production."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ REFUSED = (PLAN_REMOVAL, REMOVE, RETIRE, ROTATE, SET_BACKUP_KEY)
 
 
 def for_trial(endpoint: Endpoint) -> Endpoint:
-    """Return the endpoint as a trial offers it."""
+    """Return the endpoint to use during a trial restore, which rejects calls if they could be misleading."""
     return replace(endpoint, run=_refuse, judges=False) if endpoint.method in REFUSED else endpoint
 
 

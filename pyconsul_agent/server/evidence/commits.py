@@ -1,4 +1,4 @@
-"""Checks that the leader still commits, and counts changes of leader."""
+"""Checks that the leader can still commit, and counts leader changes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ IDLE_S = 10.0
 """After this long without a commit, the leader commits a barrier."""
 ELECTIONS_WINDOW_S = 600.0
 ELECTIONS_CALM_S = 60.0
-"""A leader that has lasted this long ends a series of elections."""
+"""How long a leader must stay in office before earlier elections stop counting as recent."""
 ELECTIONS_KEPT = 64
 
 
@@ -40,20 +40,20 @@ class CommitProbe:
         self._term = 0
         self._awaited_index = 0
         self._pending_at = 0.0
-        """The last sample at which the awaited entry was not applied yet."""
+        """The time of the last sample that found the awaited entry still unapplied."""
         self._applied_index = 0
         self._committed_at = 0.0
         self._elections: deque[float] = deque(maxlen=ELECTIONS_KEPT)
 
     def recent_elections(self) -> int:
-        """Return the number of new leaders within `ELECTIONS_WINDOW_S`, or 0 if the current one has lasted."""
+        """Return the number of leader changes within `ELECTIONS_WINDOW_S`, or 0 if the current leader is stable."""
         now = self._now()
         if not self._elections or now - self._elections[-1] >= ELECTIONS_CALM_S:
             return 0
         return sum(now - elected_at < ELECTIONS_WINDOW_S for elected_at in self._elections)
 
     async def run(self) -> None:
-        """Sample until cancelled."""
+        """Sample commit progress periodically, until cancelled."""
         try:
             while True:
                 self._note_election()

@@ -16,12 +16,12 @@ from pyconsul_agent.structs.raft import Server
 from pyconsul_agent.wire.netrpc import without_wrapping
 
 RETRY_INTERVAL_S = 1.0
-"""Between checks of a link that failed or is new."""
+"""The interval between checks of a new or failed link."""
 INTERVAL_S = 5.0
-"""Between checks of a link that works."""
+"""The interval between checks of a working link."""
 TIMEOUT_S = 3.0
 VALID_S = 15.0
-"""An older result is no evidence."""
+"""How long the result of a link check stays valid."""
 
 
 class _Result(Record):
@@ -30,10 +30,10 @@ class _Result(Record):
 
 
 class LinkProbe:
-    """Pings each other server of the Raft configuration over a new connection.
+    """Pings every other server in the Raft configuration over a new connection.
 
-    An open connection proves too little. It survives a new firewall rule and an expired certificate, but the next
-    election needs connections that do not exist yet. So `pool` must not be shared with other callers.
+    An existing connection proves little: it survives a new firewall rule or an expired certificate, whereas the next
+    election needs new connections. For this reason, `pool` must not be shared with other callers.
     """
 
     def __init__(self, peers: Callable[[], list[Server]], directory: ServerDirectory, pool: RPCPool, clock: Clock):

@@ -28,7 +28,7 @@ from pyconsul_agent.server.history.rows import Keeps, is_of_first_format, size_o
 BLOCK_BYTES = 256 * 1024
 """The target size of a block, by `size_of`. Packing or unpacking a block holds the GIL throughout."""
 BLOCK_ROWS = 32
-"""Kept small, because a reader must unpack a whole block to get one row."""
+"""The maximum number of rows per block. It is small because reading one row requires unpacking its whole block."""
 SEALED_BYTES_MAX = 64 * 1024 * 1024
 
 _FRAME = struct.Struct(">II")
@@ -146,7 +146,7 @@ def sealed_size(frame: bytes) -> int:
 
 
 def unsealed(data: bytes) -> Any:
-    """Decode the result of `sealed`. Lists are returned as tuples. Raises DecodeError."""
+    """Verify and decode a value that was encoded by `sealed`. Lists are returned as tuples. Raises DecodeError."""
     body = data[_FRAME.size :]
     if data[: _FRAME.size] != _FRAME.pack(len(body), zlib.crc32(body)):
         raise DecodeError("the block's checksum does not match")

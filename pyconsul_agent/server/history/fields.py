@@ -1,4 +1,4 @@
-"""Field-level diffs of an updated registration, config entry or ACL object, as the JSON of `Fields`. Pure."""
+"""Computes field-level diffs of registrations, config entries and ACL objects, as JSON for a change's `Fields`."""
 
 from __future__ import annotations
 

@@ -55,13 +55,13 @@ class Segment(MutableRecord, eq=False):
     """The part of `size` taken by values. It is 0 until the segment has been written or indexed."""
     index_bytes: int = 0
     newest_ns: int | None = None
-    """The time of its newest row, once `Folder.is_older` has read it."""
+    """The timestamp of the segment's newest row, or None until `Folder.is_older` has read it."""
     ends_at_gap: bool = False
     """Whether a snapshot replaced the state at `through`."""
 
     @property
     def last_block(self) -> int:
-        """The index up to which its file is complete."""
+        """The index up to which the segment's file is complete."""
         return self.through - 1 if self.ends_at_gap else self.through
 
     @property
@@ -70,7 +70,7 @@ class Segment(MutableRecord, eq=False):
 
     @property
     def is_indexed(self) -> bool:
-        """Whether it has an index file."""
+        """Whether the segment has an index file."""
         return self.index_bytes > 0
 
 
@@ -168,7 +168,7 @@ class Folder:
         self._path = path
         self._worker = worker
         self._indexes: dict[Segment, SegmentIndex] = {}
-        """Accessed only by the worker."""
+        """The loaded index of each segment. Only the worker thread may access this."""
 
     async def _do(self, work: Callable[[], T]) -> T:
         result: T = await self._worker(work)
@@ -194,7 +194,7 @@ class Folder:
         return await self._do(self._load)
 
     async def load_setting(self) -> Sequence[Any]:
-        """Return what `save_setting` was given, or nothing."""
+        """Load the setting that `save_setting` stored. The result is empty if there is none."""
         return await self._do(partial(self._saved, SETTING_FILE))
 
     def _load(self) -> tuple[list[Segment], Sequence[Term], dict[bytes, int]]:
@@ -239,9 +239,9 @@ class Folder:
         return segments
 
     def _saved(self, name: str) -> Sequence[Any]:
-        """Return the contents of a metadata file, or nothing if it is missing or damaged.
+        """Return the contents of a metadata file, or an empty result if it is missing or damaged.
 
-        Losing one is safe: readers' positions are refused, and values are kept only from now on.
+        Losing such a file is safe: readers' saved positions are rejected, and values are kept only from now on.
         """
         try:
             saved: Sequence[Any] = blocks.unsealed(self._read_if_there(name) or b"")
@@ -258,7 +258,7 @@ class Folder:
             self._files.write_atomic(f"{self._path}/{name}", data)
 
     async def save(self, terms: Sequence[Term], floors: Mapping[bytes, int]) -> None:
-        """Store the terms and floors durably."""
+        """Durably store the raft terms, and the index from which each prefix's values are recorded (its floor)."""
         for name, value in ((FLOORS_FILE, sorted(floors.items())), (TERMS_FILE, terms)):
             await self._do(partial(self._note, name, blocks.sealed(value)))
 
@@ -335,11 +335,11 @@ class Folder:
         await self._do(partial(self._note, PREFIXES_FILE, b"".join(each.hex().encode() + b"\n" for each in prefixes)))
 
     async def erase(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
-        """Erase the values of these keys, up to the index of each."""
+        """Erase values from a segment. `forgotten` maps each key to the last index to erase."""
         await self._do(partial(self._scrub, segment, lambda index, key: index > forgotten.get(key, 0), [*forgotten]))
 
     async def erase_prefixes(self, segment: Segment, forgotten: Mapping[bytes, int]) -> None:
-        """Erase the values of the keys with these prefixes, up to the index of each."""
+        """Erase values from a segment by prefix. `forgotten` maps each prefix to the last index to erase."""
 
         def keeps(index: int, key: bytes) -> bool:
             return not is_forgotten(forgotten, index, key)

@@ -53,9 +53,12 @@ MIB = 1024 * 1024
 WRITE_AFTER_S = 1.0
 WRITE_AFTER_BYTES = BLOCK_BYTES
 UNWRITTEN_BYTES_MAX = 64 * MIB
-"""With more unwritten rows than this, the disk has failed or is too slow, and the journal starts over."""
+"""The size limit for unwritten rows.
+
+Beyond it, the disk is assumed to be broken or too slow, and the journal resets.
+"""
 TAIL_BYTES = 2 * MIB
-"""How many bytes of written rows stay in memory, for readers that follow closely."""
+"""How many bytes of already written rows stay in memory, for readers that are nearly up to date."""
 NEAR_ROWS = 1024
 """How many rows of the tail are scanned. Older rows are found through the segments' indexes."""
 SEGMENTS_PER_READ = 64
@@ -131,7 +134,7 @@ class Journal:
         """Why the journal cannot be written, or "" if it can."""
         self.since = 0
         self.why = EARLIER
-        """Why the changes up to `since` are gone."""
+        """The reason why the changes up to index `since` are no longer available."""
         self._config = config
         self._folder = folder
         self.applied = applied
@@ -252,7 +255,7 @@ class Journal:
             self._grew(size_of(row))
 
     def _follow_setting(self, index: int, text: str) -> None:
-        """Keep the prefixes of the cluster's setting after `index`, and erase the values outside them."""
+        """Apply the cluster's kept-prefix setting to changes after `index`, and erase values outside those prefixes."""
         self.setting = setting.decode(text)
         self._unsaved_settings.append((index, self.setting))
         self.values.change(self.setting.effective(self._config).prefixes, index)
@@ -409,7 +412,7 @@ class Journal:
 
     @property
     def why_incomplete(self) -> str:
-        """Why the changes up to `complete_after` cannot be followed."""
+        """The reason why the journal is incomplete up to index `complete_after`."""
         return REPLACED if self.has_gap else self.why
 
     @property
@@ -419,19 +422,22 @@ class Journal:
 
     @property
     def since_ns(self) -> int:
-        """The time since which the journal has rows."""
+        """The time from which the journal has rows, in nanoseconds since 1970."""
         if self._segments:
             return self._segments[0].began_ns
         return min(self._since_ns, self._tail[0][TIME_NS]) if self._tail else self._since_ns
 
     @property
     def oldest_ns(self) -> int:
-        """Changes before this time are older than `max_age`."""
+        """The `max_age` cutoff, in nanoseconds since 1970."""
         return self._wall_ns() - int(self._config.max_age_s * NANOSECONDS_PER_SECOND)
 
     @property
     def _expired_ns(self) -> int:
-        """Changes before this time may be deleted. A clock that is ahead must not delete them."""
+        """The time before which changes may be deleted.
+
+        It uses the agreed time, so a fast clock deletes nothing early.
+        """
         if self._agreed is None:
             return self.oldest_ns
         return self._agreed.now_ns_after(self._last_run_ns) - int(self._config.max_age_s * NANOSECONDS_PER_SECOND)
@@ -448,12 +454,12 @@ class Journal:
 
     @property
     def tail_after(self) -> int:
-        """Changes after this index are read from memory."""
+        """The index after which changes are read from memory instead of from disk."""
         near = min(self._tail[-NEAR_ROWS][INDEX], self._written) if len(self._tail) > NEAR_ROWS else 0
         return max(self._tail_after, self.since, near)
 
     def has_erased(self, index: int) -> bool:
-        """Return whether the values that entries up to `index` asked to forget are gone from the files."""
+        """Return whether all erasures requested by entries up to `index` have been applied to the files."""
         is_waiting = bool(self._dropped) or any(at <= index for at in self.values.forgotten.values())
         is_waiting |= self.values.forgotten_through > 0 or bool(self._unsaved_settings)
         is_waiting |= any(at <= index for at in self.values.forgotten_prefixes.values())
@@ -642,7 +648,10 @@ class Journal:
                     values.forgotten_through = 0
 
     async def _index_one(self) -> None:
-        """Write the index file of the newest closed segment that lacks one. Rows are written between two calls."""
+        """Write the index file of the newest closed segment that lacks one.
+
+        Each call indexes only one segment, so that new rows can be written in between.
+        """
         waiting = [segment for segment in self._segments if not segment.is_indexed and segment is not self._open]
         if waiting and not await self._folder.index(waiting[-1]):
             self.damaged(waiting[-1])

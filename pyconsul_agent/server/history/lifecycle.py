@@ -22,14 +22,17 @@ from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
 from pyconsul_agent.structs.raft import LogEntry, SnapshotMeta
 
 FOLDER = "raft/history"
-"""Relative to the data directory. The journal uses the raft log's indexes, so it is moved and deleted with the log."""
+"""The journal's path within the data directory.
+
+The journal refers to raft indexes, so it must be moved and deleted together with the raft log.
+"""
 INDEXES_PER_MS = 100
 """An upper bound on the rate at which any cluster commits."""
 ASKS_MAX, ASK_PAUSE_S, ASK_PAUSE_S_MAX = 12, 0.2, 30.0
 NANOSECONDS_PER_MS = 1_000_000
 
 Ask = Callable[[str, JournalHeadRequest], Awaitable[JournalHead]]
-"""Calls the server with this ID. Raises ConsulError."""
+"""A function that requests the journal position of the server with the given ID. It raises ConsulError."""
 
 
 class JournalLifecycle:
@@ -102,7 +105,10 @@ class JournalLifecycle:
 
     @contextmanager
     def restoring(self) -> Iterator[None]:
-        """Mark a restore that this leader performs. Unlike its followers, it knows that it skips no entry."""
+        """Mark this leader as performing a restore.
+
+        Unlike a follower, it knows that the restore skips no log entries.
+        """
         self._is_restoring = True
         try:
             yield

@@ -30,7 +30,10 @@ from pyconsul_agent.state.table import fold, prefix_end
 
 KEY, ACTOR, FORM, TIME, DELETION = b"k", b"a", b"f", b"t", b"d"
 NODE_NAME, SERVICE_NAME = b"n", b"s"
-"""Names in their original case, for ACL rules. Rows of nodes have an empty service name."""
+"""The subject prefixes for node and service names in their original case, which ACL rules match on.
+
+Node rows have an empty service name.
+"""
 NODE_FOLDED, SERVICE_FOLDED, NAME_FOLDED = b"N", b"S", b"C"
 TIME_BITS = 32
 """The low bits dropped from a time in nanoseconds, so that time subjects are about four seconds apart."""
@@ -57,7 +60,7 @@ def beginning(prefix: bytes) -> Range:
 
 
 def moment(time_ns: int) -> bytes:
-    """Return the subject for a time."""
+    """Return the index subject under which a timestamp is filed."""
     return TIME + (min(max(time_ns, 0), 2**63) >> TIME_BITS).to_bytes(4)
 
 

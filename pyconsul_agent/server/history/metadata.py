@@ -57,7 +57,7 @@ class Terms:
             self.is_saved = False
 
     def history_at(self, index: int) -> str:
-        """Return the history that `index` belongs to, or "" if it is unknown."""
+        """Return the history ID of the term that `index` belongs to, or "" if it is unknown."""
         at = bisect_right(self.all, index, key=_START)
         return history_of(self.all[at - 1]) if at else ""
 
@@ -89,7 +89,7 @@ class KeptValues:
         self.forgotten_through = 0
         """The index up to which the values of all keys are still to be erased from files."""
         self.forgotten_prefixes: dict[bytes, int] = {}
-        """Like `forgotten`, for all keys with a prefix."""
+        """For each forgotten prefix, the index up to which its values still have to be erased from the files."""
         self.changed_at = 0
         """The index at which the cluster's setting last changed `prefixes`."""
 
@@ -104,7 +104,7 @@ class KeptValues:
         self.take_up(self.floors)
 
     def take_up(self, floors: Mapping[bytes, int]) -> None:
-        """Adopt earlier floors for the prefixes that are still kept."""
+        """Restore the saved start indexes (`floors`) of the prefixes whose values are still kept."""
         self.floors = {prefix: floor for prefix, floor in floors.items() if prefix.startswith(self.prefixes)}
         for prefix in self.prefixes:
             if wider := [floor for each, floor in floors.items() if prefix.startswith(each)]:
@@ -128,5 +128,5 @@ class KeptValues:
 
 
 def is_forgotten(prefixes: Mapping[bytes, int], index: int, key: bytes) -> bool:
-    """Return whether a change is under one of the prefixes, and not after the index at which that was forgotten."""
+    """Return whether a change is under a forgotten prefix, and happened no later than the request to forget it."""
     return any(index <= through and key.startswith(prefix) for prefix, through in prefixes.items())

@@ -52,7 +52,7 @@ class Page:
 
     @property
     def is_full(self) -> bool:
-        """Whether a limit is reached."""
+        """Whether the page has reached one of its limits."""
         return len(self.changes) >= self._limit or self._bytes >= PAGE_BYTES
 
     def _add(self, change: Change) -> None:
@@ -77,7 +77,10 @@ class Page:
                         return
 
     def take_newest(self, rows: Sequence[Row], after: int, through: int) -> None:
-        """Like `take`, but newest first. The page may end in the middle of a commit."""
+        """Add the matching changes in (`after`, `through`], newest first.
+
+        The page may end in the middle of a commit.
+        """
         for row in reversed(self.selection.candidates(rows)):
             if after < row[INDEX] <= through:
                 for change in reversed(list(self.selection.changes(row))):

@@ -16,7 +16,7 @@ from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.methods import HISTORY_CHANGES, HISTORY_HEAD
 
 CATCH_UP_S = 2.0
-"""How long a server may take to apply what this one has applied."""
+"""How long to wait for another server to catch up with this server's applied index."""
 READ_S = 10.0
 
 
@@ -64,7 +64,7 @@ class PeerJournals:
             raise RPCError("the server did not respond in time") from None
 
     async def read_all(self, request: ChangesRequest, through: int) -> Responses:
-        """Ask all other servers at once."""
+        """Read from all other servers' journals concurrently."""
         pages, silent = [], []
 
         async def ask(server: ServerInfo) -> None:
@@ -81,19 +81,19 @@ class PeerJournals:
 
 
 def nobody_has(reason: str, silent: Sequence[str]) -> str:
-    """Extend the leader's reason for lacking changes with what is known about the other servers."""
+    """Append to the leader's explanation for missing changes whether any other server might still have them."""
     if silent:
         return f"{reason}; these servers may have them, but did not respond: {', '.join(sorted(silent))}"
     return f"{reason}; no other server has them"
 
 
 def lacks_value(change: Change) -> bool:
-    """Return whether a change of a key comes without the value that it wrote or deleted."""
+    """Return whether a KV change is missing the value that it wrote or deleted."""
     return change.kind == "kv" and not (change.previous_index if change.deleted else change.has_value)
 
 
 def merged(pages: Sequence[IndexedChanges]) -> IndexedChanges:
-    """Return the page that reaches back furthest, with the values that only the others have. Ties go to the first."""
+    """Return the page that goes back furthest, with missing values filled in from the others. The first wins a tie."""
     best = min(pages, key=lambda page: (page.since_index, -sum(not lacks_value(each) for each in page.changes or ())))
     with_values = {
         (change.index, change.key): change

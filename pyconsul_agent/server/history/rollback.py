@@ -59,7 +59,7 @@ class Plan:
         return any(not (first.is_new or first.previous_index) for first in self._first.values())
 
     def complete_from(self, other: Plan) -> None:
-        """Take the earlier values that only another server's plan for the same changes has."""
+        """Fill in missing earlier values from another server's plan for the same changes."""
         for key, first in other._first.items():
             if key in self._first and (first.is_new or first.previous_index) and not self._first[key].previous_index:
                 self._first[key] = first

@@ -49,11 +49,11 @@ class KeySetRow(NamedTuple):
     flags: int
     session: str
     value: bytes | None
-    """None if it is not kept."""
+    """The value that was written, or None if the journal does not keep it."""
     previous: Version | None
     # The first format ends here.
     previous_session: str | Literal[False] | None
-    """None if the key is new, False if a row of the first format does not say."""
+    """The session that held the key before the write. None for a new key, and False if an old-format row omits it."""
     actor: str
 
 
@@ -73,7 +73,7 @@ class KeysDeletedRow(NamedTuple):
 
 
 class CatalogRow(NamedTuple):
-    """A change of a node, a service instance or a check (forms NODE, SERVICE and CHECK)."""
+    """A change to a node, a service instance or a check (forms NODE, SERVICE and CHECK)."""
 
     raft_index: int
     time_ns: int

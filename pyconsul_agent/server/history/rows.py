@@ -62,7 +62,7 @@ _TABLES |= dict.fromkeys(fields.ACL_TYPES, ACL)
 _FIRST_LENGTHS = {KEY_SET: 8, KEYS_DELETED: 5, NODE: 12, SERVICE: 12, CHECK: 12}
 _ALL_BUT_OUTPUT = attrgetter("status", "node", "name", "notes", "service_id", "service_tags", "definition")
 _SERVICE_NAME = 2
-"""Its position in the result of `_names`."""
+"""The position of the service name in the tuple that `_names` returns."""
 _NO_VERSION: Version = (0, 0, b"")
 _VALUE = KeySetRow._fields.index("value")
 _VERSIONS = KeysDeletedRow._fields.index("previous")
@@ -81,7 +81,7 @@ class Commit:
         self._tables = tables
         self.rows: list[Row] = []
         self.size = 0
-        """The total `size_of` the rows, computed while each row is still in the processor's cache."""
+        """The total size of the rows according to `size_of`, summed while each row is still in the CPU cache."""
         self._index, self._time_ns = index, time_ns
         self._prefixes = prefixes
         self._room = value_bytes_max
@@ -253,18 +253,21 @@ def key_set(time_ns: int, old: DirEntry | None, new: DirEntry, kept: bool, actor
 
 
 def restore_note(actor: str, snapshot_id: str) -> str:
-    """Return the note of the empty transaction that follows a restore. It takes the place of the entry's actor."""
+    """Build the annotation for the empty transaction that follows a restore.
+
+    It is stored in the entry's actor field.
+    """
     return f"{RESTORE_NOTE}{actor} {snapshot_id[:SNAPSHOT_ID_CHARACTERS]}"
 
 
 def restored(index: int, time_ns: int, note: str) -> Row:
-    """Return the row of an entry with a `restore_note`."""
+    """Build the journal row for a log entry that is annotated with a `restore_note`."""
     actor, _, snapshot_id = note.removeprefix(RESTORE_NOTE).partition(" ")
     return index, time_ns, RESTORE, False, "snapshot", snapshot_id, "", "restore", b"", None, None, actor
 
 
 def forget_tree_note(actor: str, prefix: bytes) -> str:
-    """Return the note of the empty transaction that forgets a prefix. It takes the place of the entry's actor."""
+    """Build the annotation for the empty transaction that forgets a prefix. It is stored in the entry's actor field."""
     return f"{FORGET_TREE_NOTE}{actor} {prefix.hex()}"
 
 
@@ -275,13 +278,13 @@ def read_forget_tree_note(note: str) -> tuple[str, bytes]:
 
 
 def forgot(index: int, time_ns: int, key: bytes, actor: str, *, is_prefix: bool) -> Row:
-    """Return the row that says who erased the values of a key or a prefix."""
+    """Build the row that records who erased the values of a key or a prefix."""
     scope, name = "prefix" if is_prefix else "key", key.decode("utf-8", "surrogateescape")
     return index, time_ns, RESTORE, False, scope, name, "", FORGET, b"", None, None, actor
 
 
 def key_action(row: KeySetRow) -> str:
-    """Return what a write did to its key, or "" if a row of the first format does not say."""
+    """Return the action that a write performed on its key, or "" if an old-format row does not record it."""
     if row.previous_session is False:
         return ""
     if row.session != (row.previous_session or ""):

@@ -189,7 +189,7 @@ class Selection:
         return [row for row in rows if row[FORM] & forms and (row[FORM] != KEY_SET or means(row[KEY]))]
 
     def changes(self, row: Row, behind: bytes = b"") -> Iterator[Change]:
-        """Yield the changes that the caller sees in a row. Of deleted keys, yield only those after `behind`."""
+        """Yield the changes in a row that the caller may see. Deleted keys up to and including `behind` are skipped."""
         request = self._request
         if row[TIME_NS] < request.since_ns or 0 < request.until_ns <= row[TIME_NS]:
             return

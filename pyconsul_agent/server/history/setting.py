@@ -22,17 +22,20 @@ class Setting(Record):
     prefixes: tuple[bytes, ...] = ()
 
     def effective(self, config: HistoryConfig) -> Setting:
-        """Return what applies on a server. Its configuration overrides the default, but not a command."""
+        """Return the setting in effect on a server.
+
+        The server's configuration overrides the default, but not a setting made by an operator's command.
+        """
         if self.source == FROM_CONFIGURATION or (self.source == FROM_DEFAULT and config.sets_kv_prefixes):
             return Setting(FROM_CONFIGURATION, config.kv_prefixes)
         return self
 
     def encode(self) -> str:
-        """Return the value of the row."""
+        """Encode the setting as a system metadata value."""
         return json.dumps({"Source": self.source, "Prefixes": [prefix.hex() for prefix in self.prefixes]})
 
     def command(self) -> SystemMetadataRequest:
-        """Return the command that stores it."""
+        """Return the raft command that stores this setting."""
         return SystemMetadataRequest(op="upsert", entry=SystemMetadataEntry(key=KEY, value=self.encode()))
 
 
@@ -49,5 +52,5 @@ def decode(text: str) -> Setting:
 
 
 def stored(tables: Tables) -> SystemMetadataEntry | None:
-    """Return the row, if the state has one."""
+    """Return the system metadata row that holds the setting, or None if there is none."""
     return tables.system_metadata.get(_ROW)

@@ -1,7 +1,7 @@
 """ACL replication: a secondary datacenter copies the primary's policies and roles, and its tokens if configured.
 
-Each kind is copied by a task of its own: wait until the primary's list has changed, compare it with what is here,
-fetch the differences, delete, write. After a failure everything is compared anew.
+Each kind has its own task, which waits for the primary's list to change, compares it with the local rows, fetches the
+differences, and then deletes and writes rows. After a failure, the task does a full comparison.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import msgpack
 
 INTERVAL_S = 1.0
-"""The minimum time between two rounds."""
+"""The minimum time between replication rounds."""
 BACKOFF_MAX_S = 64.0
 FETCH_ROWS = 512
 """The maximum number of rows fetched in one request."""
@@ -228,7 +228,10 @@ def _is_another_token(mine: Any, theirs: Any) -> bool:
 
 
 def _stepping_aside(here: Mapping[str, Any], there: Mapping[str, Any]) -> list[Any]:
-    """Return the policies or roles whose unique names others now have, renamed to their IDs until they are copied."""
+    """Return the local policies or roles whose names now belong to other rows in the primary.
+
+    Names must be unique, so these rows are temporarily renamed to their IDs until they are replicated.
+    """
     owners = {fold(row.name): key for key, row in there.items()}
     return [replace(row, name=key, hash=None) for key, row in here.items() if owners.get(fold(row.name), key) != key]
 

@@ -82,9 +82,10 @@ class Autopilot:
         has_sessions: Callable[[str], bool] = lambda node: False,
         keeps_voters: bool = False,
     ) -> None:
-        """`has_sessions` says whether a node has sessions that outlive its failure (`session_ttl`).
+        """Create the autopilot.
 
-        With `keeps_voters`, a dead voter is removed only if that makes the quorum smaller (`worth_removing`).
+        `has_sessions` returns whether a node has sessions that outlive its failure (see `session_ttl`). With
+        `keeps_voters`, a dead voter is removed only if that makes the quorum smaller (see `worth_removing`).
         """
         self._keeps_voters = keeps_voters
         self._raft = raft
@@ -252,8 +253,9 @@ class Autopilot:
 def worth_removing(dead: Removals, configuration: Configuration, known: Mapping[str, ServerInfo]) -> Removals:
     """Return `dead` without the voters whose removal would not make the quorum smaller.
 
-    Three voters and two both need two. If a dead third one keeps its vote, it can return with its data and form a
-    quorum with either of the others. So voters are removed only down to an odd number, and never below three.
+    The quorum is two whether there are two voters or three. If a dead third server keeps its vote, it can return with
+    its data and form a quorum with either of the others. Voters are therefore removed only down to an odd number, and
+    never below three.
     """
     voters = {server.id for server in configuration.servers or () if server.suffrage == Suffrage.VOTER}
     ids = {info.name: server_id for server_id, info in known.items()}

@@ -95,7 +95,7 @@ def make_leader_loop(
     reaper = KeyReaper(store, raft, now)
 
     async def follow_transparent_mode() -> None:
-        """Load the duty only in a cluster that has a mesh."""
+        """Run the transparent mode duty, importing it only once the cluster has a service mesh."""
         if not (config.presented.is_default or config.presented.virtual_ips):
             return
         while not connect.is_on():

@@ -47,7 +47,10 @@ PAUSE_S, PAUSE_MAX_S, WAIT_S = 1.0, 60.0, 60.0
 LOCAL_KINDS = (EXPORTED_SERVICES, BOUND_API_GATEWAY)
 """The kinds that are specific to each datacenter and are not replicated."""
 SINCE_1_9 = (SERVICE_INTENTIONS, MESH)
-"""The kinds that pre-1.9 servers cannot decode. They are copied once migrated intentions show that none is left."""
+"""The config entry kinds that pre-1.9 servers cannot decode.
+
+They are only replicated after intentions have been migrated, which proves that no such server remains.
+"""
 
 
 class EntryReplication:
@@ -120,7 +123,10 @@ class EntryReplication:
             return await self._remote(CONFIG_ENTRY_LIST_ALL, replace(asked, kinds=known))
 
     def _storable(self, entries: Iterable[ConfigEntry]) -> list[ConfigEntry]:
-        """Return the entries that every local server can store. Intentions that one would widen are changed to deny."""
+        """Return the entries that every local server can store.
+
+        An intention that would become more permissive on an older server is changed to deny.
+        """
         from pyconsul_agent.structs.config_effect import later_part, needed_row
         from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
 

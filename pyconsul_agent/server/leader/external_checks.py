@@ -1,6 +1,6 @@
 """Marks external checks critical when no agent runs them.
 
-The leader does it, since it needs neither a runner nor a token.
+This runs on the leader, so that it depends on neither a check runner nor an ACL token.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from pyconsul_agent.wire.external_checks import NOT_RUN, REPORTS, is_external
 T = TypeVar("T")
 
 GRACE_S = 60.0
-"""How long a check may be unattended. This exceeds both a takeover and a restart of the only agent."""
+"""How long a check may go without a runner. This allows time for a failover, or for the only runner to restart."""
 REPORT_KEPT_S = 3600.0
 """How long a departed agent's report is kept while other agents are running checks."""
 OPERATIONS_MAX = 32

@@ -1,4 +1,4 @@
-"""Feature gates: the leader enables later versions' state rules once every server presents such a version."""
+"""Feature gates: the leader enables newer state machine behavior once every server advertises a version that has it."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Features:
             await self.establish()
 
     def servers_without_virtual_ips(self) -> list[str]:
-        """Return the names of the servers that may not apply virtual IPs, or the address of an unknown one."""
+        """Return the names of the servers that may not support virtual IPs. Unknown servers are listed by address."""
         known = {server.id: server for server in self._servers()}
         unknown = [server.address for server in self._configuration().servers or () if server.id not in known]
         lacking = [
@@ -71,7 +71,7 @@ class Features:
         return sorted(lacking + unknown)
 
     async def enable_virtual_ips(self) -> None:
-        """Enable virtual IPs although the presented version has none. Raises RPCError."""
+        """Enable virtual IPs even though the presented Consul version lacks them. Raises RPCError."""
         for feature in (VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS):
             if not enabled_at(self._store.tables, feature):
                 await self._enable(feature)

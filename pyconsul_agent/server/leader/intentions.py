@@ -1,4 +1,4 @@
-"""Migrates legacy intentions into config entries, where they are kept since 1.9; done by a leader with Connect."""
+"""Migrates pre-1.9 intentions into config entries. Runs on the leader if Connect is enabled."""
 
 from __future__ import annotations
 

@@ -26,17 +26,23 @@ from pyconsul_agent.wire.raft import decode_chunk_info, one_piece
 IDLE_POLL_S = 1.0
 POLL_S = 0.2
 GRACE_S = 0.1
-"""A timer starts just before the writer receives its response. This keeps the key for the full time from then on."""
+"""Extra time before an expired key is deleted.
+
+The timer starts just before the writer receives its response, and the key must last its full duration from then.
+"""
 AGE_INTERVAL_S = 300.0
-"""A restart or a restore delays an expiry by the downtime, plus at most twice this time."""
+"""How often elapsed time is recorded in the log.
+
+A restart or a restore delays an expiry by the downtime plus at most twice this interval.
+"""
 BATCH_KEYS_MAX = 256
 BATCH_BYTES_MAX = 256 * 1024
 UNAPPLIED_BYTES_MAX = 8 * 1024 * 1024
-"""While more than this waits in the log, no key is deleted."""
+"""Key deletion pauses while the log has more than this many bytes of unapplied entries."""
 
 
 class LeaderLog(Proposer, Protocol):
-    """What the duties need from raft."""
+    """The part of the raft node that key expiry uses."""
 
     @property
     def applied_index(self) -> int: ...
@@ -58,7 +64,7 @@ class KeyReaper:
         self._now = now
 
     async def delete_expired(self) -> None:
-        """Run until cancelled."""
+        """Delete keys as they expire, until cancelled."""
         while True:
             if not await self._delete_batch():
                 await sleep(POLL_S if self._store.expiries.rows else IDLE_POLL_S)

@@ -28,7 +28,7 @@ REASSERT_TIMEOUT_S = 60.0
 EVENTS_MAX = 4096
 """The maximum number of queued member events. If any are dropped, a full reconciliation makes up for them."""
 MEMBERS, ESTABLISH = "leader:members", "leader:establish"
-"""The journal's actors for what the loop itself writes; a duty is named after itself."""
+"""The actor names that the journal records for the loop's own writes. A duty's writes use the duty's name."""
 
 
 class Duty(Protocol):
@@ -38,10 +38,10 @@ class Duty(Protocol):
 
 
 class LeaderLoop:
-    """Starts and stops the duties. `establish` is done once per leadership, before consistent reads are allowed.
+    """Starts and stops the leader's duties. `establish` runs once per term, before consistent reads are allowed.
 
-    The duties in `after_reconciling` start once the members are reconciled, so that their writes follow the servers'
-    own registrations, as Consul's does.
+    The duties in `after_reconciling` start once the members are reconciled, so that, as in Consul, their writes come
+    after the servers' own registrations.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class LeaderLoop:
         self._overflow = False
         self._task: asyncio.Task[None] | None = None
         self.ready = False
-        """Whether this server leads and has finished what must precede consistent reads."""
+        """Whether this server is the leader and is ready to serve consistent reads."""
 
     def leadership(self, is_leader: bool, term: int) -> None:
         """Start or stop the duties when raft reports that this server has gained or lost leadership."""

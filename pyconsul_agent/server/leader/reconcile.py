@@ -121,7 +121,7 @@ class Reconciler:
             await self._those_who_waited(member.name)
 
     async def _those_who_waited(self, news_of: str) -> None:
-        """Retry servers that could not be added because their address was in use, or could not be spared."""
+        """Retry server additions blocked by an address conflict, and removals that would have broken quorum."""
         configured = {server.id for server in self._membership.configuration()[0].servers or ()}
         for member, info in servers_of(self._members(), self._datacenter):
             waits = info.id not in configured if member.status in ALIVE else info.id in configured

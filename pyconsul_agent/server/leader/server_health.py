@@ -91,11 +91,14 @@ class ServerState(Record):
     awaited: AwaitedEntry | None = None
     commits_stalled: bool = False
     links: Mapping[str, str] | None = None
-    """As in `ServerEvidence`. None if it did not respond, or if it runs Consul or a release that checks no links."""
+    """The server's link check results (see `ServerEvidence`).
+
+    None if the server did not respond, or runs Consul or a release without link checks.
+    """
 
     @property
     def has_vote(self) -> bool:
-        """Whether it counts for the quorum."""
+        """Whether the server counts toward the quorum."""
         return self.role in (LEADER, VOTER)
 
 
@@ -234,7 +237,7 @@ def if_recent(server_states: Mapping[str, ServerState], now: float) -> Mapping[s
 
 
 class UnprovenLink(Record):
-    """A direction between two servers that is not known to work. `error` may be `NOT_CHECKED`."""
+    """A one-way link between two servers that is not known to work. `error` may be `NOT_CHECKED`."""
 
     source: ServerState
     target: ServerState
@@ -244,8 +247,8 @@ class UnprovenLink(Record):
 def unproven_links(servers: Iterable[ServerState]) -> list[UnprovenLink]:
     """Return the links between responding servers that failed or have no recent result.
 
-    Links from a server that checks none are assumed to work, as Consul assumes. Otherwise a rolling upgrade would wait
-    forever for a failure tolerance. The findings report such a server as unobserved.
+    If a server does not check its links, they are assumed to work, as in Consul. Otherwise a rolling upgrade would wait
+    forever for a nonzero failure tolerance. The findings report such a server as unobserved.
     """
     responding = [server for server in servers if not server.silence]
     return [
@@ -270,17 +273,17 @@ def failure_tolerance(servers: Iterable[ServerState]) -> int:
 
 
 def _spare_without(links: Sequence[tuple[str, str]], spare: int) -> int:
-    """Return how many spare voters remain at best, after leaving out one end of each link."""
+    """Return the most spare voters that can remain after excluding one server from each broken link."""
     if not links or spare <= 0:
         return max(spare, 0)
     return max(_spare_without([link for link in links if end not in link], spare - 1) for end in links[0])
 
 
 def shown_healthy(server_states: Mapping[str, ServerState]) -> set[str]:
-    """Return the IDs of the servers that operators see as healthy.
+    """Return the IDs of the servers that are reported to operators as healthy.
 
-    It is stricter than `ServerState.healthy`, which decides promotions: a broken link must not keep a vote from the
-    server that replaces one of its ends.
+    This is stricter than `ServerState.healthy`, which decides promotions and ignores links. A broken link must not
+    block the promotion of a server that is meant to replace one of the affected servers.
     """
     unreachable = {link.target.id for link in unproven_links(server_states.values()) if link.error != NOT_CHECKED}
     working = {server.id for server in server_states.values() if server.healthy and not server.commits_stalled}

@@ -30,7 +30,7 @@ SERF_CHECK = "serfHealth"
 UNKNOWN_S_MIN = 300.0
 """The minimum time to wait for a node that gossip does not know, even if its session has no TTL."""
 TTL_FACTOR = 2
-"""A session lives this many of its TTLs without renewal."""
+"""A session that is not renewed expires after its TTL multiplied by this factor."""
 
 DESTROY_TRIES = 6
 RETRY_BASE_S = 10.0
@@ -118,10 +118,13 @@ class SessionTimers:
 
 
 class SessionExpiry:
-    """The driver: destroys expired sessions through the log while this server leads."""
+    """Destroys expired sessions through the raft log while this server is the leader."""
 
     POLL_S = 1.0
-    """New sessions may be due before the one waited for, but none sooner than twice the least TTL."""
+    """How often to check for new deadlines.
+
+    A new session may expire before the one being waited for, but never sooner than twice the minimum TTL.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Schedules the leader's reaping of the tombstones of deleted keys, some time after they were made."""
+"""Schedules the garbage collection of KV tombstones on the leader."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class TombstoneTimer:
 
 
 class TombstoneReaper:
-    """The driver: notes new tombstones and proposes the reaping while this server leads."""
+    """Tracks new tombstones, and reaps them through the raft log while this server is the leader."""
 
     def __init__(
         self, store: Store, proposer: Proposer, now: Callable[[], float], log: Log, measure: Measure = unmeasured

@@ -27,11 +27,12 @@ WRITES_PER_BATCH = 64
 
 
 class TransparentMode:
-    """Enables virtual IPs, and assigns them to what was stored before.
+    """Enables virtual IPs, and assigns them to services that were registered earlier.
 
-    A service gets its address when one of its rows is written, so the older rows are written again. Each write is a
-    check-and-set that Consul's servers apply in the same way. If it loses a race, the row was deleted or has its
-    address from the other write. Imported rows have no check-and-set, so `import_again` has the peers send them again.
+    A service receives its address when one of its rows is written, so existing rows are rewritten. Each write is a
+    check-and-set that Consul servers apply in the same way. If it loses a race, the row was either deleted or received
+    its address from the other write. Imported rows do not support check-and-set, so `import_again` asks the peers to
+    resend them.
     """
 
     def __init__(
@@ -50,7 +51,7 @@ class TransparentMode:
         self._import_again = import_again
 
     async def run(self) -> None:
-        """Wait for the first use, and return when every service has its address. Raises RPCError."""
+        """Wait until transparent mode is first used, then assign every service a virtual IP. Raises RPCError."""
         while not virtual_ip.is_transparent_mode_used(self._store.tables):
             await self._next_change()
             await sleep(SCAN_PAUSE_S)

@@ -26,17 +26,17 @@ from pyconsul_agent.structs.notifications import FIRING, RESOLVED, SERVICE, Inci
 from pyconsul_agent.wire.go.gotime import format_time
 
 Post = Callable[[str, Message], Awaitable[str]]
-"""Sends a message to a URL within a time limit. Returns why it failed, without the URL, or an empty text."""
+"""A function that posts a message to a URL with a timeout. It returns an error without the URL, or "" on success."""
 
 POLL_S = 1.0
 RETRY_S, RETRY_S_MAX = 1.0, 60.0
 INCIDENTS_MAX = 1000
 STANDSTILL_S_MIN = 15.0
-"""Longer than an ordinary election."""
+"""The minimum duration of a write outage before it is reported. This is longer than an ordinary election."""
 
 
 class Channel:
-    """One receiver's timers, incidents and delivery. `is_leading` says that this server leads and has caught up."""
+    """One receiver's timers, incidents and delivery. `is_leading` is true once this server is a caught-up leader."""
 
     def __init__(self, receiver: Receiver, core: Core, post: Post, is_leading: Callable[[], bool]) -> None:
         self.receiver = receiver
@@ -46,24 +46,24 @@ class Channel:
         self._is_leading = is_leading
         self._episodes = Episodes(receiver.after_s)
         self._writing = asyncio.Lock()
-        """Held from reading a row to storing its change, so that delivery and tracking lose none of each other's."""
+        """Guards each read-modify-write of an incident, so that delivery and tracking do not overwrite each other."""
         self._standstill: Incident | None = None
-        """Kept in memory, since nothing can be stored without a leader that commits."""
+        """The incident for a cluster that cannot write. It is kept in memory, because it cannot be stored."""
         self._error = ""
         self._generation = core.store.generation
         self._seen_as_leader: Sequence[Incident] = ()
         self._lost: list[Incident] = []
         """The incidents to store again after a restore."""
         self._problems: Sequence[Problem] = ()
-        """The latest, before the receiver's filters."""
+        """The most recently observed problems, before the receiver's filters are applied."""
 
     @property
     def error(self) -> str:
-        """Why the last message was not delivered, while this server still has one to deliver."""
+        """The last delivery error, as long as this server still has a message to deliver."""
         return self._error if _undelivered([*self._in_memory(), *self._stored()]) else ""
 
     def observe(self, problems: Sequence[Problem]) -> None:
-        """Advance the timers."""
+        """Update the notification timers with the current problems."""
         self._problems = problems
         self._notice_restore()
         reported = [incident.problem for incident in (*self.rows.all(), *self._lost) if not incident.resolved_at]
@@ -71,7 +71,7 @@ class Channel:
         self._episodes.update(wanted, reported, self._core.env.clock.monotonic())
 
     def _notice_restore(self) -> None:
-        """Keep the incidents that a restore has removed, because their receiver still waits for their end."""
+        """Preserve the incidents that a restore has removed, because the receiver still expects their resolution."""
         generation = self._core.store.generation
         if not self._is_leading():
             self._seen_as_leader, self._lost = (), []
@@ -121,15 +121,15 @@ class Channel:
         return Incident(id=self._core.env.uuid(), problem=problem, since=self._time(age_s))
 
     async def send(self, status: str, incident: Incident) -> str:
-        """Send one message. Return why it failed, or an empty text."""
+        """Send one message. Return the error, or an empty string on success."""
         config = self._core.config
         message = render(self.receiver.format, status, incident, datacenter=config.datacenter, sender=config.node_name)
         return await self._post(self.receiver.url, message)
 
     async def deliver(self) -> None:
-        """Send what is waiting, until cancelled.
+        """Deliver pending messages until cancelled.
 
-        Recording a delivery waits for a commit. So the message that commits have stalled has a loop of its own.
+        Recording a delivery requires a commit, so messages about stalled commits are sent from a separate loop.
         """
         await all_of([self._deliver_from(self._stored), self._deliver_from(self._in_memory)])
 

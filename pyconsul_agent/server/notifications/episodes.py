@@ -15,33 +15,33 @@ from pyconsul_agent.structs.notifications import Problem
 Key = tuple[str, str, str]
 
 UNREPORTED_KEPT_S = 60.0
-"""How long a server that becomes the leader still reports an outage that has ended."""
+"""How long after an unreported outage ends a new leader will still report it."""
 FLAPPING_WINDOW_S = 3600.0
 CALM_S_MIN, CALM_S_MAX = 5.0, 900.0
 
 
 class Episode(MutableRecord):
-    """The recent past of one problem. Times are monotonic seconds."""
+    """The recent history of one problem. Times are monotonic seconds."""
 
     problem: Problem
     bad_since: float
     good_since: float | None = None
     is_due: bool = False
-    """It has lasted for `after`, and no incident is known for it."""
+    """Whether the problem has lasted for the receiver's `after` delay and has no incident yet."""
     has_incident: bool = False
     incidents: int = 0
-    """How many it has had without a quiet hour."""
+    """The number of incidents for this problem since it was last absent for a full hour."""
 
 
 class Episodes:
-    """The timers of one receiver."""
+    """Tracks how long each problem has been present or absent, for one receiver."""
 
     def __init__(self, after_s: float) -> None:
         self._after_s = after_s
         self._episodes: dict[Key, Episode] = {}
 
     def update(self, problems: Iterable[Problem], reported: Iterable[Problem], now: float) -> None:
-        """Take the current problems, and those that have an unresolved incident."""
+        """Update the timers from the current problems. `reported` lists those with an unresolved incident."""
         current: dict[Key, Problem] = {}
         for problem in problems:
             if problem.key not in current or is_worse(problem.severity, current[problem.key].severity):

@@ -1,4 +1,4 @@
-"""Stores incidents in system metadata, which a Consul server keeps as well and no endpoint shows."""
+"""Stores incidents in system metadata, which Consul servers preserve and no endpoint exposes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ class IncidentRows:
         self._entries: list[SystemMetadataEntry] = []
         self._incidents: list[Incident] = []
         self._decoded: dict[str, Incident] = {}
-        """By their stored text. Decoding all rows after each write would cost the square of a large outage."""
+        """A cache of decoded incidents, keyed by their stored text.
+
+        Decoding every row after each write would take quadratic time in a large outage.
+        """
 
     def all(self) -> list[Incident]:
         """Return the incidents, the oldest first."""

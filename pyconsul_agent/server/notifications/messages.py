@@ -1,7 +1,8 @@
-"""Renders a notification in a receiver's format. Pure.
+"""Renders a notification in a receiver's format. This module does no I/O.
 
-Names and check output come from whoever may register a service. So they appear only in the body, as plain text, with
-everything broken up that a chat program would turn into a mention, a link or markup.
+Names and check output are untrusted, because any client that can register a service controls them. They appear only in
+the body, as plain text, and anything that a chat application would turn into a mention, a link or markup is
+neutralized.
 """
 
 from __future__ import annotations
@@ -14,10 +15,13 @@ from pyconsul_agent.structs.diagnosis import CRITICAL
 from pyconsul_agent.structs.notifications import FIRING, RESOLVED, Incident
 
 TEXT_BYTES_MAX = 2800
-"""Slack takes 3,000 characters in a section, and ntfy turns a body over 4,096 bytes into an attachment."""
+"""The maximum size of a message's text.
+
+Slack allows 3,000 characters per section, and ntfy turns a body over 4,096 bytes into an attachment.
+"""
 ZERO_WIDTH_SPACE = "\u200b"
 _TRIGGERS = patterns.pattern(r"[@#\]]|:(?=//)|\.(?=[^\W\d_])")
-"""What starts a mention, a channel, a Markdown link, a URL or a top-level domain."""
+"""Matches the characters that start a mention, a channel, a Markdown link, a URL or a top-level domain."""
 
 
 class Message(Record):

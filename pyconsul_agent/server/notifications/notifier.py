@@ -30,11 +30,11 @@ from pyconsul_agent.structs.notifications import (
 INTERVAL_S = 1.0
 IDLE_INTERVAL_S = 60.0
 ORPHANS_KEPT_S = 3600.0
-"""How long a leader leaves the incidents of receivers that it does not know. It may be reloaded soon."""
+"""How long the leader keeps incidents for unknown receivers, in case its configuration is about to be reloaded."""
 
 
 class Notifier(Family):
-    """Sends notifications while this server leads, and about a missing leader while there is none."""
+    """Sends notifications while this server is the leader, and reports when the cluster has no leader."""
 
     def __init__(self, core: Core, is_leading: Callable[[], bool]) -> None:
         self._core = core
@@ -47,7 +47,7 @@ class Notifier(Family):
         self._working_at = self._orphans_since = core.env.clock.monotonic()
 
     def use(self, receivers: Sequence[Receiver], post: Post, findings: Callable[[], Sequence[Finding]]) -> None:
-        """Send to these receivers from now on. One that has not changed keeps its timers."""
+        """Replace the list of receivers. Unchanged receivers keep their timers."""
         wanted = {receiver_id(receiver): receiver for receiver in receivers}.values()
         for channel in [channel for channel in self._channels if channel.receiver not in wanted]:
             self._channels.pop(channel).cancel()
@@ -110,7 +110,7 @@ class Notifier(Family):
             channel.observe_standstill(problem, now - self._working_at, is_reporter=is_reporter)
 
     def _is_first_server(self) -> bool:
-        """Return whether no living server comes before this one by name, so that only one of them reports."""
+        """Return whether this is the first live server by name. Only that server reports, to avoid duplicates."""
         own_name = self._core.config.node_name
         return not any(
             member.name < own_name and member.status is MemberStatus.ALIVE and release_of(member)

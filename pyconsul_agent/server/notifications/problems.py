@@ -25,11 +25,14 @@ COMMITS_STALLED = "commits-stalled"
 DETAILS_MAX = 10
 OUTPUT_CHARACTERS_MAX = 300
 ABOUT_A_SILENT_NODE = ("agent-failed", "agent-silent", "server-silent", "server-missing", "link-broken", "packet-loss")
-"""Kinds of findings that say nothing new about a node that is known to have failed."""
+"""The finding kinds that are redundant for a node that is already known to have failed."""
 
 
 def current_problems(store: Store, findings: Sequence[Finding]) -> list[Problem]:
-    """Return the problems that can be stored. A failed node also stands for its instances and its silence."""
+    """Return the current problems that can be stored as incidents.
+
+    A failed node is reported once, without separate problems for its instances or for being unresponsive.
+    """
     node_checks: dict[str, list[HealthCheck]] = defaultdict(list)
     for check in failing_checks(store):
         if not check.service_id:
@@ -54,7 +57,7 @@ def current_problems(store: Store, findings: Sequence[Finding]) -> list[Problem]
 
 
 def problems_for(receiver: Receiver, problems: Iterable[Problem], store: Store) -> Iterator[Problem]:
-    """Yield the problems that pass a receiver's filters. A service that it names must also have instances."""
+    """Yield the problems that pass a receiver's filters, plus one for each listed service that has no instances."""
     wanted = {name.lower() for name in receiver.services}
     for problem in problems:
         if is_worse(receiver.severity, problem.severity):
@@ -68,13 +71,13 @@ def problems_for(receiver: Receiver, problems: Iterable[Problem], store: Store) 
 
 
 def is_worse(severity: str, other: str) -> bool:
-    """Return whether a severity is worse than another. One that a later release adds counts as the least."""
+    """Return whether one severity is worse than another. Unknown severities from newer releases rank lowest."""
     ranks = [SEVERITIES.index(each) if each in SEVERITIES else len(SEVERITIES) for each in (severity, other)]
     return ranks[0] < ranks[1]
 
 
 def missing_leader(server: str) -> Problem:
-    """Return the problem of a server that knows no leader."""
+    """Build the problem that reports that a server has no leader."""
     summary = (
         f"The server {server} has no leader. Unless it is only cut off from the other servers, nothing can be "
         "written, and failing checks go unnoticed."
@@ -84,7 +87,7 @@ def missing_leader(server: str) -> Problem:
 
 
 def stalled_commits(findings: Iterable[Finding]) -> Problem | None:
-    """Return the problem of a leader that cannot commit, if it is among the findings."""
+    """Build the problem that reports a leader unable to commit, or return None if there is no such finding."""
     return next((_finding_problem(finding) for finding in findings if finding.kind == COMMITS_STALLED), None)
 
 
@@ -103,9 +106,10 @@ def failing_on_failed_nodes(store: Store) -> set[tuple[str, str]]:
 
 
 def resolution_of(problem: Problem, current: Iterable[Problem], store: Store) -> str:
-    """Return how a problem has ended for a receiver. `current` are all problems, before the receiver's filters.
+    """Describe how a problem was resolved. `current` lists all problems, before the receiver's filters.
 
-    A subject that is gone, drained, silent or only less bad has not recovered, and the text says so.
+    The text distinguishes a real recovery from a subject that was removed or drained, stopped responding, or only
+    became less severe.
     """
     if remaining := next((each for each in current if each.key == problem.key), None):
         return f"No longer reported to this receiver, but still {remaining.severity}: {remaining.summary}"

@@ -1,4 +1,4 @@
-"""The two gRPC methods that dialers may call. A peer reaches nothing else."""
+"""The two gRPC methods that a dialing peer may call. No other methods are exposed to peers."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class Acceptor:
         return peering
 
     async def _answer_deleted(self, opened: Open, peering: Peering | None, receive: Receive, send: Send) -> None:
-        """Tell a dialer that its peering was deleted while it was away."""
+        """Notify a dialing peer that its peering was deleted while it was disconnected."""
         for farewell in self._rows.farewells():
             is_ours = farewell.peering.id == opened.peer_id and not farewell.peering.dial_addresses
             if is_ours and is_same_secret(farewell.secret, opened.stream_secret):

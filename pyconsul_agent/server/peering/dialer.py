@@ -1,4 +1,4 @@
-"""Connects to the servers of the peer that has generated the token."""
+"""Connects to the servers of the peer that generated the peering token."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ RESPONSE_TIMEOUT_S = 10.0
 
 
 class DialFailed(ConsulError):
-    """One address did not lead to a stream or a secret. `status` is the gRPC status, if a server has responded."""
+    """A connection attempt to one peer address failed. `status` is the gRPC status, if a server responded."""
 
     def __init__(self, address: str, cause: str, status: int | None = None) -> None:
         super().__init__(f"{address}: {one_line(cause)}")
@@ -44,7 +44,7 @@ class DialFailed(ConsulError):
 
 
 async def exchange_secret(core: Core, peering: Peering, address: str, secret: str) -> str:
-    """Trade the secret of a token for that of streams. Raises DialFailed."""
+    """Exchange a peering token's secret for a stream secret. Raises DialFailed."""
     request = EXCHANGE_REQUEST.encode(ExchangeRequest(peer_id=peering.peer_id, establishment_secret=secret))
     async with _first_reply(core, peering, address, EXCHANGE_PATH, request) as (_, reply):
         try:
@@ -60,7 +60,7 @@ async def exchange_secret(core: Core, peering: Peering, address: str, secret: st
 async def open_peer_stream(
     core: Core, peering: Peering, address: str, secret: str
 ) -> AsyncIterator[tuple[DuplexCall, bytes]]:
-    """Open a stream, and give the call with the peer's first message. Raises DialFailed."""
+    """Open a peering stream, and yield the gRPC call and the peer's first message. Raises DialFailed."""
     first = Open(peer_id=peering.peer_id, stream_secret=secret, remote=own_remote_info(core))
     async with _first_reply(
         core, peering, address, STREAM_PATH, STREAM_MESSAGE.encode(StreamMessage(open=first))
@@ -98,7 +98,7 @@ async def _first_reply(
 
 
 def _context(peering: Peering) -> ssl.SSLContext:
-    """Trust the peer's own roots and no others. Raises ValueError."""
+    """Build a TLS context that trusts only the peer's root certificates. Raises ValueError."""
     roots = [der for pem in peering.peer_ca_pems or () for der in certificates(pem)]
     if not roots:
         raise ValueError("the peering has no CA certificate for the peer")
@@ -108,7 +108,7 @@ def _context(peering: Peering) -> ssl.SSLContext:
 
 
 def _cause_of(error: Exception) -> str:
-    """Return the cause without the address, which the network layer puts in front of it."""
+    """Return an error's message without the address prefix that the network layer adds."""
     text = tls_reason(error) if isinstance(error, OSError) else str(error)
     if "expired or is not yet valid" in text:
         return f"{text}: compare the clocks of both clusters"

@@ -1,4 +1,4 @@
-"""Follows the store for one stream, and reads the resources that this cluster exports to that peer."""
+"""Watches the store on behalf of one peering stream, and reads the resources that are exported to that peer."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ ENVELOPE_BYTES = 4096
 
 
 class Exporter:
-    """Marks a resource in the stream when the rows that it was made of change. `wake` is called after each mark."""
+    """Marks a stream's resources as changed when their underlying rows change, and then calls `wake`."""
 
     def __init__(self, core: Core, peer: str, stream: PeerStream, wake: Callable[[], None]) -> None:
         self.names: tuple[str, ...] = ()
         """The exported services."""
         self.oversized: set[str] = set()
-        """Those whose instances do not fit into a message."""
+        """The exported services whose instances do not fit into one message."""
         self._core = core
         self._peer = peer.lower()
         self._stream = stream
@@ -61,7 +61,7 @@ class Exporter:
             self._unwatch(key)
 
     async def publish(self, key: Key) -> None:
-        """Read a marked resource, and give it to the stream. Raises StreamError."""
+        """Read a changed resource, and publish it on the stream. Raises StreamError."""
         store, watch = self._core.store, WatchSet()
         type_url, name = key
         if type_url == ADDRESSES:
@@ -87,7 +87,7 @@ class Exporter:
                 self._stream.publish(key, payload)
 
     def problem(self) -> str:
-        """Return why an export does not reach the peer, or an empty text."""
+        """Return the reason why an export is not reaching the peer, or an empty string."""
         if self.oversized:
             return f"the instances of {quote(min(self.oversized))} take more than {MESSAGE_BYTES_MAX >> 20} MiB"
         for (_, name), reason in self._stream.refused.items():
@@ -101,7 +101,11 @@ class Exporter:
         return rows
 
     def _proxies_of(self, name: str) -> list[CheckServiceNode]:
-        """Without gateways there are none, and nothing is watched: `_note_gateways` marks them when one appears."""
+        """Return the synthetic sidecar instances to export for a mesh service.
+
+        Without mesh gateways there are none, and nothing is watched. `_note_gateways` marks them as changed when a
+        gateway appears.
+        """
         store, watch = self._core.store, WatchSet()
         if not self._has_gateways or (bundle := own_bundle(store)) is None:
             self._unwatch((SERVICE, name))

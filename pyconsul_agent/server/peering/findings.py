@@ -1,4 +1,4 @@
-"""Finds the names of peers that the configuration uses, but that no peering has. Pure."""
+"""Finds peer names that the configuration refers to but that match no peering."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 
 
 def unknown_peers(store: Store, known: set[str]) -> dict[str, str]:
-    """Return each unknown name with the first thing that uses it."""
+    """Return each unknown peer name, with a description of the first reference to it."""
     unknown: dict[str, str] = {}
     for peer, user in _uses(store):
         if peer and peer.lower() not in known:

@@ -1,4 +1,4 @@
-"""Reads this cluster's mesh gateways for peers: as the instances of exported mesh services, and as addresses. Pure."""
+"""Presents this cluster's mesh gateways to peers, both as instances of exported services and as dial addresses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pyconsul_agent.wire.peering import exported_server_name
 from pyconsul_agent.wire.spiffe import MESH_GATEWAY, Identity
 
 ADDRESSES_MAX = 32
-"""Of the servers or gateways that a dialer is told."""
+"""The maximum number of server or gateway addresses that are advertised to a dialing peer."""
 
 
 def mesh_gateways(store: Store, watch: WatchSet) -> list[CheckServiceNode]:
@@ -44,9 +44,9 @@ def gateway_addresses(store: Store, *, wan: bool) -> tuple[str, ...]:
 
 
 def exported_proxies(store: Store, watch: WatchSet, peer: str, own: Identity) -> list[CheckServiceNode]:
-    """Return a service of the mesh as a peer gets it: a made-up sidecar at the address of each mesh gateway.
+    """Return a mesh service as it is exported to a peer: one synthetic sidecar at each mesh gateway's address.
 
-    `own` is the identity of the service. The list is empty for a service that is not in the mesh.
+    `own` is the service's identity. The list is empty for a service that is not in the mesh.
     """
     gateways, meta = mesh_gateways(store, watch), _peer_meta(store, watch, peer, own)
     proxies = []

@@ -1,4 +1,4 @@
-"""How peers find and recognize this cluster, and the checks on what they say about themselves."""
+"""Provides the addresses and CA roots that this cluster advertises to peers, and validates those that peers send."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def own_bundle(store: Store) -> TrustBundle | None:
 
 
 def own_remote_info(core: Core) -> RemoteInfo:
-    """Return what a peer is told about this cluster's place."""
+    """Return the information about this cluster's location that is sent to peers."""
     return RemoteInfo(datacenter=core.config.datacenter)
 
 
 def own_addresses(core: Core) -> tuple[str, ...]:
-    """Return the addresses that peers dial: those of the mesh gateways, or else those of the servers.
+    """Return the addresses that peers should dial: the mesh gateways' if peering uses them, or else the servers'.
 
-    A server that announces no port is taken to use ours.
+    A server that advertises no peering port is assumed to use the same port as this one.
     """
     if peers_through_gateways(core.store):
         return gateway_addresses(core.store, wan=True)
@@ -50,13 +50,13 @@ def own_addresses(core: Core) -> tuple[str, ...]:
 
 
 def dial_addresses(core: Core, peering: Peering) -> tuple[str, ...]:
-    """Return where to dial a peer: at our mesh gateways if peering goes through them, and after them directly."""
+    """Return the addresses to try for a peer: the local mesh gateways if peering uses them, then the peer's own."""
     own = gateway_addresses(core.store, wan=False) if peers_through_gateways(core.store) else ()
     return (*own, *peering.dial_addresses)
 
 
 def address_problem(address: str) -> str | None:
-    """Return why a text is not `host:port`, or None."""
+    """Validate a `host:port` address. Return a description of the problem, or None if it is valid."""
     host, port = hostport.split(address, 0)
     if not _HOST.fullmatch(host) or not (
         port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65536
@@ -66,7 +66,7 @@ def address_problem(address: str) -> str | None:
 
 
 def roots_problem(pems: Sequence[str]) -> str | None:
-    """Return why these cannot be the roots of a peer, or None."""
+    """Validate a peer's root certificates. Return a description of the problem, or None if they are valid."""
     if not 0 < len(pems) <= ROOTS_MAX or any(len(pem) > ROOT_CHARACTERS_MAX for pem in pems):
         return f"it must have 1 to {ROOTS_MAX} CA certificates of at most {ROOT_CHARACTERS_MAX} characters"
     try:

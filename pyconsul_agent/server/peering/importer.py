@@ -1,4 +1,4 @@
-"""Writes what one peer sends to the raft log, within limits. It can change only that peer's rows."""
+"""Writes the resources received from a peer to the raft log, subject to limits. Only that peer's rows can change."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from pyconsul_agent.wire.subscribe import INSTANCE
 SERVICES_MAX = 20_000
 INSTANCES_MAX = 50_000
 BYTES_MAX = 128 * 1024 * 1024
-"""Of all instances of one peer."""
+"""The maximum total size of the instances imported from one peer."""
 WRITES_PER_BATCH = 64
 WRITES_PER_S, WRITES_BURST = 2_000.0, 20_000.0
 DECODED_BYTES_PER_TURN = 16 * 1024
@@ -43,17 +43,17 @@ class Importer:
 
     def __init__(self, core: Core, rows: PeeringRows, peering: Peering) -> None:
         self.listed: tuple[str, ...] | None = None
-        """The services that the peer says it exports. None until it has said so."""
+        """The peer's list of exported services, or None until it has been received."""
         self._core = core
         self._rows = rows
         self._id, self._peer = peering.id, peering.name
         self._gate = VersionGate(core.config.presented, lambda: core.datacenters.servers_in(core.config.datacenter))
         self._sizes: dict[str, tuple[int, int]] | None = None
-        """Instances and bytes by service."""
+        """The instance count and total size in bytes of each imported service."""
         self._budget, self._budget_at = WRITES_BURST, core.env.clock.monotonic()
 
     async def apply(self, resources: Sequence[Resource]) -> None:
-        """Apply what `PeerStream.take_resources` has returned."""
+        """Apply a batch of resources from `PeerStream.take_resources`."""
         first = resources[0]
         try:
             if first.type_url == SERVICE:
@@ -105,7 +105,10 @@ class Importer:
         return instances
 
     async def _known_sizes(self) -> dict[str, tuple[int, int]]:
-        """Count what earlier streams have left, or a peer could exceed its limits by connecting again."""
+        """Return the sizes of the imported services, including those imported by earlier streams.
+
+        Otherwise a peer could exceed its limits by reconnecting.
+        """
 
         def measure(rows: Sequence[ServiceRow]) -> Steps[dict[str, tuple[int, int]]]:
             sizes: dict[str, tuple[int, int]] = {}
@@ -181,7 +184,7 @@ class Importer:
         await self._write(DeregisterRequest(node=name, peer_name=self._peer) for name in empty)
 
     async def _write(self, commands: Iterable[Command]) -> None:
-        """Propose commands in their order, a batch at a time, so that local writes never queue behind many."""
+        """Propose commands in order, one batch at a time, so that local writes never wait behind a long queue."""
         remaining = iter(commands)
         while batch := list(islice(remaining, WRITES_PER_BATCH)):
             await self._pay(len(batch))

@@ -1,4 +1,4 @@
-"""The form in which instances travel between peers, and the commands that store them. Pure."""
+"""Converts service instances to and from the peering wire format, and builds the commands that store them."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ Instance = tuple[Node, NodeService, HealthCheck | None]
 
 
 def exported_form(row: CheckServiceNode) -> CheckServiceNode:
-    """Return an instance as a peer gets it, with one check that has no output.
+    """Convert an instance for export, replacing its checks with a single check that has no output.
 
-    Only the made-up sidecars of `gateways.exported_proxies` keep their part in the mesh.
+    Only the synthetic sidecars from `gateways.exported_proxies` keep their mesh settings.
     """
     assert row.node is not None and row.service is not None
     service = replace(_without_virtual_ip(row.service), create_index=0, modify_index=0)
@@ -42,7 +42,7 @@ def exported_form(row: CheckServiceNode) -> CheckServiceNode:
 
 
 def imported_form(data: bytes, peer: str, service_name: str) -> Instance:
-    """Decode an instance that a peer has sent, into rows that can only be that peer's. Raises StreamError."""
+    """Decode an instance received from a peer into rows that are scoped to that peer. Raises StreamError."""
     about = f"an instance of {quote(service_name)}"
     if len(data) > INSTANCE_BYTES_MAX:
         raise StreamError(f"the peer has sent {about} with more than {INSTANCE_BYTES_MAX} bytes")
@@ -68,9 +68,9 @@ def imported_form(data: bytes, peer: str, service_name: str) -> Instance:
 
 
 def commands_for(tables: Tables, peer: str, services: Mapping[str, Sequence[Instance]]) -> Iterator[Command]:
-    """Yield the commands that make these the only instances of their services. Empty nodes are left to the caller.
+    """Yield the commands that replace all instances of the given services. The caller must remove empty nodes.
 
-    Registrations come first, so a watcher never sees a service without instances while they are replaced.
+    Registrations come first, so a watcher never sees a service without instances during the replacement.
     """
     instances = [instance for rows in services.values() for instance in rows]
     nodes = _with_unique_ids(node for node, _, _ in instances)
@@ -86,7 +86,7 @@ def commands_for(tables: Tables, peer: str, services: Mapping[str, Sequence[Inst
 
 
 def _with_unique_ids(nodes: Iterable[Node]) -> dict[str, Node]:
-    """Return the newest version of each node by name. Of several with one ID, only the newest keeps it."""
+    """Return the newest version of each node, by name. If several nodes share an ID, only the newest keeps it."""
     by_name: dict[str, Node] = {}
     owners: dict[str, str] = {}
     for node in nodes:
@@ -96,11 +96,12 @@ def _with_unique_ids(nodes: Iterable[Node]) -> dict[str, Node]:
 
 
 def _release_ids(tables: Tables, peer: str, nodes: Iterable[Node]) -> Iterator[RegisterRequest]:
-    """Take each ID away from a stored node of another name.
+    """Clear the ID of any stored node whose ID now arrives under a different name.
 
-    Registering a known ID under a new name deletes the old node with all its services. But the peer sends its services
-    one by one. If the update of one still has the old name after that of another had the new one, the second rename
-    would delete an instance that the peer never sends again. So no rename reaches the state machine.
+    Registering a known ID under a new name deletes the old node with all its services, but the peer sends its services
+    one by one. Suppose that service A arrives with the new node name, and service B then arrives with the old one. The
+    second rename would delete A's instance, which the peer never resends. Renames must therefore never reach the state
+    machine.
     """
     for node in nodes:
         holder = tables.imported_nodes.first("id", peer_key(peer, node.id)) if node.id else None
@@ -137,9 +138,9 @@ def _registration(node: Node) -> RegisterRequest:
 
 
 def _overall_check(node: Node, service: NodeService, checks: Sequence[HealthCheck] | None) -> HealthCheck | None:
-    """Return one check with the worst status.
+    """Combine an instance's checks into one check with the worst status.
 
-    compat: Consul sends the status `maintenance`, which its own DNS takes for healthy. Here it is `critical`.
+    compat: Consul sends the status `maintenance`, which its own DNS treats as healthy. pyconsul uses `critical`.
     """
     if not checks:
         return None
@@ -157,6 +158,6 @@ def _overall_check(node: Node, service: NodeService, checks: Sequence[HealthChec
 
 
 def _without_virtual_ip(service: NodeService) -> NodeService:
-    """Each cluster assigns its own."""
+    """Return the service without its virtual IP, because each cluster assigns its own."""
     tagged = {tag: each for tag, each in (service.tagged_addresses or {}).items() if tag != VIRTUAL_TAG}
     return replace(service, tagged_addresses=tagged or None)

@@ -1,4 +1,4 @@
-"""The leader's duty: keep a stream to each peer, tell peers of deletions, and remove what ended peerings imported."""
+"""The leader's peering duty: maintains a stream to each peer, reports deletions, and cleans up imported data."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from pyconsul_agent.wire.peering import STREAM_MESSAGE, Signal, StreamMessage
 
 RETRY_S, RETRY_S_MAX = 0.25, 4.0
 STABLE_S = 10.0
-"""A stream that has lasted this long resets the pause between attempts."""
+"""How long a stream must stay up before the reconnect backoff is reset."""
 FAREWELL_WAIT_S = 2.0
 FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX = 2.0, 30.0
 TIDY_INTERVAL_S = 60.0
@@ -37,7 +37,7 @@ TERMINATED = encode_message(STREAM_MESSAGE.encode(StreamMessage(terminated=Signa
 
 
 class Streams:
-    """Exists for one term of this server as the leader. `changed` announces changes of the stored peerings."""
+    """Manages the peering streams for one leadership term. `changed` signals changes to the stored peerings."""
 
     def __init__(self, core: Core, rows: PeeringRows, changed: Notifier) -> None:
         self._core = core
@@ -57,7 +57,7 @@ class Streams:
         return self._links[peering.id]
 
     async def run(self) -> None:
-        """Follow the stored peerings until cancelled. Raises RPCError."""
+        """Keep the streams in sync with the stored peerings, until cancelled. Raises RPCError."""
         try:
             while True:
                 seen = self._changed.version
@@ -73,9 +73,9 @@ class Streams:
             await self._owner.close()
 
     async def serve(self, peering: Peering, receive: Receive, send: Send) -> None:
-        """Run an authenticated stream. Return when the peering has ended. Raises ConsulError.
+        """Run an authenticated stream until the peering is deleted. Raises ConsulError.
 
-        It replaces an earlier stream of that peering, whose dialer has died or lost the lead without closing it.
+        This replaces any earlier stream for the peering, whose dialer crashed or lost leadership without closing it.
         """
         while (earlier := self._sessions.get(peering.id)) is not None:
             earlier.stop()
@@ -100,7 +100,10 @@ class Streams:
             link.is_up = False
 
     def _start_and_stop(self) -> None:
-        """Keep one task for each piece of work. Its key holds all that would make it a different piece."""
+        """Start and cancel tasks to match the stored peerings.
+
+        A task's key includes everything that the task depends on, so any relevant change replaces the task.
+        """
         wanted: dict[tuple[str, ...], Callable[[], Coroutine[Any, Any, None]]] = {}
         peerings = {peering.id: peering for peering in self._rows.all()}
         for peering in peerings.values():
@@ -139,7 +142,7 @@ class Streams:
             await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
 
     async def _connect_once(self, peering: Peering, secret: str) -> None:
-        """Try each address until one gives a stream, and run that."""
+        """Try each of the peer's addresses until a stream opens, then run that stream."""
         failures = []
         for address in dial_addresses(self._core, peering):
             try:
@@ -159,7 +162,7 @@ class Streams:
         self.link(peering).failed(cause)
 
     async def _end(self, peering_id: str) -> None:
-        """Close an ended peering's stream, and delete its imports. Delete the peering too if that was asked for."""
+        """Close a terminated peering's stream and delete its imports. If it is marked for deletion, delete it too."""
         failures = 0
         while (peering := self._rows.with_id(peering_id)) is not None:
             seen = self._changed.version
@@ -197,7 +200,7 @@ class Streams:
             await self._rows.delete(peering.name)
 
     async def _say_farewell(self, farewell: Farewell) -> None:
-        """As the dialer, tell the peer of a deletion that happened without a stream."""
+        """Dial the peer to report a deletion that happened while no stream was open."""
         peering, failures = farewell.peering, 0
         while not await self._has_told(farewell):
             await sleep(backoff_s(failures, FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX))
@@ -224,14 +227,14 @@ class Streams:
 
 
 def new_link(core: Core, peering: Peering) -> Link:
-    """Return the state of a connection about which nothing is known but what it has imported earlier."""
+    """Create the initial connection status for a peering, listing the services that it imported earlier."""
     rows = core.store.tables.imported_services.scan(peer_key(peering.name, ""))
     stored = {row.service.service for row in rows if not row.service.kind}
     return Link(peering.name, tuple(sorted(stored)), core.env.clock, core.log.named("peering"))
 
 
 async def until_closed(receive: Receive) -> None:
-    """Wait until the peer closes a stream on which it was sent the termination. Raises ConsulError and TimeoutError."""
+    """Wait for the peer to close the stream after a termination message. Raises ConsulError or TimeoutError."""
     async with timeout(FAREWELL_WAIT_S):
         while await receive() is not None:
             await sleep(0)

@@ -1,4 +1,4 @@
-"""The port at which a server accepts peers, and the certificate that it shows there."""
+"""The port on which a server accepts cluster peers, and the TLS certificate that it presents to them."""
 
 from __future__ import annotations
 
@@ -31,11 +31,14 @@ class _Leaf(Record):
 
 
 class PeeringPort:
-    """`sign` has a certificate request signed by Connect's CA. `server` offers only the methods for peers."""
+    """Manages the listener for cluster peers and its certificate.
+
+    `sign` submits a CSR to the Connect CA. `server` exposes only the peering methods.
+    """
 
     def __init__(self, core: Core, sign: Callable[[str], Awaitable[IssuedCert]], server: GRPCServer) -> None:
         self.problem = ""
-        """Why peers cannot connect to this server although they should."""
+        """The error that prevents peers from connecting to this server, or an empty string."""
         self._core = core
         self._sign = sign
         self._server = server
@@ -61,7 +64,7 @@ class PeeringPort:
         self.problem = problem
 
     async def announce(self) -> None:
-        """Show the port in gossip while it is open. A leader of Consul gives dialers only such ports."""
+        """Advertise the port through gossip while it is open. A Consul leader passes only advertised ports to peers."""
         core = self._core
         tags = dict(core.lan.local_member().tags)
         wanted = str(core.config.peering_port) if self._leaf is not None and not self.problem else None
@@ -78,7 +81,7 @@ class PeeringPort:
         await self._port.stop()
 
     def claim(self, hello: bytes) -> tuple[ssl.SSLContext, GRPCServer] | None:
-        """Take a connection of the agent's own gRPC port, if its TLS hello asks for the name that peers use."""
+        """Take over a connection to the agent's gRPC port if its TLS ClientHello requests the peering server name."""
         leaf = self._leaf
         return (leaf.context, self._server) if leaf is not None and leaf.name.encode() in hello else None
 
@@ -86,7 +89,10 @@ class PeeringPort:
         return None if self._leaf is None else self._leaf.context
 
     async def _renew(self) -> None:
-        """A new root alone is no reason: a dialer that is away has not learned it yet, and still trusts the old one."""
+        """Renew the peering certificate if it is due.
+
+        A root rotation alone does not trigger a renewal, because a disconnected peer still trusts only the old root.
+        """
         core, leaf = self._core, self._leaf
         bundle, root = own_bundle(core.store), connect_ca.active_root(core.store)
         if bundle is None or root is None:

@@ -1,4 +1,4 @@
-"""Connects the parts of peering on one server, and reports the state of each peering."""
+"""Wires together a server's peering components, and reports the state of each peering."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ FIRST_EXCHANGE_S = 5.0
 
 
 class PeeringService:
-    """`remote` calls the leader, be it ours or Consul's. `changed` announces changes of the stored peerings."""
+    """Runs cluster peering on one server.
+
+    `remote` calls the leader, whether pyconsul or Consul. `changed` signals changes to the stored peerings.
+    """
 
     def __init__(
         self,
@@ -105,7 +108,7 @@ class PeeringService:
         return any(not farewell.peering.dial_addresses for farewell in self.rows.farewells())
 
     async def generate_token(self, request: PeeringRequest) -> str:
-        """Return a token that works at once at this server. Raises RPCError."""
+        """Generate a peering token, and make sure that this server is ready to accept it. Raises RPCError."""
         is_new = self.rows.named(request.peer_name) is None
         token = await self.tokens.generate(request)
         await self._update_port()
@@ -128,7 +131,7 @@ class PeeringService:
             await link.changed.until(lambda: link.is_up and link.is_listed, deadline)
 
     async def sign(self, request: PeeringSignRequest) -> IssuedCert:
-        """As the leader, sign the certificate that a server shows to peers, and no other. Raises RPCError."""
+        """Sign a server's peering certificate on the leader. Raises RPCError for any other kind of certificate."""
         core, ca, bundle = self._core, self._connect.ca(), identity.own_bundle(self._core.store)
         if not is_same_secret(self.rows.metadata(SIGNING_KEY), request.key):
             raise PermissionDenied
@@ -155,7 +158,7 @@ class PeeringService:
     # --- state ----------------------------------------------------------------------------------------------------
 
     def peerings(self) -> list[Peering]:
-        """Return the peerings. Their state is right only on the leader."""
+        """Return the peerings. Their connection state is accurate only on the leader."""
         return [self._with_state(peering) for peering in self.rows.all()]
 
     def _with_state(self, peering: Peering) -> Peering:
@@ -187,7 +190,7 @@ class PeeringService:
         return replace(peering, state=state, stream_status=link.status(cause))
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
-        """Yield the leader's gauges of each peering that has been established and has not ended."""
+        """Yield the leader's gauges for each established peering that has not been terminated or deleted."""
         streams = self._streams
         for peering in self.peerings():
             if streams is None or peering.has_ended or peering.state == PeeringState.PENDING:

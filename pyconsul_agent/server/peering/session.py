@@ -1,4 +1,4 @@
-"""Drives one open stream: four tasks that read, apply, send and keep time, and never wait for each other's peer."""
+"""Drives an open peering stream with four independent tasks, which read, apply, send and run the timers."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ Send = Callable[[bytes], Awaitable[None]]
 SERVICES_PER_BATCH = 32
 MESSAGES_PER_TURN = 64
 STOPPED = "the stream was closed because the leader or the peering changed"
-"""Either end may show this text."""
+"""The error for a stream that was closed on purpose. It is worded so that either cluster can display it."""
 
 
 class Session:
-    """One stream of a peering, after its `Open`."""
+    """A running peering stream, after the initial `Open` message."""
 
     def __init__(
         self, core: Core, rows: PeeringRows, peering: Peering, link: Link, receive: Receive, send: Send
@@ -46,13 +46,13 @@ class Session:
         self._importer = Importer(core, rows, peering)
         self._exporter = Exporter(core, peering.name, self._stream, self._has_work.set)
         self.closed = asyncio.Event()
-        """Set when the session has ended, and proposes nothing more."""
+        """Set once the session has finished and will propose no more writes."""
         self.has_said_farewell = False
         """Whether the peer has closed the stream after `terminate`, which shows that it has read that message."""
         self._is_terminating = False
 
     async def run(self) -> None:
-        """Return when either end has deleted the peering. Raises ConsulError when the stream fails or is stopped."""
+        """Run the stream until either side deletes the peering. Raises ConsulError if it fails or is stopped."""
         try:
             await together(self._read(), self._apply(), self._write(), self._keep_time(), self._until_stopped())
             if self._stream.is_terminated and not self._is_terminating:
@@ -62,7 +62,7 @@ class Session:
             self.closed.set()
 
     def stop(self) -> None:
-        """End the stream without ending the peering."""
+        """Close the stream without terminating the peering."""
         self._stop.set()
 
     def terminate(self) -> None:

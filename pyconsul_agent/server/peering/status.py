@@ -1,4 +1,4 @@
-"""What the leader knows about each peering's stream. It is kept in memory, so a new leader starts without it."""
+"""The leader's status record for each peering stream. It is kept in memory, and is lost when the leader changes."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ class Link:
         self.changed = Notifier()
         self.is_up = False
         self.cause = ""
-        """Why the last stream or attempt failed. Empty before the first one."""
+        """The reason why the last stream or connection attempt failed, or an empty string if none has."""
         self.problem = ""
-        """What fails although the stream is up."""
+        """A description of any error that persists while the stream is connected."""
         self.imported = imported
         self.is_listed = False
-        """Whether the peer has listed its services. Until then, `imported` names those that are stored."""
+        """Whether the peer has sent its service list. Until then, `imported` lists the services already stored."""
         self.exported: tuple[str, ...] = ()
         self._name = name
         self._clock = clock
@@ -40,7 +40,7 @@ class Link:
         self._last_send: GoTime | None = None
 
     def received(self, *, is_heartbeat: bool, is_response: bool) -> None:
-        """Note a message of the peer."""
+        """Record that a message was received from the peer."""
         self._heard_at = self._clock.monotonic()
         if is_heartbeat:
             self._last_heartbeat = self._now()
@@ -59,7 +59,7 @@ class Link:
 
     @contextmanager
     def storing(self) -> Iterator[None]:
-        """Note that an update of the peer is being written."""
+        """Record that an update from the peer is being written."""
         self._storing_since = self._clock.monotonic()
         try:
             yield
@@ -71,7 +71,7 @@ class Link:
         return self._storing_since is not None and self._clock.monotonic() - self._storing_since > STORING_S_MAX
 
     def sent(self) -> None:
-        """Note that something was sent."""
+        """Record that a message was sent to the peer."""
         self._last_send = self._now()
 
     def failed(self, cause: str) -> None:
@@ -85,7 +85,7 @@ class Link:
         self.changed.notify()
 
     def silent_s(self) -> float:
-        """Return for how long this leader has heard nothing from the peer."""
+        """Return the seconds since this leader last heard from the peer."""
         return self._clock.monotonic() - self._heard_at
 
     def status(self, cause: str) -> StreamStatus:
@@ -105,5 +105,5 @@ class Link:
 
 
 def one_line(text: str) -> str:
-    """Return a text that may come from a peer as one short, printable line."""
+    """Sanitize untrusted text from a peer into one short, printable line."""
     return "".join(each if each.isprintable() else " " for each in text[:CAUSE_CHARACTERS_MAX])

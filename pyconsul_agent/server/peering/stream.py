@@ -1,7 +1,7 @@
-"""The protocol of one peering stream, at either end. Pure.
+"""The peering stream protocol for both ends of a connection. This module does no I/O.
 
-Nothing that arrives waits for something to be sent, and the reverse. Both directions keep only the newest value of
-each resource, so a slow peer or a slow disk costs memory in proportion to the catalog, not to time.
+Receiving never waits for sending, and vice versa. Both directions keep only the newest value of each resource, so with
+a slow peer or disk, memory use is bounded by the size of the catalog and does not grow over time.
 """
 
 from __future__ import annotations
@@ -27,23 +27,26 @@ from pyconsul_agent.wire.peering import (
 )
 
 Key = tuple[str, str]
-"""A resource: the URL of its type, and the name of a service. The other types have one resource, without a name."""
+"""Identifies a resource by type URL and service name. Types other than services have a single, unnamed resource."""
 
 TYPES = (BUNDLE, ADDRESSES, SERVICE_LIST, SERVICE)
-"""In the order of sending. The list removes services at the peer, so it must not overtake those that it adds."""
+"""The resource types, in the order in which they are sent.
+
+The peer deletes services that are missing from the service list, so the list is sent before the services that it adds.
+"""
 HEARTBEAT_S = 10.0
 SILENCE_S = 40.0
-"""Consul sends a heartbeat every 15 seconds."""
+"""How long a peer may be silent before its stream is closed. Consul sends a heartbeat every 15 seconds."""
 INBOX_BYTES_MAX = 16 * 1024 * 1024
 RESOURCE_OVERHEAD_BYTES = 1024
 UNSENT_MESSAGES_MAX = 50_000
 MESSAGES_BURST, MESSAGES_PER_S = 100_000.0, 5_000.0
 TEXT_CHARACTERS_MAX = 512
-"""Of a nonce, the name of a service, and the part of a refusal that is kept."""
+"""The maximum length of a nonce, a service name, or a stored error message from the peer."""
 
 
 class StreamError(ConsulError):
-    """The peer has broken the protocol or a limit, or is silent. It ends this stream and nothing else."""
+    """The peer violated the protocol, exceeded a limit or stopped responding. Only this stream is closed."""
 
 
 class Resource(Record):
@@ -56,13 +59,16 @@ class Resource(Record):
 
 
 class PeerStream:
-    """The state of a stream after its `Open`. `remote_id` is the acceptor's ID of the peering, or empty there."""
+    """The protocol state of a stream after its `Open` message.
+
+    On the dialing side, `remote_id` is the acceptor's ID for the peering. On the accepting side, it is empty.
+    """
 
     def __init__(self, remote_id: str, now: float) -> None:
         self.is_terminated = False
-        """Whether the peer has said that it deleted the peering."""
+        """Whether the peer has reported that it deleted the peering."""
         self.refused: dict[Key, str] = {}
-        """What the peer could not apply, and why. It is sent again with each heartbeat."""
+        """The resources that the peer failed to apply, with its errors. They are resent with each heartbeat."""
         self._remote_id = remote_id
         self._wanted_types = [each for each in TYPES if remote_id or each != ADDRESSES]
         self._subscribed: set[str] = set()
@@ -83,7 +89,7 @@ class PeerStream:
     # --- receiving ------------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes, now: float) -> StreamMessage:
-        """Take a message of the peer, and return it decoded. Raises StreamError."""
+        """Process a message from the peer, and return it decoded. Raises StreamError."""
         self._budget = min(MESSAGES_BURST, self._budget + (now - self._budget_at) * MESSAGES_PER_S) - 1
         self._heard_at = self._budget_at = now
         if self._budget < 0:
@@ -104,7 +110,7 @@ class PeerStream:
 
     @property
     def is_full(self) -> bool:
-        """Whether reading should pause until resources have been taken."""
+        """Whether reading should pause until the queued resources have been consumed."""
         return self._inbox_bytes > INBOX_BYTES_MAX
 
     def take_resources(self, count_max: int) -> list[Resource]:
@@ -181,7 +187,7 @@ class PeerStream:
         return None
 
     def publish(self, key: Key, payload: bytes) -> None:
-        """Send the value of a resource, unless the peer has it."""
+        """Send a resource's value, unless the peer already has that value."""
         digest = hashlib.blake2b(payload, digest_size=16).digest()
         if self._sent.get(key, (b"", ""))[0] == digest:
             return

@@ -1,4 +1,4 @@
-"""Peering on a server: its endpoints, and the switch that loads the rest when the first peering appears."""
+"""A server's peering endpoints. The rest of the peering code is loaded only when the first peering appears."""
 
 from __future__ import annotations
 
@@ -40,7 +40,10 @@ NO_CONNECT = "connect.enabled must be set to true in the server's configuration 
 
 
 class PeeringSwitch(Family):
-    """`remote` calls the leader, be it ours or Consul's. `restart_duties` makes this leader begin its duties anew."""
+    """Serves the peering RPCs, and starts the peering service on demand.
+
+    `remote` calls the leader, whether pyconsul or Consul. `restart_duties` restarts this leader's duties.
+    """
 
     def __init__(
         self,
@@ -73,17 +76,17 @@ class PeeringSwitch(Family):
         return self._service
 
     async def lead(self) -> None:
-        """The leader's duty."""
+        """Run the leader's peering streams once peering is in use, until cancelled."""
         await self._changed.until(self._is_used)
         await self._service.lead()
 
     async def keep_port(self) -> None:
-        """Every server's task."""
+        """Maintain the peering port once peering is in use, until cancelled. Runs on every server."""
         await self._changed.until(self._is_used)
         await self._service.keep_port()
 
     def claim(self, hello: bytes) -> tuple[ssl.SSLContext, GRPCServer] | None:
-        """See `PeeringPort.claim`."""
+        """Take over a gRPC connection if its TLS ClientHello comes from a cluster peer (see `PeeringPort.claim`)."""
         return self._service.port.claim(hello) if self._is_used() else None
 
     def peerings(self) -> list[Peering]:
@@ -91,7 +94,7 @@ class PeeringSwitch(Family):
         return self._service.peerings() if self._core.store.index(PEERING_INDEX) else []
 
     def port_problem(self) -> str:
-        """Return why peers cannot connect to this server although they should."""
+        """Return the error that prevents peers from connecting to this server, if any."""
         return self._service.port.problem if self._is_used() else ""
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
@@ -99,7 +102,10 @@ class PeeringSwitch(Family):
         return self._service.gauges() if self._is_used() else iter(())
 
     async def _ensure_ca(self) -> None:
-        """Peers verify the servers by Connect's CA. Unless the configuration forbids it, Connect turns on for that."""
+        """Create the Connect CA if needed, because peers use it to verify the servers.
+
+        This enables Connect, unless the configuration forbids that.
+        """
         if ca := self._connect.ca():
             await ca.ensure()
         elif self._core.config.connect_follows_state:
@@ -114,34 +120,34 @@ class PeeringSwitch(Family):
 
     @serves(methods.PEERING_GENERATE_TOKEN)
     async def generate_token(self, request: PeeringRequest) -> str:
-        """Return a token for another cluster."""
+        """Generate a peering token for another cluster."""
         return await self._enabled().generate_token(request)
 
     @serves(methods.PEERING_ESTABLISH)
     async def establish(self, request: PeeringRequest) -> Empty:
-        """Peer with the cluster that has generated a token."""
+        """Establish a peering with the cluster that generated the token."""
         await self._enabled().establish(request)
         return Empty()
 
     @serves(methods.PEERING_DELETE)
     async def delete(self, request: PeeringRequest) -> Empty:
-        """Delete a peering. One that does not exist is no error."""
+        """Delete a peering. It is not an error if it does not exist."""
         await self._enabled().tokens.delete(request)
         return Empty()
 
     @serves(methods.PEERING_EXCHANGE)
     async def exchange(self, request: ExchangeRequest) -> ExchangeOutcome:
-        """Spend a token that a dialer has shown to any server."""
+        """Redeem a peering token that a dialing peer presented to one of the servers."""
         return await self._enabled().tokens.exchange(request)
 
     @serves(methods.PEERING_SIGN)
     async def sign(self, request: PeeringSignRequest) -> IssuedCert:
-        """Sign the certificate that a server shows to peers."""
+        """Sign the certificate that a server presents to peers."""
         return await self._enabled().sign(request)
 
     @serves(methods.PEERING_STATES)
     async def states(self, request: DCSpecificRequest) -> IndexedPeerings:
-        """List the peerings. A blocking query waits for stored changes, not for those of a stream."""
+        """List the peerings. A blocking query wakes on changes to stored data, but not on changes in stream status."""
 
         def query(watch: WatchSet) -> IndexedPeerings:
             watch.row(INDEX_TABLE, raw(PEERING_INDEX))

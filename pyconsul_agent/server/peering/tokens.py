@@ -1,4 +1,4 @@
-"""The leader's side of making and deleting a peering: generate a token, exchange it, establish, delete."""
+"""The leader's peering operations: generating and redeeming tokens, and establishing and deleting peerings."""
 
 from __future__ import annotations
 
@@ -38,15 +38,18 @@ TOKEN_LIFE_S = 24 * 3600
 FAREWELL_LIFE_S = 30 * 24 * 3600
 PEERINGS_MAX = 256
 ESTABLISH_S = 25.0
-"""No further address is tried after this time."""
+"""The time limit for establishing a peering, after which no more addresses are tried."""
 ROUTE_WAIT_S, ROUTE_RETRY_S = 5.0, 0.5
-"""How long our mesh gateways may need to learn the route to a new peer, before the peer is dialed directly."""
+"""How long and how often to try the local mesh gateways before dialing a new peer directly.
+
+The gateways need some time to learn the route to the peer.
+"""
 CAUSES_SHOWN = 3
 _NAME = patterns.pattern(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
 class Tokens:
-    """`ensure_ca` creates Connect's CA if there is none. Methods raise RPCError."""
+    """Creates and deletes peerings. `ensure_ca` creates the Connect CA if there is none. Methods raise RPCError."""
 
     def __init__(self, core: Core, rows: PeeringRows, ensure_ca: Callable[[], Awaitable[None]]) -> None:
         self._core = core
@@ -56,7 +59,7 @@ class Tokens:
         self._changing: set[str] = set()
 
     async def generate(self, request: PeeringRequest) -> str:
-        """Return a token for the other cluster. It replaces an earlier one of this peering that was not used."""
+        """Generate a token for the other cluster. It replaces any unused token for the same peering."""
         core, external = self._core, request.server_external_addresses or ()
         self._check(request, dials=False)
         if problem := _addresses_problem(external):
@@ -86,7 +89,7 @@ class Tokens:
         return encode_token(token)
 
     async def exchange(self, request: ExchangeRequest) -> ExchangeOutcome:
-        """Spend a token, and return the secret for streams."""
+        """Redeem a peering token, and return the stream secret."""
         if refusal := self._refusal(request):
             return ExchangeOutcome(refusal=refusal)
         secret = self._core.env.uuid()
@@ -118,7 +121,7 @@ class Tokens:
         return expiry_s is not None and self._core.agreed_time.estimate_s() >= expiry_s
 
     async def establish(self, request: PeeringRequest) -> Peering:
-        """Exchange a token at the other cluster. The peering is stored only if that succeeds."""
+        """Redeem a token with the other cluster. The peering is stored only if that succeeds."""
         existing, token = self._check(request, dials=True), self._read_token(request.peering_token)
         if request.peer_name in self._changing:
             raise RPCError(f"the peering {quote(request.peer_name)} is being established by another request")
@@ -161,9 +164,10 @@ class Tokens:
             ) from None
 
     async def _exchange(self, peering: Peering, secret: str, *, is_new: bool) -> str:
-        """Return the secret for streams.
+        """Exchange the token's secret with the peer, and return the stream secret.
 
-        A mesh gateway routes only to stored peerings. So a new one is stored first, and deleted if the exchange fails.
+        Mesh gateways only route to stored peerings, so a new peering is stored first, and deleted if the exchange
+        fails.
         """
         store = self._core.store
         gateways = gateway_addresses(store, wan=False) if peers_through_gateways(store) else ()
@@ -213,7 +217,7 @@ class Tokens:
         return token
 
     async def delete(self, request: PeeringRequest) -> None:
-        """Mark a peering for deletion. The leader then tells the peer, and removes what was imported."""
+        """Mark a peering for deletion. The leader then notifies the peer and removes the imported data."""
         core, peering = self._core, self._rows.named(request.peer_name)
         _check_partition(request)
         if peering is None or peering.state == PeeringState.DELETING:
@@ -259,7 +263,7 @@ class Tokens:
 
 
 async def _attempts(gateways: tuple[str, ...], direct: tuple[str, ...]) -> AsyncGenerator[str, None]:
-    """Yield our gateways in turn for a while, and then the peer's own addresses."""
+    """Yield the addresses to try: the local mesh gateways for a limited time, then the peer's own addresses."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + ROUTE_WAIT_S
     for address in itertools.cycle(gateways):

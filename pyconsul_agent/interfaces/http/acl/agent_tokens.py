@@ -16,7 +16,7 @@ PREFIX = "/v1/agent/token/"
 
 
 class AgentTokens:
-    """The handler."""
+    """Handles `/v1/agent/token/`."""
 
     def __init__(self, file: TokenFile, defaults: Defaults) -> None:
         self._file = file

@@ -13,7 +13,7 @@ ENTERPRISE = "Namespaces are a Consul Enterprise feature"
 
 
 def body_of(request: Request, form: type[FormT], title: str, *, may_be_empty: bool = False) -> FormT:
-    """The body as a struct; `title` names it in errors."""
+    """Decode the request body into a struct. `title` is the name used in error messages."""
     if may_be_empty and not request.body.strip():
         return form()
     try:

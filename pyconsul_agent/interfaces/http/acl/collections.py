@@ -1,6 +1,6 @@
-"""The shared list, read, write and delete routes of ACL policies, roles, binding rules and auth methods.
+"""The list, read, write and delete routes shared by ACL policies, roles, binding rules and auth methods.
 
-What differs stands in the table `COLLECTIONS`.
+The `COLLECTIONS` table describes the differences between these kinds.
 """
 
 from __future__ import annotations
@@ -29,36 +29,36 @@ BOTH = by_servers("acl:read, acl:write")
 
 
 class Collection(Record, kw_only=True):
-    """One kind of rows."""
+    """Describes the routes and RPCs for one kind of ACL object."""
 
     many: str
-    """Its path when all are asked for."""
+    """The path for listing all objects of this kind."""
     one: str
-    """Its path when one is."""
+    """The path for accessing a single object."""
     said: str
-    """What errors call it in the middle of a sentence."""
+    """The kind's name as it appears in the middle of an error message."""
     title: str
-    """What they call it elsewhere."""
+    """The kind's name as it appears at the start of an error message."""
     form: type[Any]
     key: str = "id"
-    """The attribute by which a row is known."""
+    """The attribute that identifies an object."""
     key_said: str = "ID"
     row: str
-    """The field of requests and replies that holds a row."""
+    """The request and reply field that holds an object."""
     rows: str
     list: Method[Any, Any]
     read: Method[Any, Any]
     set: Method[Any, Any]
     delete: Method[Any, Any]
     by: str = ""
-    """A parameter that narrows the list down, with the field of the request."""
+    """The query parameter that filters the list, and the corresponding request field."""
     by_field: str = ""
     asked: str
-    """The field of requests that names a row."""
+    """The request field that identifies the object to read or delete."""
     by_name: str = ""
-    """The same for its name, where one can be read by that too."""
+    """The request field for looking up an object by name, or empty if the kind does not support that."""
     missing_is_denied: bool = False
-    """compat: for some kinds an unknown row is an error that reads like an unknown token."""
+    """Whether a missing object is reported with the same error as an unknown token, for compatibility with Consul."""
     new_ones_have_no_key: bool = False
 
 
@@ -134,7 +134,7 @@ COLLECTIONS = (
 
 @contextmanager
 def deleting(what: str) -> Iterator[None]:
-    """Turns the error of a later server that has nothing to delete into a 404."""
+    """Convert the error that newer servers return for deleting a missing object into a 404."""
     try:
         yield
     except RPCError as error:
@@ -144,7 +144,7 @@ def deleting(what: str) -> Iterator[None]:
 
 
 class Rows(ServerHandlers):
-    """Lists, reads, writes and deletes one kind of ACL rows."""
+    """Lists, reads, writes and deletes one kind of ACL object."""
 
     def __init__(self, kind: Collection, caller: Caller, defaults: Defaults) -> None:
         super().__init__(caller, defaults)
@@ -164,18 +164,21 @@ class Rows(ServerHandlers):
         return found
 
     async def all(self, request: Request) -> Response:
-        """List all."""
+        """List all objects of this kind."""
         kind = self._kind
         narrowed = {kind.by_field: request.query.get(kind.by)} if kind.by else {}
         reply = await read(self._caller, kind.list, self._asked(kind.list, request, narrowed))
         return self._json(getattr(reply, kind.rows) or (), request, meta_headers(reply))
 
     async def get(self, request: Request) -> Response:
-        """Read one."""
+        """Read one object."""
         return await self._read(request, self._kind.asked, self._key(request))
 
     async def get_by_name(self, request: Request) -> Response:
-        """Read one by its name. The Go client escapes a slash in it twice; no name has a percent sign."""
+        """Read one object by name.
+
+        The Go client escapes slashes in the name twice. Decoding twice is safe, because names cannot contain `%`.
+        """
         name = request.path.removeprefix(f"{self._one}name/").replace("%2F", "/")
         if not name:
             raise bad_request(f"Missing {self._kind.said} Name")
@@ -196,11 +199,11 @@ class Rows(ServerHandlers):
         return self._json(row, request, meta_headers(reply))
 
     async def create(self, request: Request) -> Response:
-        """Create one."""
+        """Create an object."""
         return await self._write(request, "")
 
     async def put(self, request: Request) -> Response:
-        """Replace one."""
+        """Replace an object."""
         return await self._write(request, request.path.removeprefix(self._one))
 
     async def _write(self, request: Request, key: str) -> Response:
@@ -215,7 +218,7 @@ class Rows(ServerHandlers):
         return self._json(await self._call(kind.set, request, {kind.row: row}), request)
 
     async def delete(self, request: Request) -> Response:
-        """Remove one."""
+        """Delete an object."""
         with deleting(self._kind.said):
             await self._call(self._kind.delete, request, {self._kind.asked: self._key(request)})
         return self._json(True, request)
@@ -232,7 +235,7 @@ class Rows(ServerHandlers):
         return method.request(**fields, **more)
 
     async def _call(self, method: Method[Any, Any], request: Request, more: dict[str, Any]) -> Any:
-        """Servers pass on what belongs to the primary datacenter."""
+        """Make the RPC. The servers forward it if the object belongs to the primary datacenter."""
         secret = token_of(request, self._defaults)
         return await self._caller.call(
             method, method.request(datacenter=self._defaults.datacenter, token=secret, **more)

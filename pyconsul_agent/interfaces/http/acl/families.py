@@ -18,7 +18,7 @@ from pyconsul_agent.interfaces.http.server.routes import Family
 
 
 def families(caller: Caller, defaults: Defaults, token_file: TokenFile) -> Sequence[Family]:
-    """All of them."""
+    """Return all ACL route families."""
     return (
         *(Rows(kind, caller, defaults) for kind in COLLECTIONS),
         Tokens(caller, defaults),

@@ -1,4 +1,7 @@
-"""`/v1/acl/create`, `update`, `destroy`, `info`, `clone` and `list`: tokens as they were before 1.4, with own rules."""
+"""The pre-1.4 ACL routes (`/v1/acl/create`, `update`, `destroy`, `info`, `clone` and `list`).
+
+Legacy tokens carry their own rules instead of linking to policies.
+"""
 
 from __future__ import annotations
 
@@ -82,6 +85,6 @@ class LegacyTokens(ServerHandlers):
 
 
 def _token(request: Request) -> ACL:
-    """The token of a body; a client's, unless that says otherwise."""
+    """Decode the token in the request body. Its type defaults to `client`."""
     given = decoded(request, ACL) if request.body else ACL()
     return given if given.type else replace(given, type="client")

@@ -1,4 +1,4 @@
-"""`/v1/acl/login` and `/v1/acl/logout`."""
+"""The `/v1/acl/login` and `/v1/acl/logout` routes."""
 
 from __future__ import annotations
 

@@ -27,11 +27,11 @@ from pyconsul_agent.wire.go.gojson_reader import decode, mismatch, parse
 
 TRANSLATE = "/v1/acl/rules/translate"
 QUESTIONS_MAX = 64
-"""Decisions that one request may ask for."""
+"""The maximum number of authorization checks in one request."""
 
 
 class ReadOnlyRoutes(ServerHandlers):
-    """Translates legacy rules, decides accesses, and reports on replication."""
+    """Translates legacy rules, checks permissions, and reports the replication status."""
 
     def routes(self) -> list[Route]:
         decisions = VALID.judged("nothing: the response lists the caller's own permissions")

@@ -1,4 +1,4 @@
-"""`/v1/acl/bootstrap` and `/v1/acl/token*`."""
+"""The `/v1/acl/bootstrap` and `/v1/acl/token*` routes."""
 
 from __future__ import annotations
 
@@ -163,6 +163,6 @@ def _is_of_service(token: ACLTokenListStub, name: str) -> bool:
 
 
 def accessor_in_path(request: Request, prefix: str, defaults: Defaults) -> str:
-    """The token's accessor behind `prefix`. Raises HTTPError."""
+    """Return the token accessor ID that follows `prefix` in the path. Raises HTTPError."""
     missing = "Missing token AccessorID" if defaults.presented.reworded_acl_errors else "Missing token ID"
     return name_in_path(request, prefix, missing, prefixed=True)

@@ -10,16 +10,16 @@ from collections.abc import Awaitable, Callable
 from pyconsul_agent.env.short_lived_cache import ShortLivedCache
 
 GZIP_BYTES_MIN = 1400
-"""A shorter body fits in one packet without compression."""
+"""The minimum body size to compress. A shorter body already fits in one packet."""
 ON_LOOP_BYTES_MAX = 32 * 1024
-"""Compressing this much takes at most a millisecond. Larger bodies are compressed by the worker."""
+"""The largest body that is compressed on the event loop, which takes up to 1 ms. Larger bodies go to the worker."""
 KEPT_BYTES_MAX = 16 * 1024 * 1024
 """The size limit of the cache, counting both the bodies and their compressed forms."""
 
 _HEADER = b"\x1f\x8b\x08\0\0\0\0\0\x04\xff"
-"""RFC 1952: deflate, no name, no time, the fastest level, an unknown system."""
+"""The gzip header (RFC 1952): deflate, no file name, no timestamp, fastest compression, unknown OS."""
 _LAST_BLOCK = b"\x03\0"
-"""RFC 1951: an empty block that is marked as the last."""
+"""An empty final deflate block (RFC 1951)."""
 
 Pack = Callable[[bytes], bytes]
 OffLoop = Callable[[Callable[[], bytes]], Awaitable[bytes]]

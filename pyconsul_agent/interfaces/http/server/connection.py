@@ -119,14 +119,14 @@ class Connection(TimedProtocol):
         self._transport: asyncio.Transport | None = None
         self._client = ""
         self._reader: RequestReader | None = None
-        """Exists only while a request is being read."""
+        """The request parser, which exists only while a request is being read."""
         self._admitted = False
         self._waiting: list[Head | Response] = []
         self._job: inline.Job | None = None
         self._answering: Head | Response | None = None
         """The request that the job is handling, and then its response."""
         self._busy = False
-        """Whether the job is running, or a shortcut has a request."""
+        """Whether a request is being handled, either by the job or by a fast path."""
         self._log_finished: Finished | None = None
         """Logs the request that a shortcut is handling."""
         self._refused = False
@@ -310,7 +310,8 @@ class Connection(TimedProtocol):
     def _limit_reads(self, seen: Head | Response | None, waited_s: float) -> None:
         """Check periodically, after EOF, that no request keeps the connection open indefinitely.
 
-        `seen` was in progress at the previous check. If it still is, it has been for `waited_s`.
+        `seen` is the request that was in progress at the previous check. If it is still in progress, it has been
+        running for `waited_s`.
         """
         now, job = self._answering, self._job
         if now is not seen or now is None or job is None:

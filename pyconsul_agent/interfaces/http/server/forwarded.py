@@ -25,12 +25,12 @@ PARAMETERS = CACHED_PARAMETERS | {"consistent"}
 
 
 class Outcome(Enum):
-    """What a shortcut did with a request for which it has no response yet."""
+    """The result of offering a request to a fast path that has no immediate response."""
 
     PENDING = auto()
-    """It took the request, and will call `done` later."""
+    """The fast path accepted the request, and will call `done` later."""
     DECLINED = auto()
-    """It left the request to the general path."""
+    """The fast path declined the request, which must take the general path."""
 
 
 # Module-level names, because every request compares with them and looking up an enum member is slow.

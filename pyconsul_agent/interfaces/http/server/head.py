@@ -126,7 +126,7 @@ class Head:
 
     @property
     def blocks(self) -> bool:
-        """Whether it is a blocking query."""
+        """Whether the request is a blocking query."""
         query = self.target.query if isinstance(self.target, Target) else None
         return self.method == "GET" and query is not None and query.waits
 

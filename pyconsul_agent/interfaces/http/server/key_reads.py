@@ -35,7 +35,7 @@ ROUTE = "/v1/kv/"
 ENTRIES_MAX = 512
 """The limit on cached forms, and on recent requests."""
 BODY_BYTES_MAX = 8 * 1024
-"""Longer responses use the general response cache."""
+"""The largest response body that this fast path handles. Longer responses use the general response cache."""
 
 _SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
 _PARAMETER = rb"(?:raw|stale|consistent|dc|token)(?:=[\w-]*+)?"
@@ -50,7 +50,10 @@ def names_one_key(data: bytes) -> bool:
 
 
 class _Form(Record):
-    """The templates of a form. `found` and `absent` take the index, last contact (ms), date, length and body."""
+    """The RPC and response templates for requests with the same parameters and headers.
+
+    `found` and `absent` are formatted with the index, last contact (ms), date, length and body.
+    """
 
     sample: Head
     secret: str
@@ -100,7 +103,11 @@ class KeyReads:
         # In both caches, DECLINED marks what this shortcut cannot handle.
         self._forms = BoundedCache[bytes, _Form | Outcome](ENTRIES_MAX)
         self._recent: dict[bytes, _KeyRead | Outcome] = {}
-        """Not a `BoundedCache`: every read of a new key writes here, and clearing a full dict is four times cheaper."""
+        """The recently seen requests, keyed by their bytes.
+
+        This is a plain dict because every read of a new key writes to it, and clearing a full dict is four times
+        cheaper than using a `BoundedCache`.
+        """
 
     def try_handle(self, data: bytes, done: Done) -> bytes | Outcome:
         """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""

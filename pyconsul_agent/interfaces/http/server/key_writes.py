@@ -41,14 +41,17 @@ _HEAD = re.compile(
 
 
 class WritePath(Record):
-    """A node's shortcut, and the function that makes the PUT handler for a caller."""
+    """A node's write fast path, together with a factory that creates the PUT handler for a given caller."""
 
     writes: Writes
     handler: Callable[[Caller], Handler]
 
 
 class _Form(Record):
-    """`responses` has the bytes before and after the date, for each encoded result of the RPC."""
+    """The RPC and response templates for writes with the same parameters and headers.
+
+    `responses` maps each encoded RPC result to the response bytes before and after the date.
+    """
 
     sample: Request
     length: int
@@ -57,7 +60,7 @@ class _Form(Record):
 
 
 class _DryRun:
-    """A `Caller` that keeps the request, and returns `result`."""
+    """A `Caller` that records the request instead of sending it, and returns `result`."""
 
     def __init__(self, result: bool) -> None:
         self.request: Any = None
@@ -79,7 +82,10 @@ class KeyWrites:
         self._date = date
         self._reloads = pipeline.reloads
         self._forms = BoundedCache[bytes, _Form | None](FORMS_MAX)
-        """None marks a form that this shortcut cannot handle."""
+        """The cached templates by parameters and headers.
+
+        None marks a combination that this fast path cannot handle.
+        """
 
     def try_handle(self, data: bytes, done: Done) -> Outcome:
         """Start the write and return PENDING if `data` is one complete plain write. Otherwise return DECLINED."""

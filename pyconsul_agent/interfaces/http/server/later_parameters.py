@@ -11,11 +11,11 @@ OF_PEERS = (
     *(f"/v1/catalog/{start}" for start in ("node", "service", "connect/")),
     *(f"/v1/health/{name}/" for name in ("node", "checks", "state", "service", "connect", "ingress")),
 )
-"""The starts of the paths that read imported rows with `?peer=`."""
+"""The path prefixes of the routes that support `?peer=`."""
 
 
 def refused_parameter(path: str, query: Query, presented: Presented) -> str | None:
-    """Return why a request is refused that names a place which does not exist here, or None if it names none."""
+    """Return the error for an unsupported partition, namespace, sameness group or peer parameter, or None."""
     for name, text in query.pairs:
         if not text:
             continue

@@ -149,7 +149,7 @@ class Request(Record, eq=False):
 
     @property
     def rights(self) -> Authorizer:
-        """What the caller may do."""
+        """The caller's ACL permissions."""
         if self.who is None:
             raise LookupError("this route does not resolve the caller's token")
         return self.who.authorizer

@@ -79,7 +79,7 @@ SECRET_PATHS = ("/v1/acl/info/", "/v1/acl/clone/", "/v1/acl/destroy/")
 SECRET_PARAMETERS = frozenset({"token", "secret", "code"})
 
 Observe = Callable[[str, str, int, float], None]
-"""observe(pattern of the route, method, status, seconds)"""
+"""A metrics callback that receives the route pattern, method, status and duration in seconds."""
 
 
 class Rules(Record):

@@ -47,7 +47,7 @@ class Sink(Protocol):
         """Send `100 Continue`, which the client waits for before it sends the body."""
 
     def body_begins(self) -> None:
-        """Called when a head is complete."""
+        """Called when a request's headers are complete."""
 
     def body_stream(self) -> BodyStream:
         """Return a stream for a body that the handler reads as it arrives."""
@@ -56,7 +56,7 @@ class Sink(Protocol):
         """Called when a streamed body is too long. Its handler has received the error, and reading must stop."""
 
     def received(self, head: Head) -> None:
-        """Called when a request is complete, or when the head of a request with a streamed body is."""
+        """Called when a request is complete or, if its body is streamed, when its headers are complete."""
 
     def stream_ends(self) -> None:
         """Called when a streamed body is complete."""
@@ -129,9 +129,9 @@ class RequestReader:
         return None
 
     def close(self) -> None:
-        """Release the parser, which refers back to this reader.
+        """Release the parser, to break its reference cycle with this reader.
 
-        A cycle that `env.heap` has frozen would last for hours.
+        Once `env.heap` has frozen a cycle, it may not be collected for hours.
         """
         self._parser = None
 

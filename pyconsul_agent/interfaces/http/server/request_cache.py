@@ -28,9 +28,9 @@ from pyconsul_agent.interfaces.http.server.head import CachedAnswer, Head
 from pyconsul_agent.interfaces.http.server.message import has_password
 
 ENTRIES_MAX = 512
-"""The limit for each of: whole requests, header blocks without a body, and header blocks with one."""
+"""The size limit of each of the three caches: whole requests, and header blocks with and without a body."""
 SEEN_MAX = 2048
-"""The limit on hashes of bytes that were seen once."""
+"""The maximum number of hashes remembered for requests that have been seen only once."""
 REQUEST_BYTES_MAX = 1024
 """The size limit for a whole request, or for the head of a request with a body."""
 BODY_BYTES_MAX = 1024
@@ -63,7 +63,7 @@ class RequestCache:
 
     @property
     def header_blocks(self) -> int:
-        """How many header blocks are kept."""
+        """The number of cached header blocks."""
         return len(self._headers) + len(self._headers_with_length)
 
     def came_before(self, data: bytes) -> bool:
@@ -84,7 +84,7 @@ class RequestCache:
     # --- whole requests -------------------------------------------------------------------------------------------
 
     def keep(self, data: bytes, head: Head) -> None:
-        """Keep a whole request."""
+        """Cache a whole parsed request under its bytes."""
         if len(self._requests) >= ENTRIES_MAX:
             self._drop_requests()
         self._requests[data] = head

@@ -8,7 +8,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target, redact
 
 Finished = Callable[[int], None]
-"""Takes the status of the response."""
+"""A callback that logs a finished request, given the response status."""
 
 
 class RequestLog:
@@ -30,7 +30,7 @@ class RequestLog:
         return finished
 
     def started_unparsed(self, request: bytes, client: str) -> Finished | None:
-        """As `started`, for a well-formed request that the cache or a shortcut has taken without parsing it."""
+        """Start timing a well-formed request that the cache or a fast path handles without parsing it."""
         method, raw_target, _ = request.split(b" ", 2)
         target = self._pipeline.locate(raw_target.decode("utf-8", "surrogateescape"), method.decode())
         return self.started(method.decode(), target, client) if isinstance(target, Target) else None

@@ -40,7 +40,7 @@ class Route(Record):
     The response may be cached while that part is unchanged. If empty, it is never cached.
     """
     shows: Callable[[], Hashable] | None = None
-    """Replaces `state` for the agent's own data: returns the rows that determine a GET's response."""
+    """A function that returns the agent-local data that determines a GET's response. It is used instead of `state`."""
     keeps_slashes: bool = True
     """Whether an ID or name after the prefix may contain an encoded `//`. compat: keys are cleaned regardless."""
     decodes_body: bool = True

@@ -17,13 +17,13 @@ from pyconsul_agent.structs.slices import LARGE, weight_of
 from pyconsul_agent.wire.go import gojson
 
 ROWS_MIN = 8
-"""Rendering fewer rows is faster than caching them. Rows are counted by `structs.slices.rows_in`."""
+"""The minimum number of rows to cache, as counted by `structs.slices.rows_in`. Fewer rows are faster to render."""
 ROWS_MAX = 16_384
 """The limit on all rows that stay cached after their responses are sent."""
 TREE_ROWS_MAX = 262_144
-"""The limit on all larger responses, which are shared only while they are being sent.
+"""The total row limit for responses above ROWS_MAX, which are shared only while they are being sent.
 
-Each KiB of values counts as another row.
+Each KiB of values counts as an additional row.
 """
 VIEWS_MAX = 4
 """How many lists of one length are cached for a query. Tokens with different rights may see different rows."""

@@ -22,7 +22,7 @@ from pyconsul_agent.record import Record
 
 
 class ShortcutParts(Record):
-    """What a node provides to the shortcuts. `handlers` are for `ForwardedReads`."""
+    """The dependencies that a node provides to the fast paths. `handlers` is passed to `ForwardedReads`."""
 
     reads: Reads
     handlers: Mapping[str, Handler]

@@ -12,20 +12,20 @@ NEVER = float("inf")
 
 
 class Timeouts(Record):
-    """Limits on a client's delays. None applies to a handler, so a blocking query waits as long as it asks to."""
+    """Timeouts for slow clients. They do not apply to handlers, so a blocking query can wait as long as requested."""
 
     head_s: float = 10.0
-    """For the whole head of a request."""
+    """The time allowed for receiving the request line and all headers."""
     body_s: float = 60.0
-    """Between two parts of a body."""
+    """The time allowed between two parts of a request body."""
     write_s: float = 60.0
-    """For the client to read more of its response."""
+    """The time allowed for the client to read more of its response."""
     idle_s: float = 120.0
-    """Between requests."""
+    """The time that a connection may be idle between requests."""
 
 
 class TimedProtocol(asyncio.Protocol, ABC):
-    """A connection with one deadline, on the client's clock.
+    """A connection with a single deadline for the client's next action.
 
     Most deadlines are only ever postponed, so the shared timer is updated lazily.
     """

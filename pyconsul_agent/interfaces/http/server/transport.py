@@ -116,7 +116,7 @@ class HTTPServer:
             self._listeners.append(listener)
 
     async def stop(self, *, silently: bool = False) -> None:
-        """Stop listening and end every connection; requests in flight are cancelled, with a 500 unless `silently`."""
+        """Stop listening and close all connections. Requests in flight are cancelled, with a 500 unless `silently`."""
         self.stopped = True
         for listener in self._listeners:
             await listener.close()
@@ -154,7 +154,7 @@ class HTTPServer:
         self._clients.release(client)
 
     def log_requests(self, is_wanted: bool) -> None:
-        """Switch the debug line for each request on or off. While it is off, requests do not pay for it."""
+        """Enable or disable per-request debug logging. It adds no overhead while disabled."""
         self.request_log = RequestLog(self.pipeline, self.log) if is_wanted else None
 
     def set_connections_per_client(self, limit: int) -> None:

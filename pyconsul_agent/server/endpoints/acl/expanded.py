@@ -1,4 +1,4 @@
-"""`?expanded`: a token together with everything that determines its permissions."""
+"""Implements `?expanded`, which returns a token together with everything that determines its permissions."""
 
 from __future__ import annotations
 

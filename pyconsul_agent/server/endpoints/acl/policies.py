@@ -1,4 +1,4 @@
-"""ACL.Policy*: policies, which the primary datacenter owns."""
+"""The `ACL.Policy*` RPC endpoints. Policies are owned by the primary datacenter."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The RPCs by which other agents fetch a token's policies and roles, or ask whether it allows an access."""
+"""The RPCs that other agents use to fetch a token's policies and roles, or to check its permissions."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class TokenResolution(StoreFamily):
     async def authorize(
         self, request: RemoteACLAuthorizationRequest, *, who: ResolvedToken
     ) -> list[ACLAuthorizationResponse]:
-        """Return whether the caller is allowed each of several accesses."""
+        """Check a list of permissions, and return whether the caller has each one."""
         return [
             ACLAuthorizationResponse(
                 resource=asked.resource,

@@ -1,4 +1,4 @@
-"""ACL.Role*: roles, which bundle policies and identities. The primary datacenter owns them."""
+"""The `ACL.Role*` RPC endpoints. Roles bundle policies and identities, and are owned by the primary datacenter."""
 
 from __future__ import annotations
 

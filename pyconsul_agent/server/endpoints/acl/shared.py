@@ -1,4 +1,4 @@
-"""Helpers of the ACL endpoints: links by name or ID, and which datacenter owns which rows."""
+"""Helpers for the ACL endpoints, which resolve links by name or ID and determine which datacenter owns a row."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Place(Record):
     primary: str
     """The datacenter that owns policies, roles and global tokens."""
     has_tokens: bool
-    """Whether tokens are stored here: in the primary, and where they are replicated."""
+    """Whether this datacenter stores tokens. True in the primary, and in secondaries with token replication."""
     presented: Presented = REFERENCE
 
     @property

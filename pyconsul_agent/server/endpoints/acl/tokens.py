@@ -1,4 +1,7 @@
-"""ACL.Token* and ACL.BootstrapTokens: tokens. Local ones belong to their datacenter, all others to the primary."""
+"""The `ACL.Token*` and `ACL.BootstrapTokens` RPC endpoints.
+
+Local tokens are owned by their datacenter, and global tokens by the primary.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,7 @@ from pyconsul_agent.wire.go.gotypes import format_duration
 LIFETIME_MIN = duration(60.0)
 LOCAL_TOKENS_OFF = "Local tokens are disabled"
 INITIAL_NAMES = ("Master Token", "Initial Management Token")
-"""The description of the token of `acl.tokens.initial_management`, in 1.10 and later."""
+"""The descriptions that Consul 1.10 and later versions, respectively, give the initial management token."""
 
 
 def deletion_mark(secret: str) -> str:
