@@ -135,7 +135,7 @@ class Discovery:
             service = self.state.service(proxy_id)
             return service is None or who.authorizer.service_write(_judged_name(service))
 
-        with suppress(RightEnded):  # `authorized` comes next, and names the cause
+        with suppress(RightEnded):  # the next call to `authorized` reports the cause
             await self._tokens.while_holds(token, holds, wait)
 
 
@@ -247,7 +247,9 @@ class _Stream:
         if snapshot.is_complete:
             self._reset_hold()
         elif service.kind != CONNECT_PROXY and not self._has_offered:
-            return  # a gateway's services share listeners and routes, which a running Envoy would lose in part
+            # A gateway's services share listeners and routes, so a partial update would remove some from a running
+            # Envoy.
+            return
         elif not self._is_hold_over:
             self._hold = self._hold or self._loop.call_later(UPSTREAMS_WAIT_S, self._end_hold)
             return

@@ -85,7 +85,7 @@ class TokenSource:
         if (token := reply.token) is None:
             return None
         if token.local and (reply.source_datacenter or self._asks) != self._datacenter:
-            # compat: Consul takes this for an outage, so that a down policy of `allow` gives such a token everything.
+            # compat: Consul treats this as an outage, so a down policy of `allow` gives such a token full access.
             return None
         try:
             links = await self._links(token, secret)

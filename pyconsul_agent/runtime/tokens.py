@@ -1,14 +1,14 @@
 """Resolves ACL tokens at remote servers, with a cache and the down policy.
 
-When they cannot be asked, `acl.down_policy` says what holds:
+If the servers are unreachable, `acl.down_policy` determines a token's permissions:
 
-| | known before | not known |
+| Down policy | Cached token | Uncached token |
 |---|---|---|
-| `extend-cache` | as before, for another while | the default policy |
-| `async-cache` | as before, at once; asked for in the background | the default policy |
+| `extend-cache` | the cached permissions, for an extended time | the default policy |
+| `async-cache` | the cached permissions immediately, refreshed in the background | the default policy |
 | `allow`, `deny` | everything but ACLs, or nothing | the same |
 
-Neither a failed question nor an unknown secret is remembered: the next request asks again.
+Failed lookups and unknown secrets are not cached, so the next request tries again.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class RemoteTokens:
             answer.set_result(self._failed(secret, error))
         finally:
             del self._asking[secret]
-            answer.cancel()  # nobody waits for ever for a task that was cancelled
+            answer.cancel()  # release the waiters if this task was cancelled
 
     def _keep(self, secret: str, resolved: ResolvedToken) -> None:
         has_links = resolved.fetched is not None and any(resolved.fetched)

@@ -33,7 +33,7 @@ class AgentCertificates:
         if request.datacenter not in ("", self._datacenter):
             raise RPCError(f"mismatched datacenter: the agent is in {request.datacenter}, we are {self._datacenter}")
         leaf = await self._remote(CONNECT_CA_SIGN, request)
-        if not leaf.agent_uri:  # compat: 1.10 hands out the certificates of services here too
+        if not leaf.agent_uri:  # compat: Consul 1.10 also issues service certificates here
             raise RPCError("SPIFFE ID in CSR must be an agent ID")
         own = self._tls.now.rpc_material
         return SignedResponse(

@@ -73,7 +73,7 @@ class ServerMeasures:
         yield "runtime.watchers", watchers, {}
         for name, value, labels in (*self._of_members(), *self._of_state()):
             yield name, value, labels
-            yield f"consul.{name}", value, labels  # compat: its name in 1.10
+            yield f"consul.{name}", value, labels  # compat: the metric's name in Consul 1.10
 
     def _of_members(self) -> Iterator[Gauge]:
         here = {"datacenter": self._datacenter}

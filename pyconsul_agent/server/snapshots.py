@@ -166,7 +166,9 @@ class Snapshots:
             scratch = self._raft.scratch()
             try:
                 meta = await self._judged(archive, scratch)
-                await self._admit(request.token)  # reauthorize: the sender can prolong the upload at will
+                # Authorize again. The sender can prolong the upload at will, and the token may have been revoked since
+                # the upload began.
+                await self._admit(request.token)
                 async with self._around_restore(request, meta) as backup:
                     await self._put_in_place(scratch, meta)
             finally:

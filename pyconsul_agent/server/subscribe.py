@@ -85,7 +85,7 @@ class Subscriptions:
             raise GRPCError(Status.RESOURCE_EXHAUSTED, str(error)) from None
 
     async def _follow(self, request: SubscribeRequest, feed: Feed, reader: Reader, send: Send) -> None:
-        # earlier views used other permissions
+        # A position from before the token's last change was read with other permissions, and cannot be resumed.
         changed_at = basis_of(self._store, effective_secret(request.token)).changed_at
         if request.index < max(1, changed_at) or not reader.resume(request.index):
             index, messages = await paced(feed.snapshot())
@@ -94,7 +94,7 @@ class Subscriptions:
             await _send_all([*messages, encode_end_of_snapshot(max(index, changed_at))], send)
         while True:
             await _send_all(reader.take(), send)
-            # compat: who may see more or less than before, or nothing, is to begin again.
+            # compat: any change to the caller's permissions ends the stream, so that it has to subscribe again.
             await self._tokens.while_holds(
                 request.token, lambda who: who.authorizer is feed.rights, reader.changed.wait()
             )

@@ -108,7 +108,7 @@ class ServerWrites:
                 answered(RPCError(f"{APPLY_FAILED}{result}"))
             else:
                 answered(TRUE if result is True else FALSE)
-        except Exception as error:  # this runs in Raft's task, which one client's connection must not end
+        except Exception as error:  # this runs in Raft's task, which a client connection error must not stop
             self._log.error(
                 "No response sent for a write", method=KVS_APPLY.name, error=f"{type(error).__name__}: {error}"
             )

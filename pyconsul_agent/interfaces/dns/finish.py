@@ -1,4 +1,7 @@
-"""Assembles a DNS reply from its records: header, OPT record, truncation, packing. Pure."""
+"""Assembles a DNS reply from its records: header, OPT record, truncation, packing.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ FAILOVER_S = 2.0
 SERVERS_SERVICE = "consul"
 """The service that servers register themselves under."""
 
-# Errors of RPC calls that mean "there is no such thing".
+# The RPC errors that mean that the requested item does not exist.
 _ABSENT = (NoPathToDatacenter, Forbidden, UnknownQuery, UnknownMethod)
 
 
@@ -247,7 +247,8 @@ class Lookups:
         if plan.place == plans.LOCAL:
             rows = [row for row in rows if self._is_own(row)]
         elif by_distance:
-            rows.sort(key=lambda row: not self._is_own(row))  # coordinates may say otherwise, or be unknown yet
+            # Put this node first, even if coordinates are inaccurate or not known yet.
+            rows.sort(key=lambda row: not self._is_own(row))
         if plan.port:
             rows = resolve.at_port(rows, plan.port)
         return resolve.healthy(rows, only_passing=config.only_passing)
@@ -284,7 +285,7 @@ class Lookups:
             rows = await self._instances(lookup, plan.peer) if lookup.service else []
             ttl = resolve.service_ttl(lookup.service, self.config)
             outcome = await self._rows(query, self._shuffled(rows), _site_of(plan.peer), ttl, depth)
-        outcome.made_of, outcome.is_fixed = None, False  # the cache of replies follows only the local catalog
+        outcome.made_of, outcome.is_fixed = None, False  # the reply cache only tracks the local catalog
         return outcome
 
     async def _nearest(
@@ -411,7 +412,7 @@ class Lookups:
         )
         reply = await self._call(PREPARED_QUERY_EXECUTE, request)
         if reply.is_incomplete:
-            raise Failed(SERVFAIL)  # compat: Consul denies the name, and resolvers remember that
+            raise Failed(SERVFAIL)  # compat: Consul returns NXDOMAIN, which resolvers cache
         ttl = _query_ttl(reply.dns.ttl)
         if ttl is None:
             ttl = resolve.service_ttl(reply.service, config)
@@ -451,7 +452,7 @@ class Lookups:
         try:
             servers = await self._name_servers(zone, depth)
         except Failed as failure:
-            if plan.type != SOA and failure.rcode == SERVFAIL:  # compat: Consul says that there are none
+            if plan.type != SOA and failure.rcode == SERVFAIL:  # compat: Consul reports that there are no records
                 raise
             servers = AnswerRecords([], [])
         asked = query.name or ""

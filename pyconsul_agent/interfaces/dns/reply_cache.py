@@ -1,23 +1,24 @@
-"""A cache of replies to UDP questions: whole ones, or pieces that are put together for each reply.
+"""A cache of replies to UDP queries, stored either whole or as pieces that are assembled for each reply.
 
 The rules:
 
-* The key is the question's bytes. An entry is valid while nothing that it was made of has changed: a *stamp*, taken
-  before the catalog was read, is invalid from the first change on.
+* The key is the query's bytes. An entry is valid until its source data changes. A *stamp* is taken before the catalog
+  is read, and the next change invalidates it.
 * Only replies from this process's own catalog are cached, since other servers do not report changes.
-* An SOA's serial is the time, and is filled in for each reply.
-* A reply is the one that the general way (`lookup`) would give. Instances come in a new random order each time; `order`
-  draws it on both ways, so that for the same random numbers the bytes are the same.
+* The SOA serial is the current time, and is filled in for each reply.
+* A cached reply is identical to the one from the general path (`lookup`). Instances are shuffled for each reply. Both
+  paths use `order` for this, so the same random numbers produce the same bytes.
 
-How a reply is put together depends on the number of instances:
+How a reply is assembled depends on the instances:
 
-* up to PERMUTED_MAX: the reply of every order is kept, made when it is drawn first;
-* more, and each gives one address record of the same size: a head, as many of the records as the transport takes,
-  and a tail;
-* more, and only the first few of an order fit: the reply is made of those few;
-* otherwise it is made of all of them, or, of a `large` service, of as many as fill it.
+* With up to PERMUTED_MAX instances, the reply for each permutation is built on first use and cached.
+* If each instance yields one address record of the same size, the reply is a fixed head, as many records as fit, and a
+  fixed tail.
+* If only the first few instances fit, the reply is built from just those.
+* Otherwise, the reply is built from all instances or, for a `large` service, from enough of them to fill it.
 
-`_strategy` checks which of these is exact when the question comes the second time; in doubt it takes a slower one.
+When a query is first repeated, `_strategy` checks which method gives the exact reply. If in doubt, it picks a slower
+one.
 """
 
 from __future__ import annotations

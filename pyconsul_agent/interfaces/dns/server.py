@@ -205,7 +205,7 @@ class DNSServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         """Answer queries on a connection. Raises OSError, EOFError or TimeoutError when the connection ends."""
         loop, unread, patience_s = asyncio.get_running_loop(), bytearray(), TCP_FIRST_S
-        while True:  # compat: Consul closes after 128 queries, whatever waits
+        while True:  # compat: Consul closes the connection after 128 queries, even if more are pending
             async with timeout(patience_s):
                 while not (queries := _take_messages(unread, TCP_AT_ONCE_MAX)):
                     if not (data := await reader.read(TCP_BUFFER_BYTES)):
@@ -213,7 +213,8 @@ class DNSServer:
                     unread += data
             patience_s = TCP_IDLE_S
             replies: list[inline.Pending[bytes | None]] = [inline.Pending(loop) for _ in queries]
-            loop.call_soon(self._answer_stream, queries, replies, peer)  # outside of this task, they start at once
+            # Start the queries from a callback, because jobs can only start immediately outside a task.
+            loop.call_soon(self._answer_stream, queries, replies, peer)
             for pending in replies:
                 if (reply := await pending) is not None:
                     writer.write(len(reply).to_bytes(2, "big") + reply)
@@ -275,7 +276,7 @@ class DNSServer:
             outcome = await self._lookups.answer(query, plan, peer[0])
         except Unanswered as unanswered:
             theirs = await self._recursed(query, data, peer, tcp=tcp)
-            # compat: Consul passes on the recursors' denial of a name that its catalog may have.
+            # compat: Consul forwards the recursors' NXDOMAIN even if its catalog might contain the name.
             return theirs if unanswered.is_sure or theirs[3] & 0x0F != NXDOMAIN else failure(query)
         finally:
             self._meter.answered(self._now() - began, reverse=reverse)

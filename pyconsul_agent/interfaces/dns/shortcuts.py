@@ -202,7 +202,7 @@ class DNSShortcuts:
         assert isinstance(query, Query), "the query's format was already validated"
         question = _Question(query, plan, is_direct=True)
         self._answered(question, data, from_, send, began, outcome)
-        self._bytes = max(0, self._bytes - question.bytes)  # it is not kept
+        self._bytes = max(0, self._bytes - question.bytes)  # the question is not cached
 
     # --- at this agent --------------------------------------------------------------------------------------------
 
@@ -227,7 +227,7 @@ class DNSShortcuts:
             if (answer := direct.service(query, plan.service, instances)) is not None:
                 return answer
             reply = IndexedCheckServiceNodes(nodes=tuple(instances))
-        return self._by_handler(query, self._read(query, plan), reply)  # there is a host name
+        return self._by_handler(query, self._read(query, plan), reply)  # a host name must be resolved
 
     # --- by the handlers of the general path ----------------------------------------------------------------------
 
@@ -313,7 +313,8 @@ class DNSShortcuts:
                 reply, question.kept = read.decoded(outcome)
                 answer = self._by_handler(question.query, read, reply)
         except (NotPlain, CannotPack):
-            question.is_plain = plans.is_by_distance(question.plan)  # its failover ends with the first healthy instance
+            # A nearest lookup only needs failover until a local instance is healthy again.
+            question.is_plain = plans.is_by_distance(question.plan)
             return None
         if answer is None:
             return None
@@ -337,7 +338,7 @@ class DNSShortcuts:
                 return None
             question.kept = KeptReply(data, listed[1])
             answer = self._direct.service(question.query, question.plan.service, listed[0])
-        question.is_direct = answer is not None  # a host name is likely to stay
+        question.is_direct = answer is not None  # if a host name prevented this, it probably will again
         return answer
 
     def _grown(self, question: _Question, size: int) -> None:

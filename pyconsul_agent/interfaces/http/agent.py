@@ -141,7 +141,8 @@ class AgentEndpoints(Handlers):
         if rights.nodes.highest >= READ:
             known = self._delegate.wan_members() if wan else self._delegate.lan_members()
             members, total = [member for member in known if rights.node_read(member.name)], len(known)
-        # compat: Consul's order is random. Here those that are not alive come first, then as the pool lists them.
+        # compat: Consul's order is random. Here, members that are not alive come first, and otherwise the pool's order
+        # is kept.
         ordered = sorted(members, key=lambda member: member.status is MemberStatus.ALIVE)
         with_release = bool(request.query.get("release"))
         rows = [member_json(member, with_release=with_release) for member in ordered]

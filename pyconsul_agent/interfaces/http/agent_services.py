@@ -199,7 +199,8 @@ class AgentServices(Handlers):
         state = self._registry.state
         try:
             service = complete_service(service)
-            require_service_write(rights, service.service)  # before a port is sought among the other services
+            # Authorize first, because allocating a sidecar port inspects the other services.
+            require_service_write(rights, service.service)
             sidecar = self._registry.sidecar_of(service, token)
         except ValueError as error:
             raise _refused(error, self._defaults) from None

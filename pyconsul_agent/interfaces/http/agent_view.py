@@ -1,4 +1,7 @@
-"""The JSON forms of the agent's own services, checks and members. Pure."""
+"""The JSON forms of the agent's own services, checks and members.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -124,7 +124,7 @@ class Catalog(CachingHandlers):
         refuse_later_fields(body, self._defaults)
         refuse_bad_expectations((body.check, *(body.checks or ())), body.datacenter, self._defaults)
         if HealthCheck() in (body.checks or ()):
-            raise HTTPError(400, "Request decode failed: a check is null")  # compat: the original crashes at this
+            raise HTTPError(400, "Request decode failed: a check is null")  # compat: Consul crashes on this
         await self._caller.call(CATALOG_REGISTER, body)
         return self._json(True, request)
 
@@ -231,7 +231,7 @@ class Catalog(CachingHandlers):
         found = reply.node_services
         services = None if found.services is None else [self._service(service) for service in found.services]
         if services is None and found.node is not None and reply.results_filtered_by_acls:
-            services = []  # compat: it tells no more than the header of this answer does
+            services = []  # compat: this reveals no more than the response's ACL filtering header
         return self._answer(request, Ordered(Node=found.node, Services=services), reply, asked)
 
     async def gateway_services(self, request: Request) -> Response:

@@ -98,7 +98,7 @@ def entry_of(value: Any, presented: Presented = DEFAULT) -> ConfigEntry:
         foreign += [name for name in value if name.lower() == "protocol"]  # it belongs in `Config`
     if foreign:
         raise ValueError(multi_error([_invalid(name, presented) for name in foreign]))
-    # compat: a null inside takes every 1.10 server of the cluster down, and again at each start.
+    # compat: a null in `Config` crashes every Consul 1.10 server in the cluster, and again on each restart.
     if isinstance(entry, ProxyConfigEntry) and _has_null(entry.config or {}):
         raise ValueError("Config may not contain null")
     return entry

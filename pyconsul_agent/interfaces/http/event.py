@@ -61,7 +61,8 @@ class EventEndpoints(ServerHandlers):
         try:
             await self._caller.call(INTERNAL_EVENT_FIRE, asked)
         except RPCError as error:
-            # compat: whoever refuses it, the text is the bare one; a token that nobody knows is no refusal here.
+            # compat: a denial always has the bare error text, wherever it came from. An unknown token is not treated as
+            # a denial here.
             denied = isinstance(error, Forbidden)
             raise HTTPError(403 if denied else 500, DENIED if denied else str(error)) from None
         return self._json(event_json(event), request)

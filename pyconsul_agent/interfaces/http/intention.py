@@ -150,7 +150,7 @@ class Intentions(ServerHandlers):
         except ValueError as error:
             raise HTTPError(500, f"Failed to decode request body: {error}") from None
         if not row.destination_name and self._defaults.presented.intention_needs_destination:
-            raise PermissionDenied  # compat: nobody may write an intention without a destination
+            raise PermissionDenied  # compat: an intention without a destination is always denied
         identity = await self._apply(request, "create", _plain_names(row))
         return self._json(Ordered(ID=identity), request)
 
@@ -233,7 +233,7 @@ def _name_of(parameter: str, text: str, defaults: Defaults, subject: str) -> str
         if text.count("/") > 2:
             raise HTTPError(500, f"{parameter} {quote(text)} is invalid: input can contain at most two '/'")
         partition, namespace, name = text.split("/")
-        # compat: Consul ignores another partition, in writes another namespace too, and so acts on a local service.
+        # compat: Consul ignores a non-default partition (and, in writes, namespace), and acts on the local service.
         for kind, field, given in (("namespace", "NS", namespace), ("partition", "Partition", partition)):
             if given.lower() not in ("", NAMESPACE):
                 what = f"{subject} {kind}" if subject else parameter.capitalize() + field

@@ -101,7 +101,7 @@ class KV:
             reply = await read(self._caller, KVS_EXPIRIES, asked, error_headers=False)
         except UnknownMethod:
             raise HTTPError(501, OLD_LEADER) from None
-        # It has no X-Consul-Index, because a renewal changes the response but no index.
+        # The response has no X-Consul-Index, because a renewal changes the expiry without changing any index.
         rows = [_expiry_json(each) for each in reply.expiries or ()]
         return json_response(rows, request, pretty=self._defaults.pretty)
 
@@ -215,7 +215,8 @@ class KV:
         _refuse_conflicts(request, "recurse", "cas")
         operation, index = "delete", 0
         if "recurse" in request.query:
-            if "limit" in request.query or "after" in request.query:  # compat: Consul deletes all
+            # compat: Consul ignores these and deletes everything.
+            if "limit" in request.query or "after" in request.query:
                 raise HTTPError(400, "limit and after only apply to reads; a delete removes the whole prefix")
             operation = "delete-tree"
         elif not key:

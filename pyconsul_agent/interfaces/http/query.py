@@ -82,7 +82,7 @@ class PreparedQueries(CachingHandlers):
             headers = {"Allow": ",".join(["OPTIONS", *handlers])}
             return self._json({}, request, headers)
         if request.method not in handlers:
-            # compat: unlike elsewhere, OPTIONS is not among what this Allow names
+            # compat: unlike on other routes, this Allow header does not list OPTIONS.
             text, headers = f"method {request.method} not allowed", {"Allow": ",".join(handlers)}
             return text_response(text, status=405, headers=headers)
         return await handlers[request.method](request)

@@ -133,7 +133,7 @@ def _decode(value: Any, default: Session) -> Session:
     node_checks = _strings(given, "NodeChecks") if "nodechecks" in named else default.node_checks
     legacy = _strings(given, "Checks")
     if "checks" in named and not legacy:
-        # compat: the old list is another name of the one that has replaced it; empty or null, it empties that too
+        # compat: the legacy check list is an alias for its replacement, so an empty or null value clears both.
         node_checks, legacy = (), None
     elif not node_checks or legacy == default.node_checks:
         legacy = None
@@ -165,7 +165,7 @@ def _strings(given: dict[str, Any], name: str) -> tuple[str, ...] | None:
     for item in value:
         if not isinstance(item, str | None):
             raise mismatch(item, name, "types.CheckID")
-    # compat: the list is read over its default, and null leaves an item as it was
+    # compat: the list is decoded on top of its default, and a null item keeps the default at that position.
     return tuple(("" if at else "serfHealth") if item is None else item for at, item in enumerate(value))
 
 

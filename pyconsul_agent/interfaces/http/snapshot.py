@@ -43,7 +43,8 @@ class Snapshot:
         assert request.body_stream is not None, "this route must have a streaming body"
         answer = await self._snapshotter.snapshot(self._asked(request, RESTORE), request.body_stream)
         await answer.archive.aclose()
-        # compat: the response is Consul's, unless the caller asks or the cluster is enrolled, which Consul's never is.
+        # compat: match Consul's response, unless the caller asks for the backup's name or the cluster uses enrollment,
+        # which Consul does not have.
         if not (answer.response.backup.endswith(".backup") or "name-backup" in request.query):
             return Response()
         return Response(headers={BACKUP_HEADER: quote(answer.response.backup, safe="/:", errors="replace")})

@@ -71,7 +71,7 @@ class Transactions:
         self._caller = caller
         self._defaults = defaults
         self._value_bytes_max = value_bytes_max
-        # A value that is allowed must also fit: in base64, with the operation around it.
+        # The body limit must fit the largest allowed value, base64-encoded and wrapped in its operation.
         room = value_bytes_max if defaults.presented.strict_txn_size else value_bytes_max * 4 // 3 + OPERATION_BYTES
         self._body_bytes_max = max(body_bytes_max, room)
 
@@ -159,7 +159,7 @@ def _bodies(value: Any, most: int) -> list[OpBody]:
     if len(value) > most:
         raise HTTPError(413, f"Transaction contains too many operations ({len(value)} > {most})")
     if None in value:
-        # compat: the original crashes at this
+        # compat: Consul crashes on this.
         raise ValueError("an operation is null")
     return [decode(OpBody, item, snake=False) for item in value]
 

@@ -31,7 +31,7 @@ _STYLE_IMPORT = patterns.pattern(r'^@import "([^"]+)";$', re.MULTILINE)
 
 
 def script(entry: str, read: Read) -> str:
-    r"""The module `entry` with all that it imports, as one script without imports.
+    r"""Bundle the module `entry` and everything that it imports into one script.
 
     >>> files = {"a.js": 'import { b as c } from "./b.js";\nc();', "b.js": "export function b() {}"}
     >>> print(script("a.js", files.__getitem__).rstrip())
@@ -90,7 +90,7 @@ def _without_comments(text: str) -> str:
 
 
 def style(entry: str, read: Read) -> str:
-    r"""The style sheet `entry` with the sheets that it imports in their place.
+    r"""Return the style sheet `entry` with its imports inlined.
 
     >>> style("a.css", {"a.css": '@import "b.css";\n', "b.css": "a { top: 0 }\n"}.__getitem__)
     'a { top: 0 }\n\n'

@@ -84,7 +84,7 @@ class EnrolledUI(ServerHandlers):
         asked = ACLTokenSetRequest(datacenter=self._defaults.datacenter, acl_token=token, create=True, token=maker)
         try:
             made = await self._caller.call(TOKEN_SET, asked)
-        except NoLeader:  # no token was made
+        except NoLeader:  # no token was created, so the code can be used again
             self._codes.put(digest, (ends, maker, person))
             raise
         return self._json(made, request)

@@ -109,7 +109,7 @@ class UIFiles:
 
     def _response(self, body: bytes, content_type: str, kept: str) -> Response:
         headers = {"Accept-Ranges": "bytes", **self.dated}
-        if self.dated or kept == FOR_EVER:  # browsers guess a lifetime only from a date
+        if self.dated or kept == FOR_EVER:  # browsers only cache heuristically if there is a Last-Modified date
             headers["Cache-Control"] = kept
         return Response(200, body, content_type, headers)
 

@@ -112,7 +112,7 @@ class InternalUI(ServerHandlers):
         from pyconsul_agent.interfaces.http.ui_health import check_json, rights_hash, rights_json, service_health
 
         # The index comes from the servers, and this agent may learn of changed rights later. The hash covers those.
-        # It is no X-Consul-Contenthash, because clients block on one of those without an index.
+        # It is not sent as X-Consul-Contenthash, because clients would then block on it without an index.
         rights = rights_json(request.rights, self._defaults.intention_policy)
         current = rights_hash(rights)
         fields = self._fields(request)
@@ -333,7 +333,8 @@ def _summary(
         Name=name,
         Datacenter=nodes[-1].datacenter if nodes else "",
         Tags=sorted({tag for each in services for tag in each.tags or ()}) or None,
-        Nodes=sorted(set(names) if presented.is_later else names) or None,  # compat: in 1.10 once for each instance
+        # compat: Consul 1.10 repeats the node name for each instance.
+        Nodes=sorted(set(names) if presented.is_later else names) or None,
         ExternalSources=sorted({(each.meta or {}).get(EXTERNAL_SOURCE, "") for each in services} - {""}) or None,
         InstanceCount=len(rows),
         ChecksPassing=counts["passing"],

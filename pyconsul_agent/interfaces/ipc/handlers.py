@@ -138,7 +138,7 @@ class Handlers:
         async def run(body: KeyOperation | None, peer: Peer) -> Answer:
             return Answer(await self._key_operation(name, body or KeyOperation(), peer.secret))
 
-        # A body of `list-keys` comes late or never, see `server`.
+        # The body of a `list-keys` request arrives late or not at all (see `server`).
         form = None if name == LIST_KEYS else KeyOperation
         return Command(run, needs("keyring:read" if name == LIST_KEYS else "keyring:write"), form, KeyringAnswer())
 

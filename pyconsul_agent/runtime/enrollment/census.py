@@ -51,7 +51,7 @@ class Census:
         """
         addresses = {address_of(text) for text in known}
         if with_seeds:
-            with suppress(TimeoutError):  # a name that cannot be looked up names no server
+            with suppress(TimeoutError):  # skip seed names that do not resolve in time
                 async with timeout(LOOKUP_S_MAX), aclosing(self._seeds.addresses(lambda name, error: None)) as seeds:
                     async for address in seeds:
                         addresses.add(address)

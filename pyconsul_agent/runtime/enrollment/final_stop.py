@@ -48,7 +48,7 @@ def recording_stops(
 def _write(files: Files, path: str, reason: bytes) -> None:
     try:
         files.write_atomic(path, reason)
-    except OSError:  # a full disk usually still takes an empty file
+    except OSError:  # an empty file can usually be created even on a full disk
         files.write_atomic(path, b"")
 
 

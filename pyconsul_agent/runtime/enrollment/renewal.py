@@ -109,7 +109,8 @@ class Renewal:
 
     async def _until_taken_over(self) -> None:
         own = self._identity_store
-        later = own.trust.generation + GENERATIONS_SKIPPED // 2  # a client's trust does not have `restored`
+        # A client's trust record has no `restored` field, so detect a restore by the jump in generations.
+        later = own.trust.generation + GENERATIONS_SKIPPED // 2
         await own.changed.until(lambda: own.trust.generation > later)
 
     async def _follow_servers(self) -> None:
@@ -238,7 +239,7 @@ class Renewal:
         if tags.get(GENERATION_TAG) != generation:
             try:
                 await self._lan.set_tags({**tags, GENERATION_TAG: generation, PROOF_TAG: "nonce"})
-            except NetTimeout as error:  # the tag is set, and gossip goes on spreading it
+            except NetTimeout as error:  # the tag is set, and gossip keeps spreading it
                 self._log.debug("the generation tag has not been gossiped yet", error=str(error))
 
     def _living(self) -> list[Address]:

@@ -36,7 +36,7 @@ def _split_host_port(text: str, default_port: int) -> tuple[str, int]:
         if not closed or (tail and not tail.startswith(":")):
             raise NetError(f"address {text}: malformed IPv6 address")
         return host, _port(text, tail[1:]) if tail else default_port
-    if text.count(":") != 1:  # none, or a bare IPv6 address
+    if text.count(":") != 1:  # no port, or a bare IPv6 address
         return text, default_port
     host, _, port = text.partition(":")
     return host, _port(text, port)
@@ -49,7 +49,7 @@ def _port(text: str, port: str) -> int:
 
 
 def errors_text(errors: Sequence[str]) -> str:
-    r"""Several errors as Go's multi-error shows them.
+    r"""Format several errors in the same way as Go's multierror package.
 
     >>> errors_text(["a", "b"])
     '2 errors occurred:\n\t* a\n\t* b\n\n'

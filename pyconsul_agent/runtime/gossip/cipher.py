@@ -17,7 +17,7 @@ class AESCipher:
     """An AES-GCM implementation of `wire.gossip_crypto.Cipher`, with one key of 16, 24 or 32 bytes."""
 
     def __init__(self, key: bytes) -> None:
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # only pools with a key pay for it
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # imported only if gossip is encrypted
 
         self._aes: AESGCM = AESGCM(key)
 

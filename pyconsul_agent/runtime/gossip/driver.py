@@ -119,10 +119,10 @@ class GossipDriver:
         self._report = report
         self._packets: list[tuple[bytes, Address]] = []
         self._timer: asyncio.TimerHandle | None = None
-        self._lag_told = 0.0  # of the timer that is set now
-        self._timer_due = 0.0  # uvloop gives a handle without `when()` for a time that has come
+        self._lag_told = 0.0  # the lag already reported for the current timer
+        self._timer_due = 0.0  # tracked here because uvloop's handle lacks `when()` if the time has passed
         self._performing = False
-        self._ended = False  # nothing is read any more, and no timer set
+        self._ended = False  # once set, no more input is read and no timer is started
 
     def silence(self) -> None:
         """Stop all input and timers, and release every waiter."""
@@ -164,7 +164,7 @@ class GossipDriver:
             self._note_lag(now, self._timer_due)
             self.swim.receive(opened, now)
             self.perform(now)
-        except Exception as error:  # the edge: whatever peers send must not end the pool
+        except Exception as error:  # no input from a peer may stop the pool
             peers = sorted({endpoint(*source) for _, source in opened})[:8]
             self._log.error("gossip: error while handling packets", from_=peers, error=repr(error))
             self._set_timer()
@@ -223,13 +223,13 @@ class GossipDriver:
         now = self._env.clock.monotonic()
         self._note_lag(now, due)
         self._timer = None
-        self._flush_packets()  # what was read before this timer ran is older than the deadlines it checks
+        self._flush_packets()  # handle packets that arrived before the timer, before checking deadlines
         try:
             self.swim.tick(now)
             self.serf.tick(now)
             self.perform(now)
             self._meter.round(self._env.clock.monotonic() - now)
-        except Exception as error:  # the edge: a pool that stops gossiping in silence would be declared dead
+        except Exception as error:  # keep running: a node that stopped gossiping would be declared dead
             self._log.error("gossip: error while handling a timer", error=repr(error))
             self._arm(now + AFTER_ERROR_S)
 

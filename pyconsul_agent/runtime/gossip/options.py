@@ -17,7 +17,7 @@ class GossipOptions(Record, kw_only=True):
 
     name: str
     tags: Mapping[str, str] = field(default_factory=dict)
-    bind_host: str = "0.0.0.0"  # noqa: S104 - as Consul; the configuration says otherwise when it should
+    bind_host: str = "0.0.0.0"  # noqa: S104 - Consul's default, which the configuration can override
     bind_port: int = 8301
     advertise: Address | None = None
     swim: SwimConfig = LAN

@@ -144,7 +144,7 @@ class GossipPool:
             async with asyncio.TaskGroup() as group:
                 self._group = group
                 group.create_task(self._snapshot_file.run())
-                if not ready.cancelled():  # with `start`; `stop` follows
+                if not ready.cancelled():  # it is cancelled if `start` was, in which case `stop` follows
                     ready.set_result(None)
                 await self._stopping.wait()
                 for task in self._tasks:

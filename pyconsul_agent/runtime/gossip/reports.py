@@ -121,7 +121,7 @@ class Reports:
         question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=stamp))
         for member in members:
             self._send((member.address, member.port), question)
-        with suppress(TimeoutError):  # who stays silent is missing in `heard`, or grows old there
+        with suppress(TimeoutError):  # unresponsive members have a missing or outdated entry in `heard`
             async with timeout(ANSWER_S):
                 await self._complete.wait()
 

@@ -26,7 +26,7 @@ from pyconsul_agent.wire.known_servers import KnownServer, KnownServers
 
 GROUP: Address = ("239.255.83.3", 8303)
 """The multicast group for searching the local network: UDP, one hop, IPv4."""
-ANY_HOST = "0.0.0.0"  # noqa: S104 -- only who proves to be of the cluster is answered
+ANY_HOST = "0.0.0.0"  # noqa: S104 -- only senders that prove cluster membership get a response
 ROUND_S = 2.0
 """How long one round waits for responses."""
 CONTACTS_MAX = 64
@@ -101,7 +101,7 @@ class ServerSearch:
         for socket in (self._voice, self._ear):
             if socket is not None:
                 socket.close()
-        if self._started:  # else the file may know more than we do
+        if self._started:  # otherwise, saving could overwrite a more complete file
             await self._save()
 
     def leave(self) -> None:
@@ -155,7 +155,8 @@ class ServerSearch:
             self._news.clear()
             found = self._search.look(self._pool.members(), self._env.clock.monotonic(), is_settled=self._is_settled())
             await self._save()
-            if found.missing or (found.is_stranded and self._pool.is_joined):  # until a join, `retry_join` does it
+            # Before the first successful join, `retry_join` handles a stranded agent.
+            if found.missing or (found.is_stranded and self._pool.is_joined):
                 await self._look(found.missing, found.places)
             with suppress(TimeoutError):
                 async with timeout(found.pause_s):

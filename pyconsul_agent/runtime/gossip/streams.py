@@ -119,7 +119,7 @@ class GossipStreams:
             self._log.warn("gossip stream timed out", from_=endpoint(*peer))
         except (DecodeError, NetError, OSError) as error:
             self._log.warn("gossip stream failed", from_=endpoint(*peer), error=str(error))
-        except Exception as error:  # the edge: whatever a peer sends must not end the pool
+        except Exception as error:  # no input from a peer may stop the pool
             self._log.error("unexpected error in a gossip stream", from_=endpoint(*peer), error=repr(error))
         finally:
             self._accepted.release(peer[0])
@@ -193,5 +193,5 @@ class GossipStreams:
 
 async def _close(writer: asyncio.StreamWriter) -> None:
     writer.close()
-    with contextlib.suppress(OSError, NetError):  # the peer may have gone first; nothing is left to say to it
+    with contextlib.suppress(OSError, NetError):  # the peer may have closed the connection first
         await writer.wait_closed()

@@ -1,6 +1,6 @@
 """Moves damaged raft files out of the way, so that their server can get the log again from its peers.
 
-Nothing is deleted. The steps are ordered so that no crash leaves a server that takes a part of its log for all of it:
+Nothing is deleted. The steps are ordered so that a crash cannot make a server mistake a partial log for a complete one:
 
 1. A marker file is made durable. It names the target directory and the last term that the server is known to have had.
 2. The log and the snapshots move into that directory.

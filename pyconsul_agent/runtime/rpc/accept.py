@@ -110,7 +110,7 @@ class Acceptor:
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter] | None:
         try:
             async with timeout(timeout_s):
-                hello = await reader.read(BUFFERED_BYTES_MAX)  # all that has come: nothing is left in the reader
+                hello = await reader.read(BUFFERED_BYTES_MAX)  # drain everything that the reader has buffered
                 if not hello:
                     raise ConnectionLost("EOF")
                 if context is None:

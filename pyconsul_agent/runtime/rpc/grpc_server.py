@@ -190,7 +190,8 @@ class _Connection:
         if call is None or call.task is not None:
             self._http.credit(number, size)
             return
-        # Given back when the request is whole: until then the connection's own window bounds what is kept of it all.
+        # Flow-control credit is returned only once the request is complete, so that the connection's window bounds the
+        # total size of partial requests.
         call.received += size
         try:
             call.messages += call.cutter.feed(data)

@@ -99,7 +99,7 @@ class HTTP2Connection:
             await self.flush()
             while data := await self._read(busy):
                 await self._take(data)
-                # A peer that sends without a pause must leave others their turn.
+                # Yield, so that a peer that sends continuously cannot starve other tasks.
                 await sleep(0)
         finally:
             self._end()
@@ -233,14 +233,14 @@ class HTTP2Connection:
         try:
             return self.h2.local_flow_control_window(stream)
         except ProtocolError:
-            return 1  # reset: the sender finds out by itself
+            return 1  # the stream was reset; the sender gets the error when it tries to send
 
     def reset(self, stream: int, code: ErrorCodes = ErrorCodes.CANCEL) -> None:
         """Reset a stream. The frame is sent with the next flush."""
         try:
             self.h2.reset_stream(stream, code)
         except ProtocolError:
-            return  # it is over already
+            return  # the stream is already closed
 
     def credit(self, stream: int, size: int) -> None:
         """Let the peer send another `size` bytes on a stream, because that many were consumed."""

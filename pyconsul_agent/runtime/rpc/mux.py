@@ -36,7 +36,7 @@ class DirectReader(asyncio.StreamReader):
         if self.tap is None:
             super().feed_data(data)
         else:
-            self.tap(bytes(data))  # bytes already, as a rule: then no copy
+            self.tap(bytes(data))  # usually already bytes, in which case nothing is copied
 
 
 class MuxStream:
@@ -115,7 +115,7 @@ class MuxStream:
         self._connection.discard(self)
 
     async def _wait(self) -> None:
-        self._changed = self._changed or Pending(asyncio.get_running_loop())  # which refuses a second waiter
+        self._changed = self._changed or Pending(asyncio.get_running_loop())  # `Pending` allows only one waiter
         await self._changed
 
     # called by the connection
@@ -245,13 +245,13 @@ class MuxConnection:
         try:
             await self._send()
         except asyncio.CancelledError:
-            self._writer.transport.abort()  # shutting down: no waiting for a peer that does not read
+            self._writer.transport.abort()  # on shutdown, do not wait for a peer that is not reading
             raise
         finally:
             self._running = False
             receiving.cancel()
             self.end()
-            self._writer.close()  # before anything is waited for, since waiting may be cancelled
+            self._writer.close()  # close before awaiting anything, because the wait may be cancelled
             await asyncio.gather(receiving, return_exceptions=True)
             await close_writer(self._writer)
         return self.session.ended or ""
@@ -372,4 +372,4 @@ async def close_writer(writer: asyncio.StreamWriter) -> None:
         if isinstance(error, asyncio.CancelledError):
             raise
     except (OSError, ConnectionLost):
-        return  # it is closed, which is all that was asked for
+        return  # the connection is closed either way

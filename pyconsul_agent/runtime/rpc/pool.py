@@ -142,7 +142,7 @@ class RPCPool:
             call.leave(pending.set)
             raise
         if isinstance(outcome, RPCError):
-            raise RPCError(str(outcome))  # each asker has a traceback of its own
+            raise RPCError(str(outcome))  # a new exception gives each caller its own traceback
         return outcome
 
     async def probe(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:

@@ -135,9 +135,11 @@ class _ServedStream:
         requests, log = session.requests, session.requests.log
         try:
             call = netrpc.split_request(data) if len(data) <= requests.limits.body_bytes_max else None
-            if call is not None and session.scanner.is_whole(call[2]):  # nearly always: small, and in one piece
+            # The common case: a small request that arrived in one piece.
+            if call is not None and session.scanner.is_whole(call[2]):
                 outcome = await requests.answer(session.service, call[1], call[2], session.peer)
-                if isinstance(outcome, bytes) and len(outcome) > LARGE_BYTES:  # to join them would copy it
+                # Write the header separately, to avoid copying a large body.
+                if isinstance(outcome, bytes) and len(outcome) > LARGE_BYTES:
                     stream.write(netrpc.echo_response(call[0], b""))
                     stream.write(outcome)
                 elif stream.answer(netrpc.echo_response(call[0], outcome)):

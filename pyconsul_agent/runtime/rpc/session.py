@@ -183,8 +183,8 @@ class ServerSession:
     def _error_of(self, failure: Failure | None) -> RPCError:
         if not isinstance(failure, ConnectionLost | DecodeError):
             return RPCError(netrpc.call_failed("i/o timeout"))
-        # compat: however the connection broke, the original says EOF and dials again for the next call. Calls that are
-        # under way on other streams go on.
+        # compat: Consul reports any broken connection as EOF, and reconnects for the next call. Calls in progress on
+        # other streams continue.
         self._retired = True
         text = f"malformed response: {failure.reason}" if isinstance(failure, DecodeError) else netrpc.EOF
         return RPCError(netrpc.call_failed(text))

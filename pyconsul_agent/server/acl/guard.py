@@ -88,7 +88,7 @@ class Guard:
                 rights = who.authorizer
                 if not enforce(access, rights, request):
                     return method.reply()
-                # compat: in Consul a change of rights changes the answer, but not its index.
+                # compat: in Consul, a permission change alters the response but not its index.
                 changed_at = basis(request.token).changed_at
                 if changed_at and 0 < request.min_query_index < changed_at:
                     request = replace(request, min_query_index=0)
@@ -101,12 +101,14 @@ class Guard:
                     who = tokens.at_once(request.token) or await tokens.resolve(request.token)
             except (PermissionDenied, TokenNotFound) as error:
                 raise self._refusal(method.name, error, None if isinstance(error, TokenNotFound) else who) from None
-            if who.authorizer is not rights:  # the caller's permissions changed while the read was blocked
+            # The token may have been changed while the read was blocked. The reply was computed with the old
+            # permissions, and may contain rows that the caller can no longer see, so run the read again.
+            if who.authorizer is not rights:
                 return await guarded(replace(request, min_query_index=0))
             if changed_at and changed_at > reply.index:
                 fill(reply, index=changed_at)
             filtered = False
-            is_of_peer = method.reads_peers and request.peer_name  # its query has applied the rule for imported rows
+            is_of_peer = method.reads_peers and request.peer_name  # peer queries have already been filtered
             if hide is not None and not is_of_peer:
                 is_large = rights is not MANAGE and rows_in(reply) > LARGE
                 reply, filtered = await paced(_hidden(hide, reply, rights)) if is_large else hide(reply, rights)

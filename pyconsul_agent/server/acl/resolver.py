@@ -123,7 +123,7 @@ class ServerTokens:
         found = self._bases.get(secret)
         if found is None:
             found = basis_of(self._store, effective_secret(secret))
-            if found is not NO_BASIS:  # unknown secrets would push out the known ones
+            if found is not NO_BASIS:  # caching unknown secrets would evict valid ones
                 self._bases.put(secret, found)
         return found
 
@@ -146,7 +146,9 @@ class ServerTokens:
     async def resolve(self, secret: str) -> ResolvedToken:
         """Resolve a secret to its permissions. Raises TokenNotFound, or RPCError if the lookup fails."""
         found = self.at_once(secret)
-        while found is None and (token := self._stored(secret)) is not None:  # it has very many policies
+        # A token with very many policies is compiled in slices. It may be changed or deleted between two slices, so
+        # look it up again afterwards.
+        while found is None and (token := self._stored(secret)) is not None:
             await paced(self._authorizers.in_steps(texts_of(self._store, token, self._datacenter)))
             found = self.at_once(secret)
         if found is not None:

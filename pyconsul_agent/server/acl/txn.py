@@ -104,6 +104,7 @@ class TxnJudge:
             service = self._written.get(key)
             if check.service_id and service is None and self._store.tables.services.get(key) is None:
                 allow_stored(self._by, check.service_name, check.service_name)  # report a missing permission first
-                if self._by.service_write_all():  # any service that gets this ID is writable: the state decides
+                # The caller may write any service, so let the state machine check whether this one exists.
+                if self._by.service_write_all():
                     service = NodeService(id=check.service_id, service=check.service_name)
             judge_check(self._store, self._by, check, service, reworded=self._reworded)

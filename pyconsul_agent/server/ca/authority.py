@@ -94,7 +94,8 @@ class Authority:
         async with self._changing():
             if self._tables.active_root() is not None:
                 return
-            if self._env.clock.monotonic() < self._retry_at:  # reads lead here, and must not fill the raft log
+            # Reads also trigger this, so retries are rate-limited to keep them from filling the raft log.
+            if self._env.clock.monotonic() < self._retry_at:
                 raise RPCError(self._failure)
             await self._tables.barrier()
             if self._tables.active_root() is not None:
@@ -117,7 +118,7 @@ class Authority:
             await self._tables.barrier()
             stored = self._tables.config()
             if stored is not None and (name := "IntermediateCertTTL") not in (stored.config or {}):
-                # As in Consul, the stored configuration gets this default before the next one is judged.
+                # As in Consul, apply this default to the stored configuration before validating the new one.
                 completed = replace(stored, config={**(stored.config or {}), name: DEFAULT_CONFIG[name]})
                 await self._tables.apply(CARequest(op="set-config", config=completed))
             if wanted.state and wanted.state != (stored.state if stored else None):
@@ -186,7 +187,7 @@ class Authority:
         if stored is None or root is None or stored.provider != wanted.provider:
             return False
         before, after = decoded(stored), provider.settings
-        # compat: in 1.10 another kind of key changes nothing but the stored text.
+        # compat: in Consul 1.10, changing the key type updates the stored configuration but does not rotate the key.
         same_kind = after.key_kind == before.key_kind
         if self._primary is None and provider.root_signs_leaves:
             same_kind |= bool(after.private_key) or after.key_kind == (root.private_key_type, root.private_key_bits)
@@ -231,7 +232,8 @@ class Authority:
         check_new_root(root.root_cert, trust_domain(config.cluster_id))
         if old is None or config.force_without_cross_signing:
             return root, pair
-        if pair.issuers and is_issued_under(own, old):  # below the same company's root: it needs no cross-signing
+        # Both roots chain to the same external CA, so no cross-signing is needed.
+        if pair.issuers and is_issued_under(own, old):
             return replace(root, intermediate_certs=(own,)), pair
         try:
             _, _, current = self.active()

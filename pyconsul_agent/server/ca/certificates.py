@@ -77,7 +77,7 @@ def check_new_root(text: str, trust_domain: str) -> None:
         raise ValueError("the extended key usage of the root certificate must include serverAuth and clientAuth")
     if (constraints := issuing.extension(root, x509.NameConstraints)) is None:
         return
-    common = leaf_name(Identity(trust_domain, "", "service"))  # OpenSSL takes it for a DNS name
+    common = leaf_name(Identity(trust_domain, "", "service"))  # OpenSSL treats this as a DNS name
     for kind, label, name in (
         (x509.UniformResourceIdentifier, "URI host", trust_domain),
         (x509.DNSName, "DNS name", common),
@@ -93,7 +93,7 @@ def check_new_root(text: str, trust_domain: str) -> None:
 
 def _is_within(name: str, subtree: x509.GeneralName) -> bool:
     if isinstance(subtree, x509.DirectoryName):
-        return not subtree.value  # subjects of leaves have no part in common
+        return not subtree.value  # leaf subjects share no common prefix
     base: str = subtree.value.lower()
     if not base or base.startswith("."):
         return name.endswith(base)

@@ -35,7 +35,7 @@ def read_request(text: str, server_name: Callable[[str], str]) -> SigningRequest
     for host in (str(each.value) for each in hosts):
         if not HOST.fullmatch(host):
             raise ValueError(f"CSR SAN contains an invalid name: {quote(host)}")
-        # compat: agents with auto_encrypt trust this CA, and would take the holder of such a name for a server.
+        # compat: agents with auto_encrypt trust this CA, and would mistake the holder of such a name for a server.
         first, _, rest = host.lower().rstrip(".").partition(".")
         second = rest.partition(".")[0]
         fits = first == "server" or (first == "*" and second != "ingress")

@@ -80,7 +80,7 @@ class CADuty:
         if core.raft.is_leader:
             await self.authority.initialize()
             return
-        # A stale read at a follower: the leader creates the CA when asked, and its rows must then arrive here.
+        # This is a stale read on a follower. Ask the leader to create the CA, and wait for it to be replicated.
         await self._remote(CONNECT_CA_ROOTS, DCSpecificRequest(datacenter=core.config.datacenter))
         arrival = DCSpecificRequest(allow_stale=True, min_query_index=1, max_query_time=duration(REPLICATION_WAIT_S))
         await self._blocking.run(arrival, lambda watch: QueryMeta(index=connect_ca.roots(core.store, watch)[0]))
@@ -124,7 +124,7 @@ class CADuty:
                 self._log.info("Connect CA has recovered")
             return
         reason = f"{type(error).__name__}: {error}"
-        cause = reason.rpartition(": ")[2]  # one outage fails different requests
+        cause = reason.rpartition(": ")[2]  # the same outage can fail different requests
         if cause not in self._failures.values():
             self._log.error(failed, error=reason)
         self._failures[failed] = cause
@@ -149,7 +149,7 @@ class CADuty:
                 await self.authority.maintain()
             elif not exists and (not self._core.config.ca_on_demand or self._tables.config() is not None):
                 await self.authority.initialize()
-        except Exception as error:  # the edge of the duty
+        except Exception as error:  # no error may stop the maintenance loop
             self._report(MAINTENANCE_FAILED if exists else CREATION_FAILED, error)
             return False
         self._report(CREATION_FAILED, None)

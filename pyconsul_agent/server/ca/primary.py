@@ -38,6 +38,6 @@ class PrimaryCA:
             return await self._remote(CONNECT_CA_SIGN_INTERMEDIATE, request)
         except RPCError as error:
             reason = str(error)
-            if isinstance(error, Refused):  # callers would think of their own token
+            if isinstance(error, Refused):  # callers would otherwise suspect their own token
                 reason = "the replication token needs operator:write"
             raise RPCError(f"the primary datacenter did not sign an intermediate certificate: {reason}") from None

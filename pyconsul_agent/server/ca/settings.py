@@ -176,7 +176,8 @@ def settings_of(config: CAConfiguration) -> CASettings:
         raise RPCError(f"could not initialize provider: unknown CA provider {quote(config.provider)}")
     try:
         for key, value in (config.config or {}).items():
-            if name := FROM_FILES.get(_folded(key)):  # else the API would show any file of a server
+            # Accepting file paths here would let an API caller read any file on the server.
+            if name := FROM_FILES.get(_folded(key)):
                 raise ValueError(
                     f"{key} is only allowed in the agent's configuration: send the file's content as {name}"
                 )

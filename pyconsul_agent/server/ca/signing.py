@@ -82,7 +82,8 @@ class Signing:
             str(host.value).lower().rstrip(".").endswith(f".peering.{domain}") for host in request.hosts
         ):
             raise RPCError("CSR SAN contains a name that is reserved for servers")
-        # compat: 1.10 never checks an agent's datacenter. With ACLs it matters: rights here say nothing of nodes there.
+        # compat: Consul 1.10 never checks an agent's datacenter. The check matters with ACLs, because permissions in
+        # this datacenter do not cover nodes in another.
         if named.datacenter != self._datacenter and not (named.is_agent and who is UNRESTRICTED):
             raise RPCError(
                 f"SPIFFE ID in CSR from a different datacenter: {named.datacenter}, we are {self._datacenter}"

@@ -80,11 +80,11 @@ class CATables:
         self, index: int, roots: Sequence[CARoot], config: CAConfiguration, key: CAConsulProviderState
     ) -> None:
         """Replace roots, configuration and key (which may be empty), unless they have changed since they were read."""
-        await self.barrier()  # another server may have led while the key was made
+        await self.barrier()  # another server may have been leader while the key was generated
         if self.roots()[0] != index or (self.config() or CAConfiguration()).modify_index != config.modify_index:
             raise RPCError(CHANGED)
         obsolete = {row.id for row in self._store.tables.ca_provider.scan()}
-        # Generated keys share one ID: the new one waits in a row of its own while the old one may still be needed.
+        # Generated keys share one ID, so the new key is stored in a temporary row while the old one may be in use.
         first_id = f"pending-{index}" if key.id in obsolete else key.id
         if key.private_key:
             await self.apply(CARequest(op="set-provider-state", provider_state=replace(key, id=first_id)))

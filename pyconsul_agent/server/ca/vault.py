@@ -64,7 +64,8 @@ class VaultProvider:
         signed = await sign(await self._api.pem(f"{mount}/intermediate/generate/internal", "csr", **fields))
         answer = await self._api.write(f"{mount}/intermediate/set-signed", certificate=signed)
         match answer.get("imported_issuers"):
-            case [issuer, *_]:  # since Vault 1.11 a mount has many, and goes on signing with its first
+            # Since Vault 1.11, a mount can have several issuers, and keeps using the first by default.
+            case [issuer, *_]:
                 await self._api.write(f"{mount}/config/issuers", default=issuer)
         return KeyPair(signed)
 
@@ -74,7 +75,8 @@ class VaultProvider:
         if not await self._holds(self._intermediate, root.signing_key_id):
             return False
         if not self._has_role:
-            await self._write_role()  # certificates are public: this is what shows that the token is good
+            # Certificates can be read without a token, so this write is what verifies the token.
+            await self._write_role()
         return True
 
     async def sign_leaf(self, root: CARoot, request: SigningRequest) -> str:
@@ -145,7 +147,7 @@ class VaultProvider:
 
         It keeps Vault's default backdating, because Vault rejects a leaf that predates the intermediate.
         """
-        # Refused where Vault's operator manages the mount, whose limit then holds.
+        # Vault rejects this if its operator manages the mount, in which case the mount's own limit applies.
         tune = f"sys/mounts/{self._intermediate}/tune"
         await self._api.write(tune, absent=(FORBIDDEN,), max_lease_ttl=_ttl(self.settings.intermediate_ttl))
         await self._api.write(

@@ -77,7 +77,7 @@ class VaultAPI:
         if token.get("renewable"):
             path = "auth/token/renew-self"
             left_s = _seconds(_part("auth", path, (await self._ask("POST", path, b"{}", ()))[1]), "lease_duration")
-        if self._method is not None and left_s < lease_s / 2:  # its maximum lifetime is near
+        if self._method is not None and left_s < lease_s / 2:  # the token is close to its maximum TTL
             await self._log_in(instead_of=self._token)
             left_s = lease_s
         return min(max(left_s / 3, RENEWAL_MIN_S), RENEWAL_MAX_S) if left_s else RENEWAL_MAX_S

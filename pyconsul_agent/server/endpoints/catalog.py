@@ -245,7 +245,7 @@ class Catalog(StoreFamily):
     ) -> Steps[IndexedNodes]:
         """List the nodes, sorted by name or by distance."""
         index, rows = catalog.list_nodes(store, watch, request.node_meta_filters)
-        if self._gate.presented.node_indexes:  # in such versions a node's services count as part of it
+        if self._gate.presented.node_indexes:  # in these versions, service changes also advance the node index
             index = max(index, store.index(catalog.SERVICES))
         rows = self._near.sort(request.source, rows, lambda node: node.node, who.authorizer)
         return IndexedNodes(index=index, nodes=(yield from filtered(request.filter, Node, rows)))
@@ -334,7 +334,7 @@ class Catalog(StoreFamily):
         self, store: Store, watch: WatchSet, request: NodeSpecificRequest
     ) -> tuple[int, Node | None, list[NodeService]]:
         index, node, services = catalog.node_services(store, watch, request.node)
-        # compat: 1.10 lets the watcher of a deleted node sleep on; here it is woken whichever version is presented.
+        # compat: Consul 1.10 does not wake the watcher of a deleted node. pyconsul wakes it under every version.
         if self._gate.presented.node_indexes or (node is None and request.min_query_index):
             own = node_index.index_of(store, node, services, request.min_query_index)
             index = max(own, index) if node is None else own or index

@@ -164,7 +164,8 @@ class ConfigEntries(StoreFamily):
         self._require_stored(given)
         entry: Any = checked(given, self._gate.presented)
         if isinstance(entry, ServiceResolverConfigEntry):
-            _check_subsets(entry)  # compat: 1.10 stores any filter and 1.16 any that parses; it then finds nothing
+            # compat: Consul 1.10 accepts any filter, and 1.16 any that parses. An invalid filter then matches nothing.
+            _check_subsets(entry)
         if kind_of(entry) == INLINE_CERTIFICATE:
             from pyconsul_agent.server.ca.key_pair import check_key_pair
 

@@ -111,7 +111,7 @@ class History:
         if request.allow_stale or not self._peers.others() or not self._others_may_know_more(request, reply):
             return reply
         responses = await self._peers.read_all(request, self._applied() if reply.gone else reply.index)
-        # A server of an earlier release ignores some selectors.
+        # Servers running an older release ignore some filters.
         pages = [page for page in responses.pages if page.knows_actors]
         if not reply.gone:
             return merged([reply, *pages])
@@ -119,14 +119,15 @@ class History:
 
     def _others_may_know_more(self, request: ChangesRequest, reply: IndexedChanges) -> bool:
         if self._parts is None:
-            return not request.follows  # another server would have to wait in place of this one
+            return not request.follows  # a blocking read cannot be delegated to another server
         journal, changes = self._parts[0], reply.changes or ()
         if reply.gone:
             return reply.gone != OTHER_HISTORY and request.after <= reply.index
         is_full_of_recent = request.newest and reply.more and changes[0].index > journal.complete_after
         if not request.follows and journal.is_young and not is_full_of_recent:
             return True
-        # A follower of changes makes many requests, so it is spared the search for values that are not kept here.
+        # A client that follows changes makes many requests, so skip searching other servers for values that are not
+        # kept here.
         prefixes = journal.values.prefixes if request.follows else (b"",)
         recent = (each for each in changes if each.time_ns >= journal.oldest_ns and each.key.startswith(prefixes))
         return request.values and any(map(lacks_value, recent))
@@ -364,7 +365,7 @@ class History:
             async with timeout(CONFIRM_WAIT_S):
                 return (await self._ask(server_id, asked)).has_erased
         except (ConsulError, TimeoutError) as error:
-            if "can't find service" in str(error):  # a Consul, which has no journal
+            if "can't find service" in str(error):  # a Consul server, which has no journal
                 return True
             self._log.warn("a server has not confirmed that it erased the values", id=server_id, error=str(error))
             return False

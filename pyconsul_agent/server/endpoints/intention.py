@@ -200,7 +200,7 @@ class Intentions(StoreFamily):
             raise RPCError(problem)
         if request.op == "create":
             if self._gate.presented.intention_rpc_needs_destination and not row.destination_name:
-                raise PermissionDenied  # compat: 1.16 lets nobody write an intention without a destination
+                raise PermissionDenied  # compat: 1.16 denies all writes of intentions without a destination
             mutation = self._creation(row)
         elif request.op == "update":
             mutation = self._update(row)

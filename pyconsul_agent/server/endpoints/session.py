@@ -91,7 +91,7 @@ class Sessions(StoreFamily):
         elif who is not UNRESTRICTED:
             known = await self._known(session.id)
             if known is None:
-                return ""  # nobody can be judged for it, so nothing is written
+                return ""  # an unknown session cannot be authorized, so write nothing
             _allow_write(who, known)
         if request.op == "create":
             session = replace(session, id=self._fresh_id())

@@ -95,7 +95,7 @@ class Topology(StoreFamily):
             own, rows = intention.match(store, watch, mapping.service.name, by_source=False)
             index = max(index, own)
             for row in rows:
-                # compat: 1.10 tells them apart by ID, which those of configuration entries do not have.
+                # compat: Consul 1.10 deduplicates intentions by ID, but intentions from config entries have no ID.
                 if sees_intention(who.authorizer, row):
                     found.setdefault(row.id, row)
         return IndexedIntentions(index=index, intentions=tuple(found.values()))

@@ -149,7 +149,7 @@ class Txn:
         asked = self._checked(request.ops or (), who, read=True)
         if asked.errors:
             refusal = TxnReadResponse(results=None, errors=asked.errors)
-            # compat: later versions say nothing of index and leader when the state was not read.
+            # compat: later versions omit the index and leader metadata if the state was not read.
             return refusal if self._gate.presented.rejected_txn_read_has_no_meta else self._blocking.finish(refusal)
         return self._blocking.finish(await asked.reply(TxnReadResponse, self._tried(asked)))
 
@@ -209,7 +209,7 @@ class Txn:
             refuse_unstored(self._store, self._gate, op.check.check.node, None, (op.check.check,))
         op = as_presented(op, self._gate)
         if read and _writes(op):
-            raise RPCError("cannot write in a read-only transaction")  # the reply would look as if it had written
+            raise RPCError("cannot write in a read-only transaction")  # otherwise the write would appear to succeed
         if op.node is not None and op.node.verb != "get":
             node = op.node.node
             check_node(node.node, node.id)

@@ -138,7 +138,8 @@ class Admission(Family):
             self._log.info("ephemeral machine retired: another machine is taking its name", node=earlier.name)
         token = self._rows.join_token(machine.join_token)
         if token is not None and not token.retire_after_s and self._is_used_up(token):
-            await self._roll.publish(trust)  # as at a revocation
+            # Publish a new generation, as a revocation does, so that a restore cannot revive the used-up token.
+            await self._roll.publish(trust)
         self._log.info("machine enrolled", node=machine.name, role=machine.role, join_token=machine.join_token)
 
     def _decide(self, request: AdmitRequest) -> Machine | GrantReply:
@@ -168,7 +169,7 @@ class Admission(Family):
         if holder.role == CLIENT and request.promotes:
             return self._by_token(request, trust, None)
         if holder.role == CLIENT and trust.removal != SERVER and is_server_proof(trust, request):
-            return _row(request, SERVER)  # a restore has taken back its promotion
+            return _row(request, SERVER)  # a restore has undone this machine's promotion to server
         if request.signs_nonce and not holder.signs_nonce:
             return replace(holder, signs_nonce=True)
         return GrantReply()
@@ -185,7 +186,8 @@ class Admission(Family):
         if voucher is not None and voucher.generation < trust.horizon:
             return REMOVED  # it was enrolled before the horizon, so only a removal can have deleted its row
         is_server = is_server_proof(trust, request)
-        # A client of 0.3.0 has no voucher. Its token is a proof only while the trust lists every removed key.
+        # A 0.3.0 client has no voucher. Its agent token proves enrollment only as long as the trust record still lists
+        # every removed key.
         has_token = not trust.horizon and _equal(
             token_secret(trust.seeds[-1], request.fingerprint), request.agent_token
         )

@@ -135,7 +135,7 @@ class BackupCopies:
             is_doubtful = name in self._unverified or (is_newest and not self._has_verified)
             if name in expired or (stored.get(name) == local[name] and not is_doubtful):
                 continue
-            if not await self._is_intact(path):  # it must not replace a good copy
+            if not await self._is_intact(path):  # a damaged file must not overwrite a good copy
                 if is_newest:
                     raise OSError(errno.EIO, "the file is damaged or unreadable: check the disk", path)
                 self._log.warn("not copying a backup that failed verification", path=path)
@@ -157,6 +157,6 @@ class BackupCopies:
     def _local_sizes(self, folder: BackupFolder, now: int) -> dict[str, int]:
         sizes = {}
         for time in folder.times(now):
-            with suppress(FileNotFoundError):  # it has just expired
+            with suppress(FileNotFoundError):  # the writer may have pruned the file since it was listed
                 sizes[folder.name_at(time)] = self._core.env.files.size(folder.path_at(time))
         return sizes

@@ -72,7 +72,7 @@ class BackupKeys:
         if not key.version:
             try:
                 earlier = await self._core.env.blocking(partial(self._read_keys, backup.KEY_FILE))
-            except (OSError, DecodeError):  # `follow` reports it, and keeps a damaged file
+            except (OSError, DecodeError):  # `follow` reports the error and preserves a damaged file
                 earlier = []
             keys = backup.merged_keys(map(bytes.fromhex, key.private_keys), earlier)
             key = replace(key, version=1, private_keys=tuple(each.hex() for each in keys))
@@ -137,7 +137,7 @@ class BackupKeys:
         path = self._path(RECORD_FILE)
         try:
             return self._decode(self._files.read(path)) if self._files.exists(path) else BackupKey()
-        except (OSError, ValueError, DecodeError):  # the reason could quote a key
+        except (OSError, ValueError, DecodeError):  # the error is not logged, because it might contain a key
             self._log.warn("cannot read the stored backup key, using the one in the cluster's state", path=path)
             return BackupKey()
 
@@ -150,7 +150,7 @@ class BackupKeys:
             return
         keys = self._keys_or_set_aside(backup.KEY_FILE)
         if keys and key.public_key not in (backup.public_key_of(each).hex() for each in keys):
-            # Under its usual name, an operator would take the file for the key of new backups.
+            # If the file kept its usual name, an operator would assume that it decrypts new backups.
             self._add_keys(REPLACED_KEY_FILE, keys)
             self._files.remove(self._path(backup.KEY_FILE))
 
@@ -162,7 +162,7 @@ class BackupKeys:
     def _keys_or_set_aside(self, name: str) -> list[bytes]:
         try:
             return self._read_keys(name)
-        except DecodeError:  # its other lines may be the only keys of earlier backups
+        except DecodeError:  # keep the file: its intact lines may hold the only keys to earlier backups
             self._files.rename(self._path(name), self._path(f"{name}.damaged"))
             return []
 
@@ -192,7 +192,8 @@ class BackupKeyEndpoints(Family):
         """Encrypt all later backups to the public key in `subject`."""
         try:
             public_key = bytes.fromhex(request.subject)
-            next(backup.encrypted([], public_key, bytes(backup.KEY_BYTES), bytes))  # fails for a key of low order too
+            # A trial encryption also rejects low-order keys.
+            next(backup.encrypted([], public_key, bytes(backup.KEY_BYTES), bytes))
         except ValueError:
             raise RPCError("the backup key must be an X25519 public key in hex: use `cluster rotate backup`") from None
         async with self._machines.changing() as trust:

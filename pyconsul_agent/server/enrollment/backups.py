@@ -135,7 +135,7 @@ class Backups:
             await self._save()
         except (StorageError, DecodeError):
             raise
-        # This is a problem of the cluster, not of the backups. If it persists, they become overdue.
+        # This is a cluster problem rather than a backup failure. If it persists, backups are reported as overdue.
         except (ConsulError, TimeoutError) as error:
             self._log.debug("skipping this backup", reason=str(error) or "this server lags behind the leader")
             await sleep(RETRY_S)
@@ -170,7 +170,7 @@ class Backups:
         env = self._core.env
         try:
             if await env.blocking(lambda: env.files.read_parts(path, [(0, len(FORMAT_1))])) == [FORMAT_1]:
-                return False  # it has no checksum
+                return False  # the old format has no checksum to verify
             await self._writer.carry_out(without_checksum(pieces_of(env.files, path)))
         except (OSError, DecodeError):
             return False

@@ -88,7 +88,9 @@ class JoinTokenEndpoints(Family):
             retire_after_s=retire_after_s,
         )
         async with self._roll.changing() as trust:
-            if trust.removal == SERVER:  # the token would name a CA whose key that server has
+            # A server's removal has started, but the CA has not been replaced yet. A token created now would pin the
+            # old CA, whose private key the removed server still has.
+            if trust.removal == SERVER:
                 raise RPCError("the CA is being replaced because a server was removed: try again in a few seconds")
             await self._delete_expired()
             if len(self._rows.join_tokens()) >= JOIN_TOKENS_MAX:
@@ -98,7 +100,7 @@ class JoinTokenEndpoints(Family):
             await self._rows.put(row)
             if retire_after_s:
                 await self._roll.count_ephemeral_token()
-        # While servers switch, some still show the former CA, which also vouches for the new one.
+        # During the switch, some servers still present the old CA. Pin that one, since it also signs the new CA.
         authority = trust.authorities[:2][-1] if trust.stage == SWITCH else trust.authorities[0]
         return replace(_shown(row, 0), token=JoinToken(row.role, fingerprint_of(authority), secret).text())
 

@@ -141,7 +141,7 @@ class MachineList:
         rows, own = self._rows, self._identity_store
         if rows.trust().format > FORMAT:
             raise RPCError(NewerFormat("the cluster's trust record", rows.trust().format).reason)
-        if not rows.trust().generation:  # what rows there are came with another cluster's snapshot
+        if not rows.trust().generation:  # any existing rows came from another cluster's snapshot
             await self._delete([*rows.machines(), *rows.join_tokens()])
             for prepared in own.identity.join_tokens if own.identity.founding else ():
                 await rows.put(prepared)
@@ -149,7 +149,7 @@ class MachineList:
         ephemeral_tokens = self._roster.ephemeral_tokens(newest)
         await self._undo_restore(newest, ephemeral_tokens)
         if rows.trust().generation < newest.generation:  # a new cluster, or a restored state
-            if not own.identity.founding:  # any of them may have been revoked since
+            if not own.identity.founding:  # restored join tokens may have been revoked since the snapshot
                 await self._delete([each for each in rows.join_tokens() if each not in ephemeral_tokens])
             await self.publish(self._with_removals_of_state(newest))
         await self._delete(self._of_removed(rows.trust()))

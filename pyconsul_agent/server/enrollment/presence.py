@@ -94,7 +94,7 @@ class Presence:
         member = self._lan.member(machine.name)
         if member is None or member.status is MemberStatus.LEFT:
             return False
-        if not release_of(member):  # Consul responds to no probe
+        if not release_of(member):  # Consul agents do not respond to these probes
             return member.status is MemberStatus.ALIVE
         for _ in range(PROBES):
             if await self._lan.reports.responds(member):

@@ -59,7 +59,8 @@ class Retirement(Family):
         if not self._is_ready():
             raise NoLeader
         retired = await self._retire(request)
-        # `prune_strangers` covers the members that this server knows. After a restore, survivors know others.
+        # `prune_strangers` only covers members that this server knows. After a restore, surviving machines may know
+        # others.
         if self._lan.member(retired.name) is None:
             await self._rotation.forget(retired.name)
         return retired

@@ -241,7 +241,8 @@ class Rotation(Family):
         node = self._store.tables.nodes.get(fold(machine.name))
         known = {each.id: self._directory.by_id(each.id) for each in servers}
         its = [id_ for id_, info in known.items() if (info and info.name == machine.name) or (node and node.id == id_)]
-        # After a restart of all, neither gossip nor the catalog may know a dead one. Then it is the one that is left.
+        # After all servers restart, a dead server may be unknown to both gossip and the catalog. In that case, identify
+        # it by elimination.
         named = {machine.name, *(info.name for info in known.values() if info)}
         if all(each.name in named for each in self._rows.machines() if each.role == SERVER):
             its += [id_ for id_, info in known.items() if info is None and id_ not in its]

@@ -75,7 +75,7 @@ def with_removed(trust: Trust, machine: Machine) -> Trust:
     """
     _refuse_if_crowded(trust)
     is_thorough = SERVER in (machine.role, trust.removal)
-    if machine.role == HTTPS and not is_thorough:  # it holds no secret of the cluster
+    if machine.role == HTTPS and not is_thorough:  # an HTTPS user holds no cluster secrets
         return with_retired(trust, machine)
     return replace(
         with_retired(trust, machine),

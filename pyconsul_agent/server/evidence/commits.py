@@ -87,7 +87,7 @@ class CommitProbe:
                 self._await_entry(raft.last_index + 1, now)
                 self._barriers.start(self._commit_barrier(), "commit probe")
         elif has_committed:
-            # Entries came and were committed between two samples.
+            # Entries were appended and committed between two samples.
             stopwatch.start(now)
             stopwatch.stop(now)
 

@@ -1,4 +1,4 @@
-"""The file format of a journal segment: blocks of rows, each with a checksum. Pure.
+"""The file format of a journal segment: blocks of rows, each with a checksum. Does no I/O.
 
     length (4) | CRC-32 (4) | index (8) | forms (1) | closes (1) | rows, as a msgpack array
 

@@ -215,7 +215,7 @@ class Folder:
             if last.through + 1 in gaps:
                 raise OSError("the server stopped while a snapshot replaced its state")
         for segment in segments:
-            with contextlib.suppress(OSError, DecodeError):  # the index is made again
+            with contextlib.suppress(OSError, DecodeError):  # a missing or damaged index is rebuilt later
                 self._open_index(segment)
         noted = _noted(self._read_if_there(PREFIXES_FILE)) or ()
         if segments and segments[-1].format == 1:  # an earlier release ran last, and kept neither terms nor floors
@@ -234,7 +234,8 @@ class Folder:
             segments = [each for each in segments if each.format == 1]  # an earlier release has run since
         wanted = {each.name + suffix for each in segments for suffix in ("", INDEX_SUFFIX)}
         for name in names:
-            if name not in wanted and name.endswith((".tmp", INDEX_SUFFIX, f".v{FORMAT}")):  # it may hold values
+            # Remove leftover files, because they may contain values.
+            if name not in wanted and name.endswith((".tmp", INDEX_SUFFIX, f".v{FORMAT}")):
                 self._files.remove(f"{self._path}/{name}")
         return segments
 

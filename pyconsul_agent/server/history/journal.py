@@ -500,7 +500,7 @@ class Journal:
     def _begin_anew(self, index: int, why: str) -> None:
         """Drop all rows and start over after `index`."""
         if why != AGED and (self._known or self._has_rows()):
-            say = self._log.info if why == REPLACED else self._log.warn  # a restore is no fault
+            say = self._log.info if why == REPLACED else self._log.warn  # a restore is not an error
             say("starting a new journal", index=index, reason=why)
         self._dropped += self._segments
         self._segments, self._open, self._tail, self._tail_sizes = [], None, [], []
@@ -572,13 +572,14 @@ class Journal:
     def _write_failed(self, error: OSError) -> None:
         if isinstance(error, SegmentLost):
             self.damaged(error.segment)
-            self.terms.is_saved = self.values.is_saved = self._scrubbed = False  # their files may be gone, too
+            # The metadata files may have been removed too.
+            self.terms.is_saved = self.values.is_saved = self._scrubbed = False
             if self.setting is not None and not self._unsaved_settings:
                 self._unsaved_settings.append((self.values.changed_at, self.setting))
         elif not self.trouble:
             self._log.warn("the journal cannot be written; its newest changes stay in memory", error=str(error))
         self.trouble, self._sync = str(error), True
-        segment, self._open = self._open, None  # its end may be torn
+        segment, self._open = self._open, None  # the segment may end in a partial write
         if segment is not None and segment.through == segment.after:
             self._segments.remove(segment)
             self._dropped.append(segment)
@@ -597,7 +598,7 @@ class Journal:
         if self._unwritten_bytes or self._sync or self._is_complete(self._open):
             await self._append()
         if self._open is None and not self._dropped:
-            await self._append()  # the beginning of the next segment dates the end of the last
+            await self._append()  # the new segment's start time records when the previous one ended
         await self._index_one()
         await self._keep_value_limit()
         self._keep_limits()

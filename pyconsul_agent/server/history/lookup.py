@@ -1,4 +1,4 @@
-"""The index of a segment, which maps each subject to the blocks that have a row about it. Pure.
+"""The index of a segment, which maps each subject to the blocks that have a row about it. Does no I/O.
 
 A subject is a letter followed by a name. A key prefix, the rules of a token and a time span are therefore all ranges of
 subjects. An index file has a head, which stays in memory, and sorted pages of subjects, which are read on demand. The
@@ -148,7 +148,7 @@ class GrowingIndex(SegmentIndex):
                 numbers.append(number)
             else:
                 known[subject] = [*numbers, number]
-        known.update(dict.fromkeys(new, (number,)))  # most keys come once, and share this tuple
+        known.update(dict.fromkeys(new, (number,)))  # most keys occur only once, and can share this tuple
         self._unordered += new
         self.offsets.append(self.offsets[-1] + block.size)
         self.lasts.append(block.last)

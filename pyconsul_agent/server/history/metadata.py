@@ -1,4 +1,7 @@
-"""The journal's metadata: the raft term ("history") that an index belongs to, and which values may be kept. Pure."""
+"""The journal's metadata: the raft term ("history") that an index belongs to, and which values may be kept.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

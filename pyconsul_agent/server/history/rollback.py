@@ -1,4 +1,7 @@
-"""Plans a rollback: the operations that return a tree of keys to its state at an earlier index. Pure."""
+"""Plans a rollback: the operations that return a tree of keys to its state at an earlier index.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

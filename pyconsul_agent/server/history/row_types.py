@@ -1,4 +1,4 @@
-"""The layout of the journal's rows. Pure.
+"""The layout of the journal's rows. Does no I/O.
 
 A row is a plain tuple, which is cheap to create and is written to disk unchanged. Its *form* says which of the named
 tuples below describes it. Code that reads a row views it through that class, for example `as_key_set(row).key`. The

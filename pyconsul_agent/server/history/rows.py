@@ -1,4 +1,4 @@
-"""Derives the journal's rows from the changes that a commit made to the state. Pure.
+"""Derives the journal's rows from the changes that a commit made to the state. Does no I/O.
 
 `row_types` describes the layout of the rows. They are built here as plain tuples, because every write pays for that.
 

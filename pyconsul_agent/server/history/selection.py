@@ -1,4 +1,7 @@
-"""Filters the journal's rows by request and by ACL, and decides which fields the caller sees. Pure."""
+"""Filters the journal's rows by request and by ACL, and decides which fields the caller sees.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

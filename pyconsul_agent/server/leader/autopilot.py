@@ -156,7 +156,7 @@ class Autopilot:
         if info.status not in (MemberStatus.ALIVE, MemberStatus.LEAVING):
             return None
         if info.id in self._raft.foreign_servers():
-            self._errors[info.id] = FOREIGN_LOG  # its numbers may look right, but they count other entries
+            self._errors[info.id] = FOREIGN_LOG  # its indexes may look current, but refer to a different log
             return None
         try:
             async with timeout(STATE_INTERVAL_S):
@@ -190,7 +190,7 @@ class Autopilot:
             self._log.info("Promoting server", id=server_id, address=server.address, name=server.name)
             await self._membership.add_voter(server_id, server.address)
             self._server_states[server_id] = replace(server, role=VOTER)
-            self._wake.set()  # beside a dead voter, the new one has only raised the quorum
+            self._wake.set()  # with a dead voter present, the promotion has only raised the quorum
 
     async def _quorum_answers(self) -> bool:
         """Return whether a majority of the voters responds right now.

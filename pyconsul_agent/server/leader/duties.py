@@ -176,7 +176,7 @@ async def _control_api_gateways(core: Core, gate: VersionGate) -> None:
         watch, changed = WatchSet(), asyncio.Event()
         entries = [config_entry.by_kind(store, watch, kind)[1] for kind in GATEWAY_KINDS]
         if is_used := any(entries):
-            watch.table(config_entry.CONFIG_ENTRIES)  # certificates and the protocols of services count too
+            watch.table(config_entry.CONFIG_ENTRIES)  # gateways also depend on certificates and service protocols
         token = store.watchers.register(watch, changed.set)
         try:
             is_blocked = is_used and bool(gate.refusal("later_entries", "an API gateway"))

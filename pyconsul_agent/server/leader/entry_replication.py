@@ -88,7 +88,8 @@ class EntryReplication:
 
     async def _copy(self, after: int) -> int:
         """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
-        if self._config.acl and not self._token():  # the reply would be empty, and everything deleted
+        # Without a token, the reply would be empty and all local entries would be deleted.
+        if self._config.acl and not self._token():
             raise RPCError("there is no replication token")
         from pyconsul_agent.state import config_order
 
@@ -118,7 +119,7 @@ class EntryReplication:
         try:
             return await self._remote(CONFIG_ENTRY_LIST_ALL, asked)
         except UnknownEntryKind:
-            # An earlier release of this agent refuses the kinds that it does not have.
+            # Older pyconsul releases reject kinds that they do not know.
             known = tuple(kind for kind in kinds if kind in REFERENCE_KINDS)
             return await self._remote(CONFIG_ENTRY_LIST_ALL, replace(asked, kinds=known))
 

@@ -77,7 +77,7 @@ class Features:
                 await self._enable(feature)
 
     async def _enable(self, feature: str) -> None:
-        if feature == NODE_INDEXES:  # which changes nothing in a Consul that joins later and reads the log
+        if feature == NODE_INDEXES:  # use a command that a Consul server ignores if it later replays the log
             kind, request = CommandType.SYSTEM_METADATA | IGNORE_UNKNOWN, SystemMetadataRequest(op=feature)
         else:
             entry = SystemMetadataEntry(key=feature, value="true")

@@ -86,7 +86,7 @@ class Reconciler:
         living = [member for member in members if member.status in ALIVE and not self._is_refused(member)]
         self._holders = {member.tags["id"]: member.name for member in living if member.tags.get("id")}
         peers = {(server.id, server.address) for server in self._membership.configuration()[0].servers or ()}
-        for member in living:  # of two living ones with one ID it is the one that raft knows
+        for member in living:  # if two live members share an ID, prefer the one that raft knows
             server = parse_server(member)
             if server is not None and (server.id, address_of(server)) in peers:
                 self._holders[server.id] = member.name
@@ -105,7 +105,7 @@ class Reconciler:
         if for_s >= patience_s(self._store(), node.node):
             await self._gone(node.node, MemberEventKind.REAP)
         elif (check := self._serf_check(node.node)) is not None and check.status != "critical":
-            # compat: Consul deregisters it at once, which ends its sessions before their TTL.
+            # compat: Consul deregisters the node immediately, which invalidates its sessions before their TTL.
             self._log.event("member_failed", name=node.node)
             self._log.warn(UNKNOWN_NODE, node=node.node, wait=f"{patience_s(self._store(), node.node):.0f}s")
             await self._mark_failed(node.node, node.id, node.address)
@@ -176,7 +176,7 @@ class Reconciler:
             self._log.info(
                 "A node with a different ID has taken over this name", name=node.node, former=node.id, id=identity
             )
-            # The catalog gives the name of a failed node away. Sessions that no check ends outlive it.
+            # The catalog lets a new node take a failed node's name. Sessions not tied to a check outlive the failure.
             await self._mark_failed(node.node, node.id, node.address)
             node = None
         self._log.event("member_alive", name=member.name)
@@ -191,8 +191,8 @@ class Reconciler:
                 node_meta=None if node is None else node.meta,
                 service=service,
                 check=serf_check(member.name, "passing", ALIVE_OUTPUT),
-                # A node that is not there is inserted all the same. One that its own agent registers at this very
-                # moment must not lose the metadata that this request does not know of.
+                # A missing node is inserted regardless. If the node's own agent registers it concurrently, this request
+                # must not overwrite the agent's metadata.
                 skip_node_update=skip_node_update,
             ),
         )
@@ -298,7 +298,7 @@ class Reconciler:
 
     async def _remove_server(self, server: ServerInfo) -> None:
         if self._holders.get(server.id, server.name) != server.name:
-            return  # its ID lives on under another name
+            return  # the server was renamed, and its ID is still in use
         configuration, _ = self._membership.configuration()
         if all(present.id != server.id for present in configuration.servers or ()):
             return

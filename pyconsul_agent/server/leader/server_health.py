@@ -55,7 +55,7 @@ class Moment(Record):
     def go_time(self) -> GoTime:
         """The wall-clock time in the form that structs use."""
         whole, rest = divmod(self.wall_ns, NANOSECONDS_PER_SECOND)
-        return GoTime(whole, rest, 0)  # compat: of a server whose zone is UTC, not the -1 of Go's time.UTC
+        return GoTime(whole, rest, 0)  # compat: a server in UTC writes offset 0, not the -1 of Go's time.UTC
 
 
 class AwaitedEntry(Record):
@@ -401,8 +401,8 @@ def _server_state(server: ServerState, is_healthy: bool) -> AutopilotServerState
             node_status=server.node_status,
             version=server.version,
             raft_version=server.raft_version,
-            is_leader=False,  # compat: 1.10.11 never says so here (recorded), `state` does
-            node_type=VOTER,  # what it shall become; the open-source edition wants a vote of every server
+            is_leader=False,  # compat: always false in 1.10.11 (recorded); `state` identifies the leader
+            node_type=VOTER,  # the desired role; in the open-source edition, every server should vote
         ),
         state=server.role,
         stats=AutopilotServerStats(

@@ -142,7 +142,7 @@ class Channel:
             if not waiting:
                 await sleep(POLL_S)
                 continue
-            # The oldest first, but one message that the receiver rejects must not hold up the others.
+            # Send the oldest message first, but do not let one that the receiver rejects block the others.
             incident = min(waiting, key=lambda each: failures[each.id])
             if await self._deliver(incident):
                 failed_in_a_row = 0

@@ -1,4 +1,4 @@
-"""Decides when a problem has lasted long enough to be reported, and been gone long enough to be resolved. Pure.
+"""Decides when a problem has lasted long enough to be reported, and been gone long enough to be resolved. Does no I/O.
 
 Every server keeps these timers, not only the leader. Otherwise each election would restart them, and an outage that
 spans one could end unreported.

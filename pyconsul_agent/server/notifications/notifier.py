@@ -84,7 +84,7 @@ class Notifier(Family):
             await sleep(INTERVAL_S if self._channels else IDLE_INTERVAL_S)
             self._observe_standstill(findings())
             raft = self._core.raft
-            # Without a leader the catalog stands still, and a server that is catching up sees the past.
+            # Without a leader the catalog is not updated, and a server that is catching up has outdated state.
             if not (raft.leader_id and raft.settled and raft.has_caught_up):
                 continue
             problems = current_problems(self._core.store, findings()) if self._channels else ()
@@ -93,8 +93,8 @@ class Notifier(Family):
             if not self._is_leading():
                 self._orphans_since = self._core.env.clock.monotonic()
             elif self._recording is None or self._recording.done():
-                # In a task of its own, so that stalled commits do not stop the timers. Only one runs at a time: a
-                # second one would store the incidents again that the first is still waiting for.
+                # Record in a separate task, so that stalled commits do not stop the timers. Only one such task runs at
+                # a time, because a second would duplicate the incidents that the first is still committing.
                 self._recording = self._tasks.start_task(self._record(), "notification incidents")
 
     def _observe_standstill(self, findings: Sequence[Finding]) -> None:

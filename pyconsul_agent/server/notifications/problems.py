@@ -1,4 +1,7 @@
-"""Derives the current problems from the catalog and the findings. Pure."""
+"""Derives the current problems from the catalog and the findings.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ class Acceptor:
 
     async def _authenticated(self, peering: Peering, opened: Open) -> Peering:
         secrets = self._rows.secrets(peering.id)
-        if peering.dial_addresses:  # the secret of a dialer is its peer's, and opens nothing here
+        if peering.dial_addresses:  # on the dialing side, the stored secret is only valid at the peer
             raise GRPCError(Status.PERMISSION_DENIED, "invalid peering stream secret")
         if is_same_secret(secrets.active, opened.stream_secret):
             return peering

@@ -77,7 +77,7 @@ async def _first_reply(
         try:
             async with timeout(CONNECT_TIMEOUT_S):
                 ip = (await env.resolver.resolve(host))[0]
-                # Not asyncio's TLS: in Python 3.11 its transport cannot be aborted after both ends have closed it.
+                # Avoid asyncio's TLS, whose transport in Python 3.11 cannot be aborted after both ends have closed it.
                 context = _context(peering)
                 plain = await open_stream(env.net, ip, int(port))
                 streams = await secure(plain, context, server_name=peering.peer_server_name)

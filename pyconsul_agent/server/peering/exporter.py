@@ -65,7 +65,7 @@ class Exporter:
         store, watch = self._core.store, WatchSet()
         type_url, name = key
         if type_url == ADDRESSES:
-            if addresses := own_addresses(self._core):  # without any, the peer keeps those that it has
+            if addresses := own_addresses(self._core):  # if there are none, the peer keeps its current addresses
                 self._stream.publish(key, NAMES.encode(Names(names=addresses)))
         elif type_url == BUNDLE:
             watch.table(connect_ca.ROOTS)

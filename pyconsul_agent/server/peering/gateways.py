@@ -76,7 +76,8 @@ def _peer_meta(store: Store, watch: WatchSet, peer: str, own: Identity) -> Peeri
     if (chain := mesh_exports.local_chain(store, watch, own.name, own.datacenter)) is None:
         return None
     identities = [own, own._replace(name="", role=MESH_GATEWAY)]
-    if not is_http_like(chain.protocol):  # TLS passes through the gateway, so the caller meets the chain's target
+    # TLS passes through the gateway, so the caller sees the identity of the chain's target.
+    if not is_http_like(chain.protocol):
         targets = chain.targets or {}
         first = (targets[node.resolver.target] for node in (chain.nodes or {}).values() if node.resolver is not None)
         identities += [own._replace(name=each.service) for each in first]

@@ -130,7 +130,7 @@ class Importer:
             raise StreamError(f"the peer lists more than {SERVICES_MAX} services, or a service name that is too long")
         kept = {name.lower() + suffix for name in names for suffix in ("", SIDECAR_SUFFIX)}
         await self._delete([row for row in self._stored() if row.service.service.lower() not in kept])
-        # All nodes, because a leader can fail between deleting a node's last service and the node.
+        # Check all nodes, because a leader can fail between deleting a node's last service and deleting the node.
         await self._delete_empty_nodes(self._stored_nodes())
         if self._sizes is not None:
             self._sizes = {name: size for name, size in self._sizes.items() if name in kept}

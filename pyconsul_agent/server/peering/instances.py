@@ -58,7 +58,7 @@ def imported_form(data: bytes, peer: str, service_name: str) -> Instance:
         raise StreamError(f"the peer has sent {about} that is a gateway")
     if problem := meta_problem(service.meta, allow_reserved=True):
         raise StreamError(f"the peer has sent {about} with invalid metadata: {problem[:200]}")
-    # Consul's servers cannot apply a node ID that is no UUID, or a reserved key in an instance's metadata.
+    # Consul servers cannot apply a node ID that is not a UUID, or a reserved key in an instance's metadata.
     node_id = "" if node_id_problem(node.id) else node.id.lower()
     meta = {key: value for key, value in (service.meta or {}).items() if not key.startswith(META_RESERVED_PREFIX)}
     # compat: Consul does not store the locality of a peer's node.

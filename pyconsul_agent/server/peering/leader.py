@@ -81,7 +81,8 @@ class Streams:
             earlier.stop()
             await earlier.closed.wait()
             await sleep(0)
-        # While this waited, the term or the peering may have ended. Nobody would stop a session that starts after that.
+        # During the wait above, leadership may have been lost or the peering deleted. A session started after that
+        # would never be stopped.
         current = self._rows.with_id(peering.id)
         if self._is_over or current is None or current.has_ended:
             raise StreamError(STOPPED)
@@ -110,7 +111,7 @@ class Streams:
             if peering.has_ended:
                 wanted["end", peering.id] = partial(self._end, peering.id)
             elif peering.dial_addresses:
-                if secret := self._rows.secrets(peering.id).active:  # it has none while its token is being exchanged
+                if secret := self._rows.secrets(peering.id).active:  # there is no secret yet during the token exchange
                     wanted["dial", peering.id, secret] = partial(self._keep_connected, peering.id, secret)
             else:
                 self.link(peering)
@@ -130,7 +131,7 @@ class Streams:
         for farewell in rows.farewells():
             if farewell.until_s < now_s:
                 await rows.delete_metadata(FAREWELLS + farewell.peering.id)
-        if rows.all() and not rows.metadata(SIGNING_KEY):  # a leader of Consul has made the peerings
+        if rows.all() and not rows.metadata(SIGNING_KEY):  # the peerings were created by a Consul leader
             await rows.put_metadata(SIGNING_KEY, self._core.env.uuid())
 
     async def _keep_connected(self, peering_id: str, secret: str) -> None:
@@ -147,12 +148,12 @@ class Streams:
         for address in dial_addresses(self._core, peering):
             try:
                 async with open_peer_stream(self._core, peering, address, secret) as (call, first):
-                    with suppress(ConsulError):  # `serve` has recorded it
+                    with suppress(ConsulError):  # `serve` has already recorded the error
                         await self.serve(peering, _starting_with(first, call.receive), call.send)
                 return
             except DialFailed as error:
                 failures.append(error)
-        # A follower's refusal says least, and a response says more than a failed connection.
+        # Report the most informative error: a response, then a connection failure, then a follower's refusal.
         failures.sort(key=lambda error: (error.status == Status.FAILED_PRECONDITION, error.status is None))
         cause = str(failures[0])
         if failures[-1].status == Status.FAILED_PRECONDITION and failures[0].status is None:
@@ -190,7 +191,7 @@ class Streams:
             await self._rows.delete_metadata(FAREWELLS + peering.id)
 
     async def _delete_rows(self, peering: Peering) -> None:
-        await self._core.raft.barrier()  # a cancelled session's proposals may still be on their way
+        await self._core.raft.barrier()  # a cancelled session's proposals may still be in flight
         if has_imports(self._core.store.tables, peering.name):
             await Importer(self._core, self._rows, peering).delete_all()
         if self._rows.bundle(peering.name) is not None:

@@ -94,7 +94,7 @@ class PeeringService:
 
     async def _update_port(self) -> None:
         async with self._keeping_port:
-            if self._core.raft.has_caught_up:  # a server that replays its log would follow every past peering
+            if self._core.raft.has_caught_up:  # during log replay, every past peering would open the port
                 await self.port.keep(is_needed=self._expects_peers())
             elif self._expects_peers():
                 self.port.problem = "it has not caught up with the leader"
@@ -113,7 +113,7 @@ class PeeringService:
         token = await self.tokens.generate(request)
         await self._update_port()
         if problem := self.port.problem:
-            if is_new:  # nobody gets its token
+            if is_new:  # the token is never returned, so the new peering is useless
                 await self.tokens.delete(request)
             name = self._core.config.node_name
             raise RPCError(f"the leader {name} cannot accept peers: {problem}. Fix that, and try again")

@@ -135,6 +135,6 @@ class Session:
     async def _keep_time(self) -> None:
         while True:
             if self._stream.tick(self._clock.monotonic()):
-                self._stream.mark((ADDRESSES, ""))  # they come from gossip, which the store does not announce
+                self._stream.mark((ADDRESSES, ""))  # addresses come from gossip, so the store cannot report changes
                 self._has_work.set()
             await sleep(max(self._stream.next_deadline() - self._clock.monotonic(), 0.001))

@@ -131,7 +131,7 @@ class PeerStream:
 
     def _request(self, request: Request) -> None:
         if request.type_url not in TYPES:
-            return  # a later version may offer more
+            return  # newer versions may request additional resource types
         if request.type_url not in self._subscribed:
             if self._remote_id and request.peer_id not in ("", self._remote_id):
                 raise StreamError("the peer sent a subscription for another peering")
@@ -225,7 +225,7 @@ class PeerStream:
 
     def tick(self, now: float) -> bool:
         """Send a heartbeat if one is due, and return whether it was. Raises StreamError if the peer is silent."""
-        if self.is_full:  # this end is not reading, so the silence is not the peer's
+        if self.is_full:  # reading is paused on this side, so the peer only appears silent
             self._heard_at = now
         if now >= self._heard_at + SILENCE_S:
             raise StreamError(f"no heartbeat for {SILENCE_S:.0f} s")

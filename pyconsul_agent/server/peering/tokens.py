@@ -72,8 +72,9 @@ class Tokens:
             raise RPCError("the mesh entry sets PeerThroughMeshGateways, but no mesh gateway is registered")
         peering = self._check(request, dials=False) or Peering(id=core.env.uuid(), name=request.peer_name)
         peering, secret = replace(peering, meta=request.meta or peering.meta), core.env.uuid()
-        await self._rows.put_metadata(SIGNING_KEY, core.env.uuid())  # a stolen server's copy ends with the renewal
-        # The expiry first, so that no token is ever valid without one.
+        # Replace the signing secret, which invalidates any copy on a stolen server.
+        await self._rows.put_metadata(SIGNING_KEY, core.env.uuid())
+        # Store the expiry first, so that a token is never valid without one.
         await self._rows.put_token_expiry(peering.id, secret, core.agreed_time.estimate_s() + TOKEN_LIFE_S)
         await self._rows.put(peering, secret_step(peering.id, GENERATE, secret))
         self._log.info("generated a peering token", peer=peering.name)
@@ -98,7 +99,7 @@ class Tokens:
                 secret_step(request.peer_id, EXCHANGE, request.establishment_secret, secret)
             )
         except RPCError:
-            if refusal := self._refusal(request):  # another dialer was faster
+            if refusal := self._refusal(request):  # another dialer redeemed the token first
                 return ExchangeOutcome(refusal=refusal)
             raise
         return ExchangeOutcome(stream_secret=secret)
@@ -142,7 +143,7 @@ class Tokens:
         )
         if twin is not None and not twin.has_ended:
             raise RPCError(f"this token is for the peering {quote(twin.name)}. Use that name, or delete it first")
-        await self._core.raft.barrier()  # without a quorum, the token would be spent for nothing
+        await self._core.raft.barrier()  # without a quorum, the single-use token would be wasted
         self._changing.add(peering.name)
         try:
             secret = await self._exchange(peering, token.establishment_secret, is_new=existing is None)
@@ -156,7 +157,7 @@ class Tokens:
         try:
             await self._rows.put(peering, secret_step(peering.id, ESTABLISH, secret))
         except RPCError as error:
-            # Not the cause's own text: a caller that retries after a lost leader would find the token spent.
+            # Hide the original error, which may look retryable. A retry would find the token already used.
             self._log.warn("failed to store a peering", peer=peering.name, error=str(error))
             raise RPCError(
                 "the token was accepted, but the peering may not have been stored. "

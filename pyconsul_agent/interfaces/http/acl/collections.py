@@ -51,7 +51,7 @@ class Collection(Record, kw_only=True):
     set: Method[Any, Any]
     delete: Method[Any, Any]
     by: str = ""
-    """The query parameter that filters the list, and the corresponding request field."""
+    """The query parameter that filters the list. `by_field` is the corresponding request field."""
     by_field: str = ""
     asked: str
     """The request field that identifies the object to read or delete."""

@@ -23,7 +23,7 @@ class Logins(ServerHandlers):
     async def login(self, request: Request) -> Response:
         """Exchange a credential from an identity provider for a token."""
         given = decoded(request, ACLLoginParams, "Failed to decode request body", prefixed=True)
-        # No secret goes along: whoever logs in has none, or it counts for nothing.
+        # Do not send an ACL token. A client that is logging in has none, and any that it presents is ignored.
         asked = ACLLoginRequest(datacenter=datacenter_of(request, self._defaults), auth=given)
         token = await self._caller.call(methods.LOGIN, asked)
         return self._json(token, request)

@@ -55,7 +55,7 @@ class Tokens(ServerHandlers):
             token = await self._caller.call(methods.BOOTSTRAP_TOKENS, asked)
         except BootstrapOver as error:
             raise HTTPError(403, f"Permission denied: {error}") from None
-        # compat: for clients of before 1.4, which know a token by its secret alone.
+        # compat: `ID` is for pre-1.4 clients, which identify a token by its secret.
         return self._json(Ordered(ID=token.secret_id, **render(token)), request)
 
     async def all(self, request: Request) -> Response:

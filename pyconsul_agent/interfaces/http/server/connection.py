@@ -437,7 +437,7 @@ class Connection(TimedProtocol):
                     self._paused = False
                     self._transport.resume_reading()
                 if len(self._waiting) % PIPELINED_MAX == PIPELINED_MAX - 1:
-                    await sleep(0)  # a long pipeline must not hold the loop
+                    await sleep(0)  # a long pipeline must not block the event loop
             if self._refused:
                 self._linger()
         except TimeoutError:

@@ -110,7 +110,7 @@ class Gate:
         asked = ACLTokenGetRequest(datacenter=datacenter, token_id=secret, token_id_type=BY_SECRET, token=secret)
         try:
             return (await self._servers.call(TOKEN_READ, asked)).token is not None
-        except UnknownToken:  # as servers of later versions say it
+        except UnknownToken:  # newer servers report an unknown token as an error
             return False
 
     async def admits(self, access: Access, request: Request) -> bool:

@@ -1,4 +1,7 @@
-"""The head of an HTTP request, the rules for its framing, and the responses that reject it. Pure."""
+"""The head of an HTTP request, the rules for its framing, and the responses that reject it.
+
+This module does no I/O.
+"""
 
 from __future__ import annotations
 

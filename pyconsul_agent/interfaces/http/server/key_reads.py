@@ -164,7 +164,7 @@ class KeyReads:
                 self._pipeline.measure(ROUTE, 404 if isinstance(read.decoded[0], int) else 200, began)
                 done(answer)
                 return
-            read.reply, read.decoded = b"", None  # it may be long
+            read.reply, read.decoded = b"", None  # release the reply, which may be large
         head = Head()
         head.method, head.hosts, head.headers = "GET", 1, read.form.sample.headers
         head.keep_alive = not read.form.closes

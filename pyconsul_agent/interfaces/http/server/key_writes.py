@@ -134,7 +134,8 @@ class KeyWrites:
         target = pipeline.locate(raw_target, "PUT")
         if not isinstance(target, Target) or target.query is None or not taken_whole(target, length):
             return None
-        # A form is for every key and every client; `allow_write_http_from` refuses one without an address.
+        # Templates are shared by all keys and clients, so the sample request has no client address. If
+        # `allow_write_http_from` is set, it rejects that request.
         if pipeline.blocks_any_of(ROUTE) or pipeline.refuse(target, "PUT", "") is not None:
             return None
         sample, responses = Request("PUT", target.path, target.query, head.headers, b"", ""), {}

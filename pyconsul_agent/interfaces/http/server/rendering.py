@@ -80,7 +80,8 @@ async def chunks(response: Response, accepts: str, compressor: Compressor) -> As
     try:
         async for chunk in response.stream:
             data = await packer.pack(chunk) if packer is not None else chunk
-            # An empty chunk would end the body; yielded as nothing, it still lets the writer look around.
+            # An empty chunk would terminate the body. Yield no bytes instead, which still lets the writer check the
+            # connection.
             yield b"%x\r\n%s\r\n" % (len(data), data) if data and not response.http10 else data
         tail = packer.finish() if packer is not None else b""
         if response.http10:
@@ -126,6 +127,6 @@ def _made_head(response: Response) -> bytes:
     lines += [f"{name}: {value}\r\n" for name, value in response.headers.items()]
     head = "".join(lines)
     if head.count("\n") != len(lines) or head.count("\r") != len(lines):
-        # Whatever a user configured, a value cannot end its line.
+        # A header value must never contain a line break, even if it comes from the configuration.
         head = "".join(line[:-2].replace("\r", " ").replace("\n", " ") + "\r\n" for line in lines)
     return (head if response.bare else head + "Date: ").encode("utf-8", "surrogateescape")

@@ -150,7 +150,7 @@ class RequestCache:
             return
         body = self._body_begins(data, begin)
         block, size = data[begin:body], len(data) - body
-        # The parser has found the block's end at the same place, or the body that it read would be of another size.
+        # If the body's size matches, the parser must have found the end of the headers at the same offset.
         if not body or head.size != size or size > BODY_BYTES_MAX:
             return
         is_told = length == str(size) and block.lower().count(b"content-length") == 1

@@ -71,7 +71,7 @@ class HTTPServer:
         self._clients = PeerQuotas(CONNECTIONS_MAX, connections_per_client)
         self.limit_log = LimitLog(clock.monotonic, log.warn, "HTTP connection limit reached")
         self._refused_client: str | None = None
-        self._connections: dict[Connection, None] = {}  # a set that keeps its order: a simulation must repeat
+        self._connections: dict[Connection, None] = {}  # an ordered set, so that simulations are deterministic
         self.stopped = False
         self._date = (0, b"")
         self.cache = RequestCache(self.head_bytes_max)

@@ -95,7 +95,8 @@ class Tokens(ACLFamily):
         if not by_secret:
             await self._reader(request.token)
         reply = await self._blocking.run(request, query, found=lambda reply: reply.token is not None)
-        return reply if by_secret else visible(reply, await self._reader(request.token))[0]  # it may have waited
+        # Resolve the caller again, because its permissions may have changed while the read was blocked.
+        return reply if by_secret else visible(reply, await self._reader(request.token))[0]
 
     def _awaits_copy(self, request: ACLTokenGetRequest) -> bool:
         """Return whether a secret is unknown only because this secondary datacenter has not replicated tokens yet."""
@@ -182,7 +183,7 @@ class Tokens(ACLFamily):
         """Validate a new token, and return it completed for the log. Raises RPCError."""
         if token.accessor_id:
             if not self._place.presented.reworded_acl_errors:
-                self._by_accessor(token.accessor_id)  # compat: what is no UUID is refused in the words of the look-up
+                self._by_accessor(token.accessor_id)  # compat: report a malformed UUID with the lookup's error message
             self._check_id("AccessorID", token.accessor_id)
         if token.secret_id:
             self._check_id("SecretID", token.secret_id)
