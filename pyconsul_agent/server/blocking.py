@@ -147,6 +147,8 @@ class Blocking:
             reply = query(watch)
             if not isinstance(reply, QueryMeta):
                 reply, is_outdated = await self._in_slices(reply, watch)
+            # The token may have changed while this read was blocked. The query still uses the old permissions, so
+            # return to the guard, which authorizes the caller again.
             if threshold.passed(max(1, reply.index), found(reply)) or not waits or self._basis(options.token) != basis:
                 return self.finish(reply)
             if max(1, reply.index, basis.changed_at) < options.min_query_index <= self._restored_index():
@@ -169,6 +171,9 @@ class Blocking:
             finally:
                 self._store.watchers.unregister(token)
                 self._deadlines.remove(sleeper, instant)
+            # A restore during the wait may have lowered the rows' indexes, so that they never pass the threshold:
+            # respond after the next run. Otherwise check leadership again. Another server may have been elected during
+            # the wait, and its writes would never wake a read that blocks on a partitioned former leader.
             if self._store.generation != generation:
                 waits = False
             else:

@@ -110,6 +110,8 @@ class Consistency:
             raise RPCError(str(error)) from error
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._wait.timeout_s
+        # A new leader can pass the quorum round before it has applied the writes that its predecessor acknowledged. A
+        # read at that point would miss them.
         while not self.ready():
             if loop.time() >= deadline:
                 raise RPCError(netrpc.NOT_READY_FOR_CONSISTENT_READS)

@@ -276,6 +276,8 @@ class Dispatcher:
             return self._with_meta(method, await endpoint.run(request))
         is_stale = method.is_read and request.allow_stale
         if is_stale and self._has_state:
+            # A restore replaces the local state before it is committed. If the leader then fails, the restore is
+            # undone, and a read served in between would have returned data that the cluster never had.
             if not self._settled():
                 raise RPCError(RESTORING)
             await self._consistency.before(request)
@@ -356,6 +358,8 @@ class Dispatcher:
             reply = await endpoint.run(request)
         except NotLeader as error:
             raise NotProven from error
+        # The lease may have expired while the endpoint blocked or yielded. A new leader may then have acknowledged
+        # writes that this reply lacks, so confirm leadership before responding.
         if not request.allow_stale and not consistency.holds():
             await consistency.confirm()
         return self._with_meta(method, reply)

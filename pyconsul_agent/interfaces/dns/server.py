@@ -270,6 +270,8 @@ class DNSServer:
         if isinstance(plan, plans.Recurse):
             return await self._recursed(query, data, peer, tcp=tcp)
         by_distance = plans.is_by_distance(plan)
+        # Take the stamp before the lookup. A commit after the catalog is read, but before the reply is cached, then
+        # invalidates it. A stamp taken afterwards would mark the outdated reply as current.
         stamp = self._prepared.stamp(by_distance=by_distance) if self._prepared is not None and not tcp else None
         reverse, began = isinstance(plan, plans.Reverse), self._now()
         try:

@@ -77,6 +77,8 @@ class EnrolledUI(ServerHandlers):
     async def login(self, request: Request) -> Response:
         """On an enrolled agent: exchange the code in the body for a management token that lasts 8 hours."""
         digest = sha256(request.body).digest()
+        # Remove the code before the first await. Otherwise a second request could arrive while the token is being
+        # created, and redeem the same code.
         ends, maker, person = self._codes.pop(digest, (None, "", ""))
         if ends is None or ends <= self._monotonic():
             raise HTTPError(403, "This login link was already used or has expired. Run `pyconsul ui` to get a new one.")

@@ -90,6 +90,8 @@ class Guard:
                     return method.reply()
                 # compat: in Consul, a permission change alters the response but not its index.
                 changed_at = basis(request.token).changed_at
+                # The token may have changed between a watcher's last response and this request. Blocking would leave
+                # the watcher with rows filtered by the old permissions, so respond immediately.
                 if changed_at and 0 < request.min_query_index < changed_at:
                     request = replace(request, min_query_index=0)
                 if method.is_read:

@@ -111,6 +111,8 @@ class ConfigEntries(StoreFamily):
         """
         entry = self._checked(self._entry(request, who))
         op = request.op if request.op in (UPSERT, UPSERT_CAS) else UPSERT
+        # A new leader may have replaced the entry without this server knowing. Skipping the write based on local state
+        # alone would then acknowledge a value that is no longer stored.
         if self._stored(entry) and await self._is_proven(entry):
             return True
         logged = replace(request, entry=config_entry.for_log(entry), op=op)
@@ -121,6 +123,8 @@ class ConfigEntries(StoreFamily):
     async def _apply_beside_consul(self, entry: ConfigEntry, logged: ConfigEntryRequest) -> bool:
         """Write one entry at a time, because two that are harmless alone can together make Consul diverge or crash."""
         async with self._beside_consul:
+            # The previous writer may have been cancelled after proposing, and released the lock before its entry was
+            # applied. Without a barrier, this entry would be validated against a state that lacks that one.
             if not self._is_settled:
                 await self._proposer.barrier()
                 self._is_settled = True

@@ -67,6 +67,8 @@ class KeptValuesSetting:
         if len(prefixes) > PREFIXES_MAX or any(len(prefix) > PREFIX_BYTES_MAX for prefix in prefixes):
             raise RPCError(f"at most {PREFIXES_MAX} prefixes of up to {PREFIX_BYTES_MAX} bytes can be kept")
         wanted = Setting() if request.reset else Setting(FROM_COMMAND, prefixes)
+        # An earlier change that adds a prefix may be in the log but not applied yet. Compared with the older setting,
+        # this request would appear to drop nothing, and would erase that prefix's values without consent.
         await self._proposer.barrier()
         before, after = self._current(), wanted.effective(self._config)
         dropped = tuple(prefix for prefix in before.prefixes if not prefix.startswith(after.prefixes))

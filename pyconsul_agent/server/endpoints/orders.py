@@ -116,6 +116,8 @@ class AgentOrders(Family):
         for pending in new:
             pending.fetched.set()
         for pending in new:
+            # If the agent received the order before the catalog write, its own sync could write the change first, under
+            # its own token instead of the caller's. It must also not apply an order whose write then fails.
             await pending.decided.wait()
         return Orders(orders=tuple(pending.order for pending in new if pending.is_in_catalog))
 

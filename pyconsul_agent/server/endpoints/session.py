@@ -112,6 +112,8 @@ class Sessions(StoreFamily):
             known = find_session(self._store, session_id)
         except RPCError as error:
             raise RPCError(f"{APPLY_FAILED}{error}") from error
+        # Another leader may have created the session and acknowledged it before this server applied the entry. Without
+        # catching up first, a destroy would report success and leave the session and its locks in place.
         if known is None and self._prove is not None:
             await self._prove()
         return known or find_session(self._store, session_id)
@@ -150,6 +152,8 @@ class Sessions(StoreFamily):
         index, row = sessions.get(self._store, WatchSet(), request.session_id or request.session)
         if row is not None:
             _allow_write(who, row)
+        # The TTL may have just expired, with the destroy proposed but not applied. The row still exists, but
+        # acknowledging the renewal would let the client rely on locks that are about to be released.
         if row is None or row.id in self._timers.ending:
             return IndexedSessions(index=index, sessions=None)
         self._timers.touch(row, self._now())

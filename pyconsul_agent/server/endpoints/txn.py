@@ -100,6 +100,9 @@ class Txn:
         if not asked.errors and who is not UNRESTRICTED and not any(map(_writes, asked.ops)):
             return await self._without_entry(request, who)
         errors = asked.errors
+        # A lock holder's session may have its destroy proposed but not applied. A transaction proposed now would follow
+        # that entry and take the lock without the lock delay. So wait for earlier entries to be applied, and validate
+        # again against the resulting state.
         if not errors and self._is_doubtful(asked):
             await self._proposer.barrier()
             asked = self._checked(request.ops or (), who)

@@ -121,6 +121,8 @@ class Admission(Family):
             return self._is_alive(holder, request)
         if await self._presence.is_living(holder):
             return True
+        # Two machines may start with the same name. The first has enrolled but not joined gossip yet, so it looks
+        # absent when the second asks. Displacing it now would retire a machine that is running.
         if self._presence.may_be_arriving(holder):
             raise RPCError(f"{UNDECIDED}: another {holder.name} is enrolled, and may be starting")
         return False

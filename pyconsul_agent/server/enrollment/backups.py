@@ -187,6 +187,8 @@ class Backups:
                 wanted = (await self._core.pool.call(leader, STATUS_RAFT_STATS, Empty())).last_index
             else:
                 raise NoLeader
+            # This server may have adopted a new generation from another server before its own state has it, or may hold
+            # a restore that is later undone. A backup taken then would count as current although it is not.
             while not (
                 raft.settled
                 and raft.applied_index >= wanted

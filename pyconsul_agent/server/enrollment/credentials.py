@@ -57,6 +57,8 @@ class Issuer(Family):
         async with self._roll.changing() as trust:
             self._refuse_conflict(trust, Machine(name=name, role=role, fingerprint=fingerprint))
             ends = min(self._now() + request.ttl_s, rotation_due(trust))
+            # Credentials issued between two stages of a rotation could contain a secret that a later stage drops, and
+            # their holder cannot fetch the replacement. The lock keeps a rotation from starting after this check.
             if trust.stage or ends <= self._now():
                 raise RPCError("a rotation or removal is in progress: try again when it has finished")
             holds = secrets_digest(trust, role)

@@ -183,6 +183,8 @@ class GrantService:
         # not receive the secrets that replace the ones it knows.
         if fingerprint in own.trust.removed:
             return REMOVED
+        # The machine may already have received a newer generation from a server that is ahead of this one. A grant from
+        # here would then contain outdated secrets, so make it try again.
         if not (role := self._role(request.name, fingerprint)) or own.trust.generation < request.generation:
             raise RPCError(BEHIND)
         if request.wait_ms > 0 and own.trust.generation == request.generation:
@@ -236,6 +238,8 @@ class GrantService:
     async def _admit(self, admission: AdmitRequest) -> GrantReply:
         """Ask the leader to admit the machine, and wait until its row has been replicated to this server."""
         reply = await self._remote(ADMIT, admission)
+        # The leader's reply can arrive before this follower has applied the new row. Continuing immediately would treat
+        # the machine that was just admitted as unknown.
         for _ in range(REPLICATION_LOOKS):
             if reply.refusal or self._is_known(admission):
                 break

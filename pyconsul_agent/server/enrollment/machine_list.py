@@ -145,6 +145,8 @@ class MachineList:
             await self._delete([*rows.machines(), *rows.join_tokens()])
             for prepared in own.identity.join_tokens if own.identity.founding else ():
                 await rows.put(prepared)
+        # The identity file is updated shortly after a generation is published. If a snapshot is restored in between,
+        # neither the file nor the state has that generation, and only `_published` preserves its removals.
         newest = max(own.trust, self._published, key=lambda each: each.generation)
         ephemeral_tokens = self._roster.ephemeral_tokens(newest)
         await self._undo_restore(newest, ephemeral_tokens)

@@ -139,4 +139,6 @@ class Roster:
         except OSError as error:
             self._throttled.say(self._log.warn, f"cannot write {ROSTER_FILE}, trying again", error=reason_of(error))
         else:
+            # `update` may have replaced the roster during the write. Record only the version that was written, so that
+            # the next call saves the newer one.
             self._stored = current

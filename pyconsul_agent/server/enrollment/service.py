@@ -224,6 +224,8 @@ class EnrollmentService:
                 self._throttled.say(self._log.error, NewerFormat("the cluster's trust record", stated.format).reason)
             if not own.identity.founding:
                 await self._write_admin_token()
+            # A restore may have replaced the state without being committed yet. If the roster copied that state and the
+            # restore were then undone, the roster would list machines that the cluster never committed.
             if self._core.raft.settled:
                 self._roster.update()
                 await self._roster.store()

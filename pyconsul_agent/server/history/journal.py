@@ -640,11 +640,14 @@ class Journal:
                 for segment in list(self._segments):
                     await self._folder.erase_prefixes(segment, prefixes)
                 await self._remove_dropped()
+                # A prefix that was forgotten again during the erasure has a higher index, and so stays pending.
                 values.forgotten_prefixes = dict(values.forgotten_prefixes.items() - prefixes.items())
             if through := values.forgotten_through:
                 for segment in list(self._segments):
                     await self._folder.erase_keys(segment, through)
                 await self._remove_dropped()
+                # Another request to erase all values may have raised the index during the awaits above. The segments
+                # were only erased up to the old index, so that request must stay pending.
                 if values.forgotten_through == through:
                     values.forgotten_through = 0
 
@@ -706,6 +709,8 @@ class Journal:
             segment = self._open = Segment(self._written, max(began_ns, 0), self._written)
             self._segments.append(segment)
         ends = bool(gap) or self._is_complete(segment, size)
+        # Clear the flag before the write. A snapshot taken during the write sets it again for rows that this write does
+        # not include, and clearing it afterwards would leave those rows unsynced.
         sync, self._sync = self._sync or ends, False
         self._claimed = through
         await self._folder.append(segment, rows, size, through - 1 if gap else through, sync=sync)

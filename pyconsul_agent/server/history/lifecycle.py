@@ -92,6 +92,8 @@ class JournalLifecycle:
             return
         await journal.load()
         await self._raft.start(has_peers)
+        # Do not await between starting raft and starting the journal. Raft's tasks could otherwise load a snapshot or
+        # apply entries first, and the journal would miss a gap or the start of a term.
         self._raft.on_jump(lambda index, at_start: self._jumped(journal, index, at_start))
         self._raft.on_empty(lambda entry: self._applied_empty(journal, entry))
         journal.start(self._raft.last_index)

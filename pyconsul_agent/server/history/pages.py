@@ -127,6 +127,8 @@ class Reader:
 
     async def _of_tail(self, page: Page, after: int, through: int, *, newest: bool) -> None:
         take = page.take_newest if newest else page.take
+        # Take the rows before the first await. The writer may trim the tail while this reader yields, and a later read
+        # of the same range would silently miss rows.
         rows = self._journal.tail(after, through)
         if (
             len(rows) <= FEW_ROWS
