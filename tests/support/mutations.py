@@ -128,7 +128,7 @@ MUTANTS = (
     Mutant("vote_refused_for_an_uncommitted_removal", "raft/election.py", "for _, configuration in reversed(s.configurations))", "for configuration in [s.latest])"),
     Mutant("removal_that_waits_for_the_dead", "raft/membership.py", "not _can_decide(s, configuration, now)", "False"),
     Mutant("vote_of_another_server_counted", "runtime/raft/peers.py", "is_right = who == server.id if who else self._lives_at(server.id, host, port)", "is_right = True", "peers"),
-    Mutant("dead_voter_outlasts_its_replacement", "server/leader/autopilot.py", "self._wake.set()  # beside", "pass  # beside", "moves"),
+    Mutant("dead_voter_outlasts_its_replacement", "server/leader/autopilot.py", "self._wake.set()  # with a dead", "pass  # with a dead", "moves"),
     Mutant("dead_voter_removed_without_a_quorum", "server/leader/autopilot.py", "if not await self._quorum_answers():", "if False:", "server"),
     Mutant("silent_server_promoted", "server/leader/autopilot.py", "if server_id not in answered or await self._stats(answered[server_id]) is None:", "if False:", "server"),
     Mutant("one_join_is_enough", "runtime/gossip/search.py", "(found.is_stranded and self._pool.is_joined)", "False", "moves"),
@@ -298,7 +298,7 @@ MUTANTS = (
     Mutant("rollback_deletes_a_later_write", "server/history/rollback.py", '_op("delete-cas",', '_op("delete",', "journal"),
     Mutant("rollback_goes_on_without_a_value", "server/history/rollback.py", 'NOT_KEPT if missing else ""', '""', "journal"),
     # --- access -------------------------------------------------------------------------------------------------
-    Mutant("unknown_session_destroyed_through_the_log", "server/endpoints/session.py", '                return ""  # nobody can be judged for it, so nothing is written\n            _allow_write(', "                pass\n            known and _allow_write(", "walk"),
+    Mutant("unknown_session_destroyed_through_the_log", "server/endpoints/session.py", '                return ""  # an unknown session cannot be authorized, so write nothing\n            _allow_write(', "                pass\n            known and _allow_write(", "walk"),
     Mutant("hidden_rows_read_for_a_caller_without_rights", "server/acl/view.py", "any(rules.highest < READ for rules in kinds))", "False)", "walk"),
     Mutant("subscription_reads_hidden_instances", "server/feeds.py", "return view_of(self._store, self.rights)", "return self._store", "walk"),
     Mutant("large_body_decoded_for_anybody", "interfaces/http/server/gate.py", "if may_send_json(access, who.authorizer, request.body):", "if True:", "walk"),
