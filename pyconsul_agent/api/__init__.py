@@ -1,7 +1,7 @@
-"""The client of Consul's HTTP API, for any Consul (docs/guides/python-client.md).
+"""A client for the Consul HTTP API that works with Consul and pyconsul (docs/guides/python-client.md).
 
-An operation (`kv`, `health`, ...) builds a `calls.Call`: a request, and how to read its answer. It does no I/O. A
-`caller.Caller` performs calls over one of three transports: `transports.aio`, `transports.blocking`, or an agent of
-this process. Locks, watches and registrations are coroutines that wait only through their caller, so the same code
-runs in an event loop and, with a blocking caller, without one. `client.Client` puts it all together.
+An operation (`kv`, `health`, ...) does no I/O. It builds a `calls.Call`, which describes a request and how to parse the
+response. A `caller.Caller` performs calls over one of three transports: `transports.aio`, `transports.blocking`, or an
+embedded agent. Locks, watches and registrations are coroutines that await only their caller, so the same code runs in
+an event loop or, with a blocking caller, without one. `client.Client` combines these parts.
 """

@@ -1,6 +1,6 @@
-"""The client's ACL calls.
+"""The client's ACL operations.
 
-`create_*` makes a thing; `replace_*` sets every field anew, so what is left out is cleared.
+The `create_*` methods create an object. The `replace_*` methods overwrite every field, so omitted fields are cleared.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ class Grants(Options, total=False):
 
     description: str
     policies: Sequence[str]
-    """Names or IDs."""
+    """The names or IDs of the policies to attach."""
     services: Sequence[str]
-    """Service identities: the rights that these services need."""
+    """The names of the services to attach as service identities, which grant the permissions a service needs."""
     nodes: Mapping[str, str]
-    """Node identities: the datacenter of each node."""
+    """The node identities to attach, as a mapping from node name to datacenter."""
     extra: Document
-    """Further fields by Consul's names: `TemplatedPolicies`, `SecretID`."""
+    """Additional request fields, using Consul's field names, such as `TemplatedPolicies` or `SecretID`."""
 
 
 class ACL(Group[M]):
-    """`consul.acl`."""
+    """Operations on ACL tokens, policies, roles, auth methods and binding rules. Available as `consul.acl`."""
 
     @operation
     def bootstrap(self, secret: str = "", **options: Unpack[Options]) -> Call[Token]:
@@ -67,7 +67,7 @@ class ACL(Group[M]):
 
     @operation
     def logout(self, **options: Unpack[Options]) -> Call[None]:
-        """Delete this client's token, which `login` returned."""
+        """Log out by deleting this client's token, which must have been created by `login`."""
         return command("POST", f"{ACL_PATH}/logout", options)
 
     @operation
@@ -81,7 +81,7 @@ class ACL(Group[M]):
     def create_token(
         self, *, roles: Sequence[str] = (), local: bool = False, ttl: Duration | None = None, **options: Unpack[Grants]
     ) -> Call[Token]:
-        """Create a token that expires after `ttl`. A `local` token is valid in its datacenter only."""
+        """Create a token, which expires after `ttl` if given. A `local` token is valid only in its datacenter."""
         if ttl is not None and not seconds_of(ttl):
             raise ValueError("a token with a ttl of 0 would never expire")
         shared, body = _granted(options, Roles=_links("roles", roles), Local=local)
@@ -98,18 +98,18 @@ class ACL(Group[M]):
 
     @operation
     def clone_token(self, accessor: str, *, description: str = "", **options: Unpack[Options]) -> Call[Token]:
-        """Create a token with the same permissions as this one."""
+        """Create a token with the same permissions as the token with the given accessor ID."""
         path = f"{ACL_PATH}/token/{escaped(accessor)}/clone"
         return writing("PUT", path, one(Token), options, {"Description": description})
 
     @operation
     def delete_token(self, accessor: str, **options: Unpack[Options]) -> Call[None]:
-        """Remove a token."""
+        """Delete the token with the given accessor ID."""
         return removal("token", accessor, options)
 
     @operation
     def token(self, accessor: str, **options: Unpack[ReadOptions]) -> Call[Token | None]:
-        """Return one token."""
+        """Return the token with the given accessor ID, or None if it does not exist."""
         return lookup("token", accessor, optional(Token), options)
 
     @operation
@@ -121,7 +121,7 @@ class ACL(Group[M]):
     def tokens(
         self, *, policy_id: str = "", role_id: str = "", auth_method: str = "", **options: Unpack[ReadOptions]
     ) -> Call[list[Token]]:
-        """List all tokens, or those of a policy, a role or an auth method."""
+        """List tokens, optionally filtered by policy, role or auth method."""
         query = {"policy": policy_id, "role": role_id, "authmethod": auth_method}
         return reading(f"{ACL_PATH}/tokens", many(Token), options, query)
 
@@ -163,7 +163,7 @@ class ACL(Group[M]):
 
     @operation
     def policy(self, name_or_id: str, **options: Unpack[ReadOptions]) -> Call[Policy | None]:
-        """Return one policy."""
+        """Return the policy with the given name or ID, or None if it does not exist."""
         return lookup("policy", name_or_id, optional(Policy), options, by_name=not UUID.fullmatch(name_or_id))
 
     @operation
@@ -201,7 +201,7 @@ class ACL(Group[M]):
 
     @operation
     def role(self, name_or_id: str, **options: Unpack[ReadOptions]) -> Call[Role | None]:
-        """Return one role."""
+        """Return the role with the given name or ID, or None if it does not exist."""
         return lookup("role", name_or_id, optional(Role), options, by_name=not UUID.fullmatch(name_or_id))
 
     @operation
@@ -223,7 +223,10 @@ class ACL(Group[M]):
         extra: Document | None = None,
         **options: Unpack[Options],
     ) -> Call[AuthMethod]:
-        """Create an auth method of a type such as "jwt" or "kubernetes". `config` and `extra` use Consul's names."""
+        """Create an auth method of a type such as "jwt" or "kubernetes".
+
+        `config` and `extra` use Consul's field names.
+        """
         body = _auth_method(name, type, config, description, max_token_ttl, extra)
         return storing("auth-method", None, one(AuthMethod), options, body)
 
@@ -245,12 +248,12 @@ class ACL(Group[M]):
 
     @operation
     def delete_auth_method(self, name: str, **options: Unpack[Options]) -> Call[None]:
-        """Remove an auth method with its binding rules and tokens."""
+        """Delete an auth method, along with its binding rules and tokens."""
         return removal("auth-method", name, options)
 
     @operation
     def auth_method(self, name: str, **options: Unpack[ReadOptions]) -> Call[AuthMethod | None]:
-        """Return one auth method."""
+        """Return the auth method with the given name, or None if it does not exist."""
         return lookup("auth-method", name, optional(AuthMethod), options)
 
     @operation
@@ -269,7 +272,7 @@ class ACL(Group[M]):
         description: str = "",
         **options: Unpack[Options],
     ) -> Call[BindingRule]:
-        """Create a binding rule: logins by `method` that match `selector` get this identity, role or policy."""
+        """Create a binding rule that grants an identity, role or policy to `method` logins that match `selector`."""
         body = _binding_rule(method, bind_type, bind_name, selector, description)
         return storing("binding-rule", None, one(BindingRule), options, body)
 
@@ -296,29 +299,35 @@ class ACL(Group[M]):
 
     @operation
     def binding_rule(self, id: str, **options: Unpack[ReadOptions]) -> Call[BindingRule | None]:
-        """Return one binding rule."""
+        """Return the binding rule with the given ID, or None if it does not exist."""
         return lookup("binding-rule", id, optional(BindingRule), options)
 
     @operation
     def binding_rules(self, method: str = "", **options: Unpack[ReadOptions]) -> Call[list[BindingRule]]:
-        """List all binding rules, or those of an auth method."""
+        """List binding rules, optionally filtered by auth method."""
         return reading(f"{ACL_PATH}/binding-rules", many(BindingRule), options, {"authmethod": method})
 
 
 def storing(kind: str, id: str | None, read: Reader[T], options: Options, body: Any = None) -> Call[T]:
-    """The write of a "token", "policy", "role", "auth-method" or "binding-rule": a new one unless it has an `id`."""
+    """Build a call that creates an ACL object, or replaces it if `id` is given.
+
+    `kind` is "token", "policy", "role", "auth-method" or "binding-rule".
+    """
     return writing("PUT", f"{ACL_PATH}/{kind}" + ("" if id is None else f"/{escaped(id)}"), read, options, body)
 
 
 def lookup(kind: str, key: str, read: Reader[T], options: ReadOptions, *, by_name: bool = False) -> Call[T]:
-    """The read of one such object."""
+    """Build a call that reads an ACL object by ID or by name."""
     call = reading(f"{ACL_PATH}/{kind}/{'name/' * by_name}{escaped(key)}", read, options, accepted=MISSING)
     call.is_acl_lookup = True
     return call
 
 
 def removal(kind: str, id: str, options: Options) -> Call[None]:
-    """Its deletion. Later Consuls answer 404 for one that is not there."""
+    """Build a call that deletes an ACL object.
+
+    The 404 that newer Consul versions return for a missing object is treated as success.
+    """
     call = command("DELETE", f"{ACL_PATH}/{kind}/{escaped(id)}", options)
     call.accepted = MISSING
     return call

@@ -10,7 +10,7 @@ from pyconsul_agent.api.rows import Document, go
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A policy or a role that a token or role has."""
+    """A reference to a policy or role that is attached to a token or role."""
 
     id: str
     name: str
@@ -18,7 +18,7 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """An ACL token. `secret` is what requests carry; `repr` leaves it out."""
+    """An ACL token. `secret` is the value sent with requests, and is omitted from `repr`."""
 
     accessor: str = field(metadata=go("AccessorID"))
     secret: str = field(metadata=go("SecretID"), repr=False)
@@ -36,7 +36,7 @@ class Token:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """A policy. In a list of policies `rules` is empty."""
+    """An ACL policy. `rules` is empty in the results of a list call."""
 
     id: str
     name: str
@@ -47,7 +47,7 @@ class Policy:
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """A role: policies and identities under one name."""
+    """An ACL role: a named set of policies and identities."""
 
     id: str
     name: str
@@ -60,7 +60,7 @@ class Role:
 
 @dataclass(frozen=True, slots=True)
 class AuthMethod:
-    """A way to log in. In a list of auth methods `config` is empty; `repr` leaves it out."""
+    """An ACL auth method. `config` is empty in the results of a list call, and is omitted from `repr`."""
 
     name: str
     type: str
@@ -73,7 +73,7 @@ class AuthMethod:
 
 @dataclass(frozen=True, slots=True)
 class BindingRule:
-    """A rule that grants permissions to the logins of an auth method."""
+    """A rule that grants permissions to clients that log in through an auth method."""
 
     id: str
     auth_method: str

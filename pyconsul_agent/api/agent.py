@@ -14,7 +14,7 @@ from pyconsul_agent.api.rows import Document, by_name, document, go, many, optio
 
 AGENT = "/v1/agent"
 UNHEALTHY = (404, 429, 503)
-"""The agent tells a service's health by its status too."""
+"""The HTTP status codes that the agent's health endpoints return for a missing or unhealthy service."""
 MEMBER_STATUSES = ("none", "alive", "leaving", "left", "failed")
 PORT_MAX = 65535
 
@@ -31,13 +31,13 @@ class Member:
 
     @property
     def status(self) -> str:
-        """alive, leaving, left or failed."""
+        """The member's gossip status: "alive", "leaving", "left" or "failed"."""
         return MEMBER_STATUSES[self.status_code if 0 <= self.status_code < len(MEMBER_STATUSES) else 0]
 
 
 @dataclass(frozen=True, slots=True)
 class LocalHealth:
-    """A service of the agent with its checks. `status` may also be "maintenance"."""
+    """A local service and its checks. `status` is the aggregated check status, or "maintenance"."""
 
     status: str = field(metadata=go("AggregatedStatus"))
     service: ServiceInfo
@@ -45,7 +45,10 @@ class LocalHealth:
 
 
 class LocalAgent(Group[M]):
-    """`consul.agent`. What is registered here reaches the catalog a moment later."""
+    """Operations on the local agent. Available as `consul.agent`.
+
+    Services and checks that are registered with the agent appear in the catalog after a short delay.
+    """
 
     @operation
     def register(
@@ -61,19 +64,20 @@ class LocalAgent(Group[M]):
         extra: Document | None = None,
         **options: Unpack[Options],
     ) -> Call[None]:
-        """Register a service until `deregister`, replacing any with the same `id` (by default the name).
+        """Register a service, replacing any service with the same `id` (which defaults to the name).
 
-        `extra` has additional fields, with Consul's names: `Weights`, `Connect`, `Kind`, `Proxy`, `TaggedAddresses`.
+        The service remains registered until you call `deregister`. Use `extra` to pass additional fields by their
+        Consul names, such as `Weights`, `Connect`, `Kind`, `Proxy` or `TaggedAddresses`.
         """
         definition = service_definition(name, port, address, id, tags, meta)
         if definition["ID"]:
-            escaped(definition["ID"])  # an ID that could not be deregistered is refused now
+            escaped(definition["ID"])  # reject an ID that could not be deregistered later
         body = {**definition, **check_definitions(checks), **(extra or {})}
         return registering(options, body).with_query({"replace-existing-checks": True})
 
     @operation
     def deregister(self, id: str, **options: Unpack[Options]) -> Call[None]:
-        """Remove a service with its checks; it is not an error if it does not exist."""
+        """Deregister a service and its checks. Does nothing if the service does not exist."""
         return removal("service", id, options)
 
     @operation
@@ -83,12 +87,15 @@ class LocalAgent(Group[M]):
 
     @operation
     def service(self, id: str, **options: Unpack[ReadOptions]) -> Call[ServiceInfo | None]:
-        """Return one local service."""
+        """Return the local service with the given ID, or None if it does not exist."""
         return reading(f"{AGENT}/service/{escaped(id)}", optional(ServiceInfo), options, accepted=MISSING)
 
     @operation
     def health(self, id: str, **options: Unpack[ReadOptions]) -> Call[LocalHealth | None]:
-        """Return the health of one local service. This works without servers."""
+        """Return the health of a local service, or None if it does not exist.
+
+        This works even if no server is reachable.
+        """
         return reading(f"{AGENT}/health/service/id/{escaped(id)}", optional(LocalHealth), options, accepted=UNHEALTHY)
 
     @operation
@@ -100,7 +107,7 @@ class LocalAgent(Group[M]):
     def register_check(
         self, name: str, check: Check, *, service_id: str = "", **options: Unpack[Options]
     ) -> Call[None]:
-        """Add a check to a service, or without one to the node. Its ID is by default the name."""
+        """Add a check to a service, or to the node if `service_id` is omitted. The check ID defaults to `name`."""
         body = {**_definition(check), "Name": name, **given(ServiceID=service_id)}
         if "CheckID" in body:
             body["ID"] = body.pop("CheckID")
@@ -125,18 +132,24 @@ class LocalAgent(Group[M]):
     def maintenance(
         self, enable: bool, *, service_id: str | None = None, reason: str = "", **options: Unpack[Options]
     ) -> Call[None]:
-        """Take a service, or without one the whole node, out of discovery, or put it back."""
+        """Enable or disable maintenance mode for a service, or for the whole node if `service_id` is omitted.
+
+        Services in maintenance mode are excluded from service discovery.
+        """
         path = f"{AGENT}/maintenance" if service_id is None else f"{AGENT}/service/maintenance/{escaped(service_id)}"
         return command("PUT", path, options, query={"enable": "true" if enable else "false", "reason": reason})
 
     @operation
     def info(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """Return the agent's configuration and statistics: `info["Config"]["NodeName"]`."""
+        """Return the agent's configuration and statistics.
+
+        For example, `info["Config"]["NodeName"]` is its node name.
+        """
         return reading(f"{AGENT}/self", document, options)
 
     @operation
     def host(self, **options: Unpack[ReadOptions]) -> Call[Document]:
-        """Return the memory, processors and disk of the agent's host."""
+        """Return memory, CPU and disk information about the agent's host."""
         return reading(f"{AGENT}/host", document, options)
 
     @operation
@@ -156,7 +169,7 @@ class LocalAgent(Group[M]):
 
     @operation
     def join(self, address: str, *, wan: bool = False, **options: Unpack[Options]) -> Call[None]:
-        """Join the cluster of another agent."""
+        """Make the agent join a cluster by contacting the member at `address`."""
         return command("PUT", f"{AGENT}/join/{escaped(address)}", options, query={"wan": wan})
 
     @operation
@@ -166,7 +179,7 @@ class LocalAgent(Group[M]):
 
     @operation
     def force_leave(self, node: str, *, prune: bool = False, **options: Unpack[Options]) -> Call[None]:
-        """Mark a failed member as left; with `prune`, forget it."""
+        """Mark a failed member as left. With `prune`, remove it from the member list entirely."""
         return command("PUT", f"{AGENT}/force-leave/{escaped(node)}", options, query={"prune": prune})
 
     @operation
@@ -188,8 +201,8 @@ class LocalAgent(Group[M]):
 def service_definition(
     name: str, port: int, address: str, id: str, tags: Sequence[str], meta: Mapping[str, str] | None
 ) -> dict[str, Any]:
-    """The fields that every registration has. Raises TypeError and ValueError."""
-    port = 0 if port is None else port  # None has always stood for Go's zero value, here and in `meta`
+    """Validate and return the fields common to all service registrations. Raises TypeError or ValueError."""
+    port = 0 if port is None else port  # None means Go's zero value, both here and in `meta`
     if not isinstance(port, int) or isinstance(port, bool):
         raise TypeError(f"port must be an int, not {type(port).__name__}: {port!r}")
     if not 0 <= port <= PORT_MAX:
@@ -208,7 +221,7 @@ def service_definition(
 
 
 def check_definitions(checks: Sequence[Check]) -> Mapping[str, Any]:
-    """The field of a registration that has its checks, if there are any. Raises TypeError."""
+    """Return the `Checks` field of a registration, or an empty mapping if there are no checks. Raises TypeError."""
     if isinstance(checks, Check | Mapping):
         raise TypeError("checks must be a list of Check, such as [Check.http(url)]")
     return given(Checks=[_definition(check) for check in checks])
@@ -223,18 +236,21 @@ def _definition(check: Check) -> Document:
 
 
 def registering(options: Options, definition: Document | None = None) -> Call[None]:
-    """The registration of a service."""
+    """Build a call that registers a service."""
     return command("PUT", f"{AGENT}/service/register", options, definition)
 
 
 def removal(kind: str, id: str, options: Options) -> Call[None]:
-    """The deregistration of a service or a check. Later Consuls answer 404 for an unknown one."""
+    """Build a call that deregisters a service or check.
+
+    The 404 that newer Consul versions return for an unknown ID is treated as success.
+    """
     call = command("PUT", f"{AGENT}/{kind}/deregister/{escaped(id)}", options)
     call.accepted = MISSING
     return call
 
 
 def check_update(id: str, status: Status, output: str, options: Options) -> Call[None]:
-    """The update of a TTL check."""
+    """Build a call that updates a TTL check."""
     body = {"Status": checked_status(status), "Output": output}
     return command("PUT", f"{AGENT}/check/update/{escaped(id)}", options, body)

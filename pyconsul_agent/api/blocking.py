@@ -1,4 +1,4 @@
-"""`sync.Consul`: the client for programs without asyncio, for any Consul (docs/guides/python-client.md)."""
+"""`sync.Consul`, the synchronous client for Consul and pyconsul (docs/guides/python-client.md)."""
 
 from __future__ import annotations
 
@@ -35,10 +35,13 @@ if TYPE_CHECKING:
 
 
 class Consul(BlockingClient):
-    """`consul = Consul()`, once for the program: threads and forked workers may share it. `with` closes it at the end.
+    """A synchronous client for the Consul HTTP API.
 
-    Without a URL it is found by $CONSUL_HTTP_ADDR, as Consul's own programs do. It connects at its first call.
-    With several URLs it fails over between those agents.
+    Create one client for the whole program: it can be shared between threads and forked workers. Use it as a context
+    manager, or call `close()` when you are done.
+
+    The URL defaults to $CONSUL_HTTP_ADDR, as in Consul's own tools. Given several URLs, the client fails over between
+    those agents. It does not connect until the first call.
     """
 
     def __init__(
@@ -50,12 +53,16 @@ class Consul(BlockingClient):
         timeout: Duration | None = None,
         limits: Limits | None = None,
     ) -> None:
-        """`timeout` is the default for all calls; `limits` caps its connections. Raises ConfigError."""
+        """Create a client. Raises ConfigError if the connection settings are invalid.
+
+        `token` is the ACL token, and `tls` is the SSL context for HTTPS. `timeout` is the default timeout for all
+        calls, and `limits` caps the number of connections.
+        """
         self._use(with_fallbacks(os.environ, url, token, tls), timeout, limits)
 
     @classmethod
     def of(cls, connection: Connection, *, timeout: Duration | None = None, limits: Limits | None = None) -> Self:
-        """A client that reads no environment variable."""
+        """Create a client from explicit connection settings, ignoring environment variables."""
         self = cls.__new__(cls)
         self._use(connection, timeout, limits)
         return self
@@ -74,7 +81,7 @@ class Consul(BlockingClient):
         return f"sync.Consul({self.url!r})"
 
     def __getstate__(self) -> tuple[Connection, float | None, Limits | None]:
-        """A copy, or a pickle for another process, has the address and the token, and connections of its own."""
+        """Return the state to copy or pickle. A copy has the same address and token but opens its own connections."""
         return self._connection, self._timeout_s, self._limits
 
     def __setstate__(self, state: tuple[Connection, float | None, Limits | None]) -> None:
@@ -82,7 +89,7 @@ class Consul(BlockingClient):
 
     @property
     def url(self) -> str:
-        """The URL of its HTTP API; the first, if it has several."""
+        """The URL of the agent's HTTP API, or the first URL if several were given."""
         return self._connection.url
 
     def __enter__(self) -> Self:
@@ -94,7 +101,7 @@ class Consul(BlockingClient):
         self.close()
 
     def close(self) -> None:
-        """Close its connections. Calls and watches that wait in other threads raise ConsulError."""
+        """Close the client's connections. Calls and watches in progress in other threads raise ConsulError."""
         for transport in self._transports:
             transport.close()
         finish(self._retries.close())
@@ -103,7 +110,10 @@ class Consul(BlockingClient):
     def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """Send any request; `target` is path and query. Returns the response regardless of status. Raises NoAnswer."""
+        """Send a raw HTTP request and return the response, regardless of its status code.
+
+        `target` is the path and query string. Raises NoAnswer if no response is received.
+        """
         route = Route(self._agents, method, target, limit_of(target, timeout, self._timeout_s))
         while True:
             transport = self._transports[route.position]
@@ -126,22 +136,29 @@ class Consul(BlockingClient):
         avoid: tuple[str, int] | None = None,
         timeout: Duration | None = None,
     ) -> Address:
-        """Return the address of a passing instance, from the table that outlives outages. Raises NoInstance.
+        """Return the address of a passing instance of a service. Raises NoInstance if there is none.
 
-        `prefer` is returned for as long as it is passing. `avoid` has just failed, and comes last for 10 s.
-        With `peer` it is an instance that was imported from that cluster peer.
+        Instances are cached, so this keeps working during a Consul outage. The `prefer` address is returned as long as
+        it is passing. Pass an address that has just failed as `avoid` to make it the last choice for 10 seconds. Use
+        `peer` to choose among the instances imported from a cluster peer.
         """
         limit = self._timeout_s if timeout is None else timeout
         return finish(self._directory.pick(service, tag, dc, prefer, avoid, limit, peer))
 
     def httpx_transport(self, **options: Any) -> httpx.BaseTransport:
-        """For `httpx.Client(transport=...)`: service names as hosts. Takes the options of `httpx.HTTPTransport`."""
+        """Return a transport for `httpx.Client(transport=...)` that resolves service names in URLs.
+
+        Accepts the same options as `httpx.HTTPTransport`.
+        """
         from pyconsul_agent.api.for_httpx import ServiceTransport
 
         return ServiceTransport(self._directory, **options)
 
     def requests_adapter(self, **options: Any) -> HTTPAdapter:
-        """For `session.mount("http://", ...)`: service names as hosts. Takes the options of `HTTPAdapter`."""
+        """Return a requests adapter for `session.mount("http://", ...)` that resolves service names in URLs.
+
+        Accepts the same options as `HTTPAdapter`.
+        """
         from pyconsul_agent.api.for_requests import ServiceAdapter
 
         return ServiceAdapter(self._directory, **options)
@@ -149,9 +166,9 @@ class Consul(BlockingClient):
     def settings_source(
         self, settings: type[BaseSettings], prefix: str, **options: Unpack[ReadOptions]
     ) -> PydanticBaseSettingsSource:
-        """For `settings_customise_sources`: the keys under `prefix`, read now. Raises ConsulError.
+        """Read the keys under `prefix` and return them as a source for pydantic's `settings_customise_sources`.
 
-        Logs a warning if the token may not read some of them.
+        Logs a warning if the token is not allowed to read some of the keys. Raises ConsulError if the read fails.
         """
         from pyconsul_agent.api.for_settings import KVSettingsSource, SettingsKeys
 
@@ -166,12 +183,15 @@ class Consul(BlockingClient):
         return KVSettingsSource(settings, keys.folder, entries)
 
     def tls(self, service: str) -> AbstractContextManager[ServiceTLS]:
-        """Mutual TLS as this service, renewed from a thread: `with consul.tls("web") as tls`."""
+        """Set up mutual TLS with the identity of `service`. Use as `with consul.tls("web") as tls`.
+
+        A background thread renews the certificates.
+        """
         return _renewed(self._connection, service)
 
 
 class ServiceTLS:
-    """See `pyconsul_agent.ServiceTLS`."""
+    """Mutual TLS for a service. This is the synchronous version of `pyconsul_agent.ServiceTLS`."""
 
     def __init__(self, twin: connect.ServiceTLS, thread: LoopThread) -> None:
         self._twin = twin
@@ -182,17 +202,23 @@ class ServiceTLS:
         self.peer = twin.peer
 
     def inbound(self, host: str, port: int, *, alpn: Sequence[str] = ()) -> str:
-        """See `pyconsul_agent.ServiceTLS.inbound`."""
+        """Accept mutual TLS connections on `host:port` and relay authorized ones to a Unix socket.
+
+        Returns the `unix:<path>` address that your server should listen on.
+        """
         return self._thread.run(self._twin.inbound(host, port, alpn=alpn))
 
     def outbound(self, service: str, *, datacenter: str = "", alpn: Sequence[str] = ()) -> str:
-        """See `pyconsul_agent.ServiceTLS.outbound`."""
+        """Return a `unix:<path>` address that relays connections to passing instances of `service` over mutual TLS."""
         return self._thread.run(self._twin.outbound(service, datacenter=datacenter, alpn=alpn))
 
 
 @contextmanager
 def tls(service: str, *, url: str = "", token: str = "") -> Iterator[ServiceTLS]:
-    """`Consul(url, token=token).tls(service)`: `with sync.tls("web") as tls`."""
+    """Set up mutual TLS with the identity of `service`. Use as `with sync.tls("web") as tls`.
+
+    This is shorthand for `Consul(url, token=token).tls(service)`.
+    """
     with _renewed(with_fallbacks(os.environ, url, token), service) as renewed:
         yield renewed
 

@@ -1,7 +1,8 @@
-"""Finds the thread or task that runs the body of a `with` statement, so that an interrupt hits nothing else.
+"""Finds the thread or task that is running the body of a `with` statement, so that only that code is interrupted.
 
-The thread or task that entered a block need not be in it: a generator is suspended inside its block, and a pool runs
-`__enter__` as a job of its own. So a block is known by the frame that has the statement.
+The thread or task that entered a block may no longer be inside it: a generator can be suspended within the block, and a
+thread pool can run `__enter__` as a separate job. A block is therefore identified by the frame that contains the `with`
+statement.
 """
 
 from __future__ import annotations
@@ -20,17 +21,19 @@ CODES_MAX = 64
 _ENTERING = {"__enter__", "enter_context", "__aenter__", "enter_async_context"}
 _SUSPENDS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _WRAPPERS = {"async_generator_asend", "async_generator_athrow", "anext_awaitable"}
-"""What is awaited for a step of an asynchronous generator. No attribute leads from these to the generator."""
+"""Type names of the awaitables that advance an async generator. They do not expose the generator as an attribute."""
 
 
 def frame_of_block(caller: FrameType | None) -> FrameType | None:
-    """The frame whose `with` statement or `ExitStack` enters something now, from the `caller` of its `__enter__`.
+    """Return the frame whose `with` statement or `ExitStack` is entering a context manager, or None if there is none.
 
-    A context manager that wraps it passes the block on to its own user. None where no statement is entering it.
+    `caller` is the frame that called `__enter__`. If another context manager wraps this one, the result is the frame
+    that uses the wrapper.
     """
     found = None
     for frame in stack(caller):
-        if _instruction(frame) == "BEFORE_WITH" or _instruction(frame, -1) == "LOAD_SPECIAL":  # the latter from 3.14
+        # Python 3.14 and later use LOAD_SPECIAL.
+        if _instruction(frame) == "BEFORE_WITH" or _instruction(frame, -1) == "LOAD_SPECIAL":
             found = frame
         if frame.f_code is ExitStack.enter_context.__code__:
             owner = _owner(frame.f_locals["self"], frame.f_back)
@@ -42,7 +45,7 @@ def frame_of_block(caller: FrameType | None) -> FrameType | None:
 
 
 def _owner(exits: object, caller: FrameType | None) -> FrameType | None:
-    """The outermost of the frames that have handed an `ExitStack` down to `caller`, which enters something on it."""
+    """Return the outermost frame in the chain of calls that passed the `ExitStack` down to `caller`."""
     owner = caller if caller is not None and "enter_context" in caller.f_code.co_names else None
     for frame in stack(caller):
         if not any(value is exits for value in list(frame.f_locals.values())):
@@ -52,13 +55,13 @@ def _owner(exits: object, caller: FrameType | None) -> FrameType | None:
 
 
 def generator_of_block(caller: FrameType | None) -> FrameType | None:
-    """The frame of the asynchronous generator that enters something now; None where the block is that of its task."""
+    """Return the frame of the async generator that is entering a block, or None if a task is entering it directly."""
     frame = next((frame for frame in stack(caller) if not _is_context_manager(frame)), None)
     return frame if frame is not None and frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR else None
 
 
 def task_in(generator: FrameType) -> asyncio.Task[Any] | None:
-    """The task that waits inside an asynchronous generator; None while that rests at a `yield`."""
+    """Return the task that is waiting inside an async generator, or None if the generator is suspended at a `yield`."""
     for task in asyncio.all_tasks():
         awaited: Any = task.get_coro()
         while awaited is not None:
@@ -69,22 +72,22 @@ def task_in(generator: FrameType) -> asyncio.Task[Any] | None:
 
 
 def stack(frame: FrameType | None) -> Iterator[FrameType]:
-    """This frame, then its callers."""
+    """Yield a frame and then each of its callers."""
     while frame is not None:
         yield frame
         frame = frame.f_back
 
 
 def can_suspend(frame: FrameType) -> bool:
-    """Whether it is that of a generator or a coroutine."""
+    """Return whether the frame belongs to a generator or coroutine."""
     return bool(frame.f_code.co_flags & _SUSPENDS)
 
 
 def is_at_checkpoint(frame: FrameType) -> bool:
-    """Whether an exception from another thread is raised in this frame before it goes on.
+    """Return whether an exception sent from another thread would be raised before this frame continues.
 
-    CPython looks for one at calls, at the start of a function and at jumps. An operator or a `for` that has released
-    the GIL is followed by further instructions first.
+    CPython checks for such exceptions at calls, function starts and jumps. After an operator or a `for` that released
+    the GIL, more instructions run before the next check.
     """
     return any(word in _instruction(frame) for word in ("CALL", "RESUME", "JUMP"))
 
@@ -117,7 +120,7 @@ def _instruction(frame: FrameType, offset: int = 0) -> str:
 
 
 def _is_context_manager(frame: FrameType) -> bool:
-    """Whether it is a method that enters, or a generator that `contextlib` has made a context manager."""
+    """Return whether the frame is an `__enter__`-style method or a generator-based context manager."""
     if frame.f_code.co_name in _ENTERING:
         return True
     parent = frame.f_back

@@ -1,6 +1,6 @@
 """Callers, which perform the client's calls over a transport.
 
-They are all that the client's coroutines ever wait for.
+The client's coroutines never await anything other than a caller.
 """
 
 from __future__ import annotations
@@ -25,14 +25,20 @@ T = TypeVar("T")
 
 
 class Caller:
-    """Asks a Consul from an event loop, and raises what it refuses."""
+    """Sends calls to Consul from an event loop, and turns error responses into exceptions."""
 
     preludes: tuple[Callable[[float | None], Coroutine[Any, Any, None]], ...] = ()
-    """What must be asked before any further call, each within a time-out: where a new watch of changes begins."""
+    """Functions to await before every call, each given a timeout.
+
+    New change watches use this to fetch their starting index.
+    """
     connection: Connection | None = None
-    """The addresses and credentials of its client. None for an agent of this process."""
+    """The client's addresses and credentials, or None for an embedded agent."""
     retry_release: Callable[[Any], None] | None = None
-    """Repeats the failed release of a hold. None for a client that is never closed, and so must start no job."""
+    """A callback that retries a failed lock release in the background.
+
+    None if the client is never closed and therefore must not start background jobs.
+    """
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -40,24 +46,24 @@ class Caller:
     async def send(
         self, method: str, target: str, body: bytes = b"", timeout_s: float | None = None, token: str | None = None
     ) -> Reply:
-        """A response with any status. Raises NoAnswer."""
+        """Send a request and return the response, regardless of its status code. Raises NoAnswer."""
         return await self._transport.send(method, target, body, **_given(timeout=timeout_s, token=token))
 
     async def send_call(self, call: Call[Any], target: str, timeout_s: float | None) -> Reply:
-        """The answer to a call at this target, with the call's token. Raises NoAnswer."""
+        """Send a call to `target` using the call's token, and return the response. Raises NoAnswer."""
         return await self.send(call.method, target, call.body, timeout_s, **_given(token=call.token))
 
     async def pause(self, seconds: float) -> None:
-        from pyconsul_agent.env.timeouts import sleep  # blocking programs do without asyncio
+        from pyconsul_agent.env.timeouts import sleep  # synchronous programs should not import asyncio
 
         await sleep(seconds)
 
     def now(self) -> float:
-        """Seconds on a clock that counts suspension."""
+        """Return the time in seconds on a clock that keeps running while the system is suspended."""
         return boot_clock.now()
 
     async def perform(self, call: Call[T]) -> T:
-        """The result of a call. Raises APIError and NoAnswer."""
+        """Perform a call and return its result. Raises APIError or NoAnswer."""
         for prelude in self.preludes:
             began = self.now()
             await prelude(None if call.timeout_s is None else call.timeout_s / 2)
@@ -68,11 +74,11 @@ class Caller:
         return await self.result(self._rest_of(call, began) if may_ask_again else call, reply)
 
     def _rest_of(self, call: Call[T], began: float) -> Call[T]:
-        """The call with what is left of its time-out, for a further request."""
+        """Return the call with its timeout reduced by the time elapsed since `began`, for a follow-up request."""
         return call if call.timeout_s is None else replace(call, timeout_s=max(began + call.timeout_s - self.now(), 0))
 
     async def result(self, call: Call[T], reply: Reply) -> T:
-        """What the answer to a call says. Raises APIError and NoAnswer."""
+        """Parse the response to a call, sending a follow-up request if it is ambiguous. Raises APIError or NoAnswer."""
         try:
             found = call.result(reply)
         except TokenNotFound:
@@ -87,13 +93,16 @@ class Caller:
         return found
 
     async def _has_imports(self, call: Call[Any]) -> bool:
-        """Return whether the call's peer has nodes here. Raises APIError if the agent ignores `peer`."""
+        """Return whether any nodes were imported from the call's peer. Raises APIError if the agent ignores `peer`."""
         query = {name: call.query.get(name) for name in ("peer", "dc", "stale")}
         nodes = replace(call, path=NODES, query=query, read=peer_reader(NODES, str(query["peer"]), bool))
         return bool(nodes.result(await self.send_call(nodes, nodes.target(), call.timeout_s)))
 
     async def ask(self, method: str, path: str, query: Query | None = None, body: bytes = b"") -> Reply:
-        """An answer that is good or 404. Raises APIError for others. Names in `path` are escaped by `escaped`."""
+        """Send a request and return the response. Raises APIError unless the status is 2xx or 404.
+
+        Names in `path` must already be quoted with `escaped`.
+        """
         target = target_of(path, query)
         reply = await self.send(method, target, body)
         if not (200 <= reply.status < 300 or reply.status == NOT_FOUND):
@@ -104,7 +113,7 @@ class Caller:
         return await self.ask("GET", path, query)
 
     async def put(self, path: str, document: Any = None, query: Query | None = None) -> Reply:
-        """PUT a JSON document, None for an empty body. Raises APIError also for 404."""
+        """PUT a JSON document, or an empty body for None. Raises APIError for any error status, including 404."""
         reply = await self.ask("PUT", path, query, body_of(document))
         if reply.status == NOT_FOUND:
             raise refusal("PUT", path, reply.status, reply.body)
@@ -112,16 +121,16 @@ class Caller:
 
 
 def _given(**options: Any) -> dict[str, Any]:
-    """Those that are not None: a program's own `send`, in a subclass of a client, need not know the others."""
+    """Drop options that are None, so that a client subclass that overrides `send` does not have to accept them."""
     return {name: value for name, value in options.items() if value is not None}
 
 
 class _Stopped(BaseException):
-    """Ends a background thread at its next wait, as a cancellation ends a task."""
+    """Raised to stop a background thread the next time it waits, much like cancelling a task."""
 
 
 class BlockingCaller(Caller):
-    """Blocks its thread instead of suspending, so `finish` runs its coroutines without an event loop."""
+    """A caller that blocks instead of suspending, so that `finish` can run its coroutines without an event loop."""
 
     def __init__(self, transport: BlockingTransport, stopped: threading.Event | None = None) -> None:
         self.transport = transport
@@ -140,7 +149,7 @@ class BlockingCaller(Caller):
 
 
 def finish(work: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that waits only through a BlockingCaller."""
+    """Run a coroutine that awaits only a BlockingCaller, and return its result."""
     try:
         work.send(None)
     except StopIteration as done:
@@ -151,7 +160,7 @@ def finish(work: Coroutine[Any, Any, T]) -> T:
 
 
 class Background:
-    """A daemon thread that runs one coroutine with a caller of its own, until `stop`."""
+    """A daemon thread that runs one coroutine with its own caller until `stop` is called."""
 
     def __init__(self, name: str, caller: BlockingCaller, work: Callable[[Caller], Coroutine[Any, Any, None]]) -> None:
         self._stopped = threading.Event()
@@ -166,15 +175,15 @@ class Background:
         self._thread.start()
 
     def stop(self, wait_s: float = 0.0) -> None:
-        """It begins no further request. Waits so long for the end of the present one."""
+        """Prevent further requests, and wait up to `wait_s` seconds for the current request to finish."""
         self._stopped.set()
         self.join(wait_s)
 
     def join(self, wait_s: float | None) -> None:
-        """Wait for its end, for at most `wait_s`. Returns at once if the thread itself calls this."""
+        """Wait up to `wait_s` seconds for the thread to exit. Returns immediately if called from that thread."""
         if self._thread is not threading.current_thread():
             self._thread.join(wait_s)
 
     def done(self) -> bool:
-        """Return whether it has ended."""
+        """Return whether the thread has exited."""
         return not self._thread.is_alive()

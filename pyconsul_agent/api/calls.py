@@ -1,4 +1,4 @@
-"""`Call`, an API call as a value: the HTTP request, and how its answer is read. No I/O."""
+"""`Call`, which describes an HTTP request and how to parse its response. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from pyconsul_agent.api.transport import NOT_FOUND, Reply
 
 T = TypeVar("T", covariant=True)
 Query = Mapping[str, str | int | bool | Sequence[str] | None]
-"""None, False and empty values are left out; True is a flag."""
+"""Query parameters. None, False and empty values are omitted, and True is sent as "true"."""
 MALFORMED = (KeyError, IndexError, TypeError, ValueError, AttributeError, OverflowError)
 MISSING = (NOT_FOUND,)
 LOCAL = ("/v1/agent/", "/v1/event/list")
@@ -29,37 +29,41 @@ WITHOUT_DC = (
     "/v1/operator/usage",
     "/v1/operator/raft/transfer-leader",
 )
-"""HashiCorp's Consul ignores `dc` here."""
+"""The endpoints on which HashiCorp Consul ignores the `dc` parameter."""
 _OTHER_WORDS = {"datacenter": "dc", "wait": "timeout"}
 
 
 class Options(TypedDict, total=False):
-    """The options of every call."""
+    """Keyword arguments accepted by every call."""
 
     dc: str
-    """The datacenter; by default the agent's own."""
+    """The datacenter to send the request to. Defaults to the agent's datacenter."""
     timeout: Duration | None
-    """How long to wait for the answer, and in a watch for each value."""
+    """How long to wait for the response or, in a watch, for each value."""
     token: str | None
-    """The ACL token of this call, instead of the client's."""
+    """An ACL token that overrides the client's token for this call."""
 
 
 class ReadOptions(Options, total=False):
-    """The options of every read."""
+    """Keyword arguments accepted by every read."""
 
     stale: bool
-    """Any server may answer, also without a leader."""
+    """Allow any server to respond, even if the cluster has no leader."""
     consistent: bool
-    """The leader first makes sure that it still leads."""
+    """Require the leader to confirm its leadership before responding."""
     filter: str
-    """An expression that selects rows. Refused for reads that Consul does not filter."""
+    """A filter expression to apply to the results. Raises ValueError if the endpoint does not support filtering."""
     peer: str
-    """Read what was imported from this cluster peer. Refused except for health and the catalog."""
+    """Read data imported from this cluster peer. Only health and catalog reads support this option."""
 
 
 @dataclass(slots=True)
 class Call(Generic[T]):
-    """One request. `read` is given the decoded JSON, None for an `accepted` 404, or with `is_raw` the body."""
+    """An API request, together with the function that parses its response.
+
+    `read` receives the decoded JSON, or None for a 404 that is listed in `accepted`. If `is_raw` is set, it receives
+    the raw body instead.
+    """
 
     method: str
     path: str
@@ -68,35 +72,38 @@ class Call(Generic[T]):
     body: bytes = b""
     timeout_s: float | None = None
     accepted: Collection[int] = ()
-    """Statuses other than 2xx that are answers."""
+    """Status codes other than 2xx that are not treated as errors."""
     is_raw: bool = False
     is_blocking: bool = True
-    """False where an answer has an index, but Consul does not wait for a higher one."""
+    """False if the response has an index but the endpoint cannot be watched with blocking queries."""
     is_acl_lookup: bool = False
-    """True where Consul says "ACL not found" both of the thing that is read and of the request's token."""
+    """True if "ACL not found" could refer to either the requested object or the request's own token."""
     essence: Callable[[Any], object] | None = None
-    """The part of a result whose change is news to a watch; by default all of it."""
+    """Extracts the part of a result that a watch compares to detect changes. Defaults to the whole result."""
     token: str | None = field(default=None, repr=False)
-    """None for the client's."""
+    """The ACL token for this call, or None to use the client's token."""
 
     def target(self, **more: str | int) -> str:
-        """Path and query for the request line."""
+        """Return the path and query string for the request line."""
         return target_of(self.path, {**self.query, **more})
 
     def with_query(self, more: Query) -> Call[T]:
-        """The same call with further parameters."""
+        """Return a copy of the call with additional query parameters."""
         return replace(self, query={**self.query, **more})
 
     def with_body(self, document: Any) -> Call[T]:
-        """The same call with a user's JSON as its body, unchecked and with the fields that we do not know."""
+        """Return a copy of the call with user-supplied JSON as its body.
+
+        The JSON is not validated, and unknown fields are preserved.
+        """
         return replace(self, body=json.dumps(document).encode())
 
     def result(self, reply: Reply) -> T:
-        """What the answer says. Raises APIError."""
+        """Parse the response and return the call's result. Raises APIError."""
         if not (200 <= reply.status < 300 or reply.status in self.accepted):
             refused = refusal(self.method, self.target(), reply.status, reply.body)
             if isinstance(refused, NotFound) and NOT_FOUND in self.accepted and self.is_raw:
-                return self.read(b"")  # a removal of what is not there, which older Consuls answer with 500
+                return self.read(b"")  # older Consul versions return 500 when deleting a missing object
             raise refused
         if reply.status >= 400 and reply.status != NOT_FOUND and not reply.body.lstrip().startswith((b"{", b"[")):
             raise refusal(self.method, self.target(), reply.status, reply.body)  # the status has its usual meaning
@@ -104,16 +111,19 @@ class Call(Generic[T]):
             raise refusal(self.method, self.target(), reply.status, reply.body)
         try:
             return self.read(reply.body if self.is_raw else None if reply.status == NOT_FOUND else reply.json())
-        except UnicodeDecodeError:  # a value that was asked for as text
+        except UnicodeDecodeError:  # a binary value was requested as text
             raise
         except MALFORMED as error:
             raise APIError(f"{self.method} {self.path}: unusable response: {error}", reply.status) from None
 
     def _is_foreign(self, reply: Reply) -> bool:
-        """Whether the answer is that of no such route or of no Consul, and would pass for "absent" or "done"."""
+        """Return whether the response came from an unknown route or from a server that is not Consul.
+
+        Such a response could otherwise be mistaken for a missing object or a successful write.
+        """
         if reply.status != NOT_FOUND:
             return self.is_raw and reply.body[:100].lstrip().startswith(b"<")
-        if self.path.startswith("/v1/kv/") and not reply.index:  # for a missing key Consul sends no text
+        if self.path.startswith("/v1/kv/") and not reply.index:  # Consul sends an empty body for a missing key
             return bool(reply.body.strip())
         return reply.body.lstrip().startswith((b"<", b"404 page", b"Invalid URL path"))
 
@@ -128,7 +138,7 @@ def reading(
     accepted: Collection[int] = (),
     is_raw: bool = False,
 ) -> Call[T]:
-    """A GET. `filters` says that Consul applies a filter here; elsewhere it would ignore one."""
+    """Build a GET call. Set `filters` if the endpoint supports filtering; other endpoints would ignore a filter."""
     if not options:
         return Call("GET", path, read, query or {}, accepted=accepted, is_raw=is_raw)
     if options.get("stale") and options.get("consistent"):
@@ -144,20 +154,20 @@ def reading(
 def writing(
     method: str, path: str, read: Callable[[Any], T], options: Options, body: Any = None, query: Query | None = None
 ) -> Call[T]:
-    """A write that is answered with JSON. `body` is bytes, or a document."""
+    """Build a write call that returns JSON. `body` is either bytes or a JSON-serializable object."""
     shared, timeout_s, token = _shared(path, options, Options.__optional_keys__)
     return Call(method, path, read, {**(query or {}), **shared}, body_of(body), timeout_s, token=token)
 
 
 def command(method: str, path: str, options: Options, body: Any = None, query: Query | None = None) -> Call[None]:
-    """A write whose answer says nothing but that it is done."""
+    """Build a write call whose response body is ignored."""
     call = writing(method, path, lambda _: None, options, body, query)
     call.is_raw = True
     return call
 
 
 def _shared(path: str, options: Mapping[str, Any], known: Collection[str]) -> tuple[Query, float | None, str | None]:
-    """The query, the time-out and the token."""
+    """Validate the common options and return the query parameters, timeout and token."""
     check_names(options, known)
     if options.get("dc") and path.startswith(LOCAL) and not path.startswith("/v1/agent/connect/ca/leaf/"):
         raise ValueError(f"{path} is served by the agent itself, and cannot be sent to another datacenter")
@@ -169,12 +179,12 @@ def _shared(path: str, options: Mapping[str, Any], known: Collection[str]) -> tu
 
 
 def common(options: Options) -> Options:
-    """What every call takes, out of options that have more."""
+    """Extract the options that every call accepts from a larger set of options."""
     return {"dc": options.get("dc", ""), "timeout": options.get("timeout"), "token": options.get("token")}
 
 
 def check_names(options: Mapping[str, Any], known: Collection[str]) -> None:
-    """Raises TypeError for a keyword that is not known, as Python does for a function's own."""
+    """Raise TypeError for an unknown keyword argument, as Python does for ordinary functions."""
     for name in options:
         if name not in known:
             from difflib import get_close_matches
@@ -185,7 +195,7 @@ def check_names(options: Mapping[str, Any], known: Collection[str]) -> None:
 
 
 def target_of(path: str, query: Query | None) -> str:
-    """Path and query for a request line."""
+    """Return the path and query string for a request line."""
     pairs = {
         name: "true" if value is True else value
         for name, value in (query or {}).items()
@@ -196,7 +206,7 @@ def target_of(path: str, query: Query | None) -> str:
 
 
 def body_of(document: Any) -> bytes:
-    """A request's body: bytes as they are, None as none, else JSON. Raises TypeError."""
+    """Encode a request body as JSON. Bytes are sent unchanged, and None is an empty body. Raises TypeError."""
     if document is None or isinstance(document, bytes):
         return document or b""
     return json.dumps(document, default=_plain, allow_nan=False).encode()
@@ -213,18 +223,21 @@ def _plain(value: object) -> Any:
 
 
 def given(**fields: Any) -> dict[str, Any]:
-    """The fields that are not empty: older Consuls refuse names that they do not know."""
+    """Return only the non-empty fields, because older Consul versions reject unknown field names."""
     return {name: value for name, value in fields.items() if value}
 
 
 class Unchecked(str):
-    """A name that `escaped` does not judge, for a caller that wants the agent's own refusal."""
+    """A name that `escaped` does not validate, for callers that want the agent's own error message."""
 
     __slots__ = ()
 
 
 def escaped(name: str) -> str:
-    """A name as one part of a path, slashes included. Raises ValueError for one that would not arrive as written."""
+    """Quote a name, including any slashes, as a single path segment.
+
+    Raises ValueError if the name would not reach the agent unchanged.
+    """
     if isinstance(name, Unchecked):
         return quote(name, safe="")
     if not isinstance(name, str):
@@ -237,26 +250,33 @@ def escaped(name: str) -> str:
 
 
 def encoded(value: str | bytes) -> bytes:
-    """The value of a key. Raises TypeError."""
+    """Convert a KV value to bytes. Raises TypeError unless it is str or bytes."""
     if not isinstance(value, str | bytes):
         raise TypeError(f"a value must be str or bytes, not {type(value).__name__}")
     return value.encode() if isinstance(value, str) else value
 
 
 def listed(what: str, names: Sequence[str]) -> list[str]:
-    """Raises TypeError for one string, which would be an item for each letter."""
+    """Convert a sequence of names to a list.
+
+    Raises TypeError for a plain string, which would be split into characters.
+    """
     if isinstance(names, str):
         raise TypeError(f"{what} must be a list: [{names!r}]")
     return list(names)
 
 
 def checked_index(cas: int | None) -> int | None:
-    """Raises TypeError also for what would be left out of the query, which makes a write unconditional."""
+    """Validate a check-and-set index.
+
+    Values such as False or "" raise TypeError, because they would be dropped from the query and make the write
+    unconditional.
+    """
     return None if cas is None else unsigned("cas", cas)
 
 
 def unsigned(name: str, number: int | str) -> int:
-    """An index or flags, also as the digits of a header. Raises TypeError and ValueError."""
+    """Validate an index or flags value, given as an int or a string of digits. Raises TypeError or ValueError."""
     if isinstance(number, str) and number.isdecimal():
         number = int(number)
     if isinstance(number, bool) or not isinstance(number, SupportsIndex):

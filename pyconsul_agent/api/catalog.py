@@ -1,4 +1,4 @@
-"""The catalog: datacenters, nodes and services, without regard to their health."""
+"""Catalog operations, which list datacenters, nodes and services regardless of their health."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ THRESHOLDS = ("SuccessBeforePassing", "FailuresBeforeWarning", "FailuresBeforeCr
 
 @dataclass(frozen=True, slots=True)
 class CatalogService:
-    """An instance as the catalog lists it. `address` is its own, else its node's."""
+    """A service instance in the catalog."""
 
     name: str = field(metadata=go("ServiceName"))
     id: str = field(metadata=go("ServiceID"))
@@ -35,7 +35,7 @@ class CatalogService:
 
     @property
     def address(self) -> str:
-        """Where it is reached."""
+        """The instance's address, falling back to its node's address."""
         return self.own_address or self.node_address
 
 
@@ -48,7 +48,7 @@ class NodeServices:
 
 
 class Catalog(Group[M]):
-    """`consul.catalog`."""
+    """Operations on the catalog of nodes and services. Available as `consul.catalog`."""
 
     @operation
     def datacenters(self, **options: Unpack[ReadOptions]) -> Call[list[str]]:
@@ -64,14 +64,14 @@ class Catalog(Group[M]):
 
     @operation
     def node(self, name: str, **options: Unpack[ReadOptions]) -> Call[NodeServices | None]:
-        """Return a node with its services; a `filter` applies to the services."""
+        """Return a node and its services, or None if the node does not exist. `filter` applies to the services."""
         return reading(f"{CATALOG}/node-services/{escaped(name)}", _node_services, options, filters=True)
 
     @operation
     def services(
         self, *, node_meta: Mapping[str, str] | None = None, **options: Unpack[ReadOptions]
     ) -> Call[Mapping[str, tuple[str, ...]]]:
-        """Return the names of all services, each with the tags that its instances have."""
+        """Return a mapping from each service name to the tags of its instances."""
         return reading(f"{CATALOG}/services", _tags_by_name, options, nearby("", node_meta), filters=True)
 
     @operation
@@ -85,13 +85,16 @@ class Catalog(Group[M]):
         connect: bool = False,
         **options: Unpack[ReadOptions],
     ) -> Call[list[CatalogService]]:
-        """List the instances of a service, healthy or not; with `connect` those that speak mutual TLS for it."""
+        """List the instances of a service, healthy or not.
+
+        With `connect`, list the instances that accept mutual TLS connections for the service.
+        """
         path = f"{CATALOG}/{'connect' if connect else 'service'}/{escaped(name)}"
         return reading(path, many(CatalogService), options, {"tag": tag, **nearby(near, node_meta)}, filters=True)
 
     @operation
     def gateway_services(self, gateway: str, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
-        """List the services that an ingress or terminating gateway serves."""
+        """List the services associated with an ingress or terminating gateway."""
         return reading(f"{CATALOG}/gateway-services/{escaped(gateway)}", documents, options)
 
     @operation
@@ -111,10 +114,10 @@ class Catalog(Group[M]):
         extra: Document | None = None,
         **options: Unpack[Options],
     ) -> Call[None]:
-        """Write a node that has no agent, such as a hosted database, and a service on it.
+        """Register a node that has no agent, such as a hosted database, and optionally a service on it.
 
-        `status` adds a static check that no agent runs. `checks` over the network mark the node as external, so that
-        agents with `external_checks` run them. `extra` has additional request fields, with Consul's names.
+        `status` adds a check with a fixed status. Passing network `checks` marks the node as external, so that agents
+        with `external_checks` enabled run them. Use `extra` to pass additional request fields by their Consul names.
         """
         body: dict[str, Any] = {"Node": node, "Address": address, **given(NodeMeta=node_meta)}
         if service:
@@ -143,7 +146,7 @@ class Catalog(Group[M]):
 
 
 def _external(check: Check, number: int, service_id: str) -> Document:
-    """A check as a row of the catalog with its definition. Raises ValueError for what nobody would run."""
+    """Convert a check to a catalog entry that includes its definition. Raises ValueError if no agent could run it."""
     definition = dict(check.definition)
     if not any(definition.get(kind) for kind in ("HTTP", "TCP", "UDP", "GRPC", "H2PING")):
         raise ValueError("a node without an agent supports only HTTP, TCP, UDP, gRPC and H2PING checks")
@@ -163,5 +166,8 @@ def _node_services(value: Any) -> NodeServices | None:
 
 
 def _tags_by_name(value: Any) -> Mapping[str, tuple[str, ...]]:
-    """Sorted: Consul's order changes from answer to answer, which a watch would take for news."""
+    """Parse the service list and sort the tags.
+
+    Consul's tag order varies between responses, which a watch would mistake for a change.
+    """
     return by_name(tuple[str, ...])({name: sorted(tags or ()) for name, tags in (value or {}).items()})

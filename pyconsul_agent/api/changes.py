@@ -1,4 +1,4 @@
-"""The journal of changes (docs/guides/history.md). HashiCorp's Consul has none."""
+"""Operations on the change journal (docs/guides/history.md), which HashiCorp Consul does not have."""
 
 from __future__ import annotations
 
@@ -25,51 +25,58 @@ from pyconsul_agent.errors import ConsulError
 PATH = "/v1/changes"
 Kind = Literal["kv", "node", "service", "check", "config", "acl", "restore", "forget"]
 UNKNOWN = "unknown"
-"""The actor of a change of which the journal does not know who made it."""
+"""The actor reported when the journal does not know who made a change."""
 _NARROWING = ("op", "actor", "since", "until")
-"""An agent of an earlier release would pass over these parameters."""
+"""Filter parameters that older pyconsul agents silently ignore."""
 
 
 class _Selectors(TypedDict, total=False):
     kind: Kind | Sequence[Kind]
-    """Only changes of these kinds; by default not `config` and `acl`, nor with an index `restore` and `forget`."""
+    """The kinds of changes to return.
+
+    The default excludes `config` and `acl`. If an index is given, it also excludes `restore` and `forget`.
+    """
     key: str
-    """Only those of this key."""
+    """Return only changes to this key."""
     prefix: str
-    """Only those of keys with this prefix."""
+    """Return only changes to keys with this prefix."""
     service: str
-    """Only those of its instances and their checks."""
+    """Return only changes to this service's instances and their checks."""
     node: str
-    """Only those of this node, its instances and its checks."""
+    """Return only changes to this node, its service instances and its checks."""
     values: bool
-    """With the values of keys and the bodies of config entries, where the servers keep them."""
+    """Include KV values and config entry bodies, if the servers retain them."""
     node_checks: bool
-    """With `service`, also the checks of the nodes that had an instance."""
+    """When filtering by `service`, also include the checks of the nodes that ran an instance."""
     type: str
-    """Only config entries of this kind, or ACL objects of this type: "token", "policy", ..."""
+    """Return only changes to config entries of this kind, or to ACL objects of this type, such as "token"."""
     name: str
-    """Only config entries and ACL objects with this name or ID."""
+    """Return only changes to config entries and ACL objects with this name or ID."""
     op: Literal["set", "delete"]
-    """Only writes, or only deletions."""
+    """Return only writes ("set") or only deletions ("delete")."""
     actor: str
-    """Only those of the token with this AccessorID, of a duty of the leader, or with "unknown" those of neither."""
+    """Return only changes made by this actor: a token's AccessorID, a leader task, or "unknown"."""
     since: datetime
-    """Only those from this time on. A time without zone is local."""
+    """Return only changes made at or after this time. A naive datetime is interpreted as local time."""
     until: datetime
-    """Only those before this time."""
+    """Return only changes made before this time."""
     history: str
-    """The `history` of the answer that gave the index. With it, an index of another cluster is always noticed."""
+    """The `history` value that was returned with the index.
+
+    Passing it ensures that an index from another cluster is detected.
+    """
 
 
 class ChangeOptions(_Selectors, ReadOptions, total=False):
-    """The options that select changes, and those of every read."""
+    """Keyword arguments for filtering changes, in addition to the common read options."""
 
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """What a key was from `index` on. `value` is None if it was deleted then, or if the value is not kept.
+    """A version of a key, written at `index`.
 
-    `time` is None for a version that is older than the journal.
+    `value` is None if the key was deleted or the value was not retained. `time` is None if the version is older than
+    the journal.
     """
 
     index: int
@@ -82,7 +89,7 @@ class Version:
 
 @dataclass(frozen=True, slots=True)
 class ConfigVersion:
-    """What a config entry was from `index` on. `entry` is None if it was deleted then, or if it is not kept."""
+    """A version of a config entry, written at `index`. `entry` is None if it was deleted or was not retained."""
 
     index: int
     time: datetime | None
@@ -93,7 +100,7 @@ class ConfigVersion:
 
 @dataclass(frozen=True, slots=True)
 class ChangedField:
-    """A field that an update changed. Without `has_values`, only its name is reported."""
+    """A field that was changed by an update. If `has_values` is False, only its name is reported."""
 
     name: str
     old: Any = field(default=None, hash=False)
@@ -103,10 +110,11 @@ class ChangedField:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What a commit did to a key, node, instance, check, config entry or ACL object. Fields of other kinds are empty.
+    """A change to a key, node, service instance, check, config entry or ACL object.
 
-    `value` and `entry` are None unless they are kept and asked for; `previous` and `previous_entry` are what was
-    replaced, if it is kept. `actor` is an AccessorID, a duty as "leader:members", "unknown" or "hidden".
+    Fields that do not apply to this kind of change are empty. `value` and `entry` are None unless values were requested
+    and the servers retain them. `previous` and `previous_entry` contain the replaced version, if it was retained.
+    `actor` is an AccessorID, a leader task such as "leader:members", "unknown" or "hidden".
     """
 
     index: int
@@ -139,10 +147,11 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """Changes, oldest first; it can be iterated. Continue from `index`; `more` is True if a limit truncated them.
+    """An iterable page of changes, oldest first.
 
-    The journal has everything after `since_index`, which was at `since_time`. `history` goes with `index`.
-    `unattributed` says that a search by actor has skipped changes whose actor is not known.
+    To read the next page, pass `index` and `history` to the next call. `more` is True if the result was truncated by a
+    limit. The journal contains every change after `since_index`, which corresponds to `since_time`. `unattributed` is
+    True if filtering by actor skipped changes whose actor is unknown.
     """
 
     index: int
@@ -162,7 +171,7 @@ class Changes:
 
 @dataclass(frozen=True, slots=True)
 class RollbackStep:
-    """What a rollback does to a key; `value` is None for a deletion."""
+    """The change that a rollback makes to one key. `value` is None for a deletion."""
 
     key: str
     action: Literal["create", "update", "delete"]
@@ -172,10 +181,10 @@ class RollbackStep:
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """The plan of a rollback, made from the state at `index`; `done` says whether it was applied.
+    """A rollback plan, computed from the state at `index`. `done` is True if the plan was applied.
 
-    `reason` says why it is refused, and is empty otherwise. `locked` are the keys that are skipped because a session
-    holds them, `missing` those whose earlier value is not kept. It is true unless it is refused.
+    If the rollback was refused, the object is falsy and `reason` explains why. `locked` lists the keys that were
+    skipped because a session has locked them. `missing` lists the keys whose earlier value was not retained.
     """
 
     index: int
@@ -190,7 +199,7 @@ class Rollback:
 
 
 def roll_back_tree(query: Query, options: Options) -> Call[Rollback]:
-    """`query` has the prefix, which may be empty."""
+    """Build a call that rolls back the keys under a prefix. `query` contains the prefix, which may be empty."""
 
     def plan(answer: Any) -> Rollback:
         steps = (RollbackStep(row["Key"], row["Action"], _value(row), row.get("Flags", 0)) for row in answer["Steps"])
@@ -202,18 +211,22 @@ def roll_back_tree(query: Query, options: Options) -> Call[Rollback]:
 
 
 def forget_values(key: str, options: Options, *, recurse: bool = False) -> Call[list[str]]:
-    """The names of the servers that have not confirmed it."""
+    """Build a call that erases a key's old values from the journal.
+
+    The call returns the names of the servers that have not confirmed the erasure.
+    """
     if not (key or recurse):
         raise ValueError("a key is missing")
-    query: Query = {"prefix": [key]} if recurse else {"key": key}  # in a list, an empty prefix is sent too
+    # Wrapping the prefix in a list sends it even if it is empty.
+    query: Query = {"prefix": [key]} if recurse else {"key": key}
     return writing("PUT", f"{PATH}/forget", lambda answer: list(answer["Pending"]), options, query=query)
 
 
 def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
-    """One request; `query` says from where, and how many."""
+    """Build a call that reads one page of changes. `query` sets the starting position and the page size."""
     check_names(options, ChangeOptions.__optional_keys__)
     if options.get("key") == "":
-        raise ValueError("a key is missing")  # left out, it would select everything
+        raise ValueError("a key is missing")  # an empty key would be omitted and match everything
     selectors = {
         name.replace("_", "-"): value.astimezone().isoformat() if isinstance(value, datetime) else value
         for name, value in options.items()
@@ -228,7 +241,7 @@ def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
         return _changes(answer)
 
     call = reading(PATH, read, cast("ReadOptions", shared), {**cast("Query", selectors), **query})
-    call.is_blocking = False  # its index is a position, which a watch would move past the changes
+    call.is_blocking = False  # the index is a cursor, so a generic watch would skip changes
     return call
 
 
@@ -282,10 +295,11 @@ def _value(row: Any) -> bytes | None:
 
 
 class Follower:
-    """Every change after an index, each once; without an index, after the moment at which it is made.
+    """Delivers every change after an index exactly once. Without an index, it starts from the time of its creation.
 
-    A blocking caller asks for that position at once. Under asyncio a task does, and no call of the same client
-    overtakes it; nor does one after an outage, so that what a program reads next is never older than the position.
+    A blocking caller fetches the starting position immediately. Under asyncio a task fetches it, and other calls on the
+    same client wait for the position, even after an outage. This ensures that whatever the program reads next is at
+    least as recent as the starting position.
     """
 
     def __init__(self, caller: Caller, index: int | None, options: ChangeOptions) -> None:
@@ -301,13 +315,13 @@ class Follower:
         if isinstance(self._caller, BlockingCaller):
             finish(self._try_to_begin(self._call.timeout_s))
             return
-        import asyncio  # blocking programs do without it
+        import asyncio  # synchronous programs should not import asyncio
 
-        with suppress(RuntimeError):  # no loop runs yet
+        with suppress(RuntimeError):  # no event loop is running yet
             self._task = asyncio.get_running_loop().create_task(self._try_to_begin(self._call.timeout_s))
 
     async def _try_to_begin(self, limit_s: float | None) -> None:
-        """`next` meets the same error again, and raises it or waits it out."""
+        """Try to fetch the starting position, ignoring errors. `next` will hit the same error and raise it or retry."""
         try:
             await self._begin(CONNECT_S if limit_s is None else min(limit_s, CONNECT_S))
         except ConsulError as error:
@@ -318,7 +332,7 @@ class Follower:
         if self._index is None:
             present = replace(self._call, query={"newest": True, "limit": 1, "dc": self._call.query.get("dc")})
             found = present.result(await self._caller.send_call(present, present.target(), limit_s))
-            if self._index is None:  # of two answers the first counts: no call has overtaken it
+            if self._index is None:  # if two requests race, keep the first response, which precedes all other calls
                 self._index, self._history = found.index, found.history
         self._let_calls_pass()
 
@@ -326,7 +340,10 @@ class Follower:
         self._caller.preludes = tuple(each for each in self._caller.preludes if each != self._try_to_begin)
 
     async def next(self) -> Change:
-        """Waits out outages. Raises ChangesGone, other APIErrors that no waiting can mend, and RequestTimeout."""
+        """Return the next change, retrying during outages.
+
+        Raises ChangesGone, other permanent APIErrors, or RequestTimeout.
+        """
         caller, timeout_s = self._caller, self._call.timeout_s
         end, failures = caller.now() + (math.inf if timeout_s is None else timeout_s), 0
         while not self._waiting:
@@ -375,7 +392,7 @@ async def _newest(caller: Caller, asked: ChangeOptions, limit: int, before: int)
 async def config_versions(
     caller: Caller, kind: str, name: str, limit: int, options: ReadOptions
 ) -> list[ConfigVersion]:
-    """The newest `limit` versions that the journal has of a config entry, oldest first."""
+    """Return the latest `limit` versions of a config entry from the journal, oldest first."""
     if not (kind and name):
         raise ValueError("a kind or a name is missing")
     asked = cast("ChangeOptions", {**options, "kind": "config", "type": kind, "name": name, "values": True})
@@ -388,23 +405,23 @@ async def config_versions(
 
 
 async def versions(caller: Caller, key: str, limit: int, before: int, options: ReadOptions) -> list[Version]:
-    """The newest `limit` versions that the journal has of a key, below `before` (0: all), oldest first."""
+    """Return the latest `limit` versions of a key before the index `before` (0 for no bound), oldest first."""
     changes = await _newest(caller, cast("ChangeOptions", {**options, "key": key, "values": True}), limit, before)
     known = {each.previous.index: each.previous for each in changes if each.previous}
-    for each in changes:  # a value may be known only from the change that ended it
+    for each in changes:  # a value may be known only from the change that replaced it
         value = known[each.index].value if each.index in known else each.value
         known[each.index] = Version(each.index, each.time, value, each.flags, each.op == "delete", each.actor)
     return [known[index] for index in sorted(known)][-limit:]
 
 
 async def version_at(caller: Caller, key: str, index: int, options: ReadOptions) -> Version | None:
-    """The version of a key that began at `index`, if the journal knows it."""
+    """Return the version of a key that was written at `index`, or None if it is not in the journal."""
     found = next((each for each in await versions(caller, key, 1, index + 1, options) if each.index == index), None)
     if found is not None and (found.deleted or found.value is not None):
         return found
     asked = cast("ChangeOptions", {**options, "key": key, "values": True})
     try:
         later = await caller.perform(read_changes(asked, {"index": index, "limit": 1, "wait": wait_text(0)}))
-    except ChangesGone:  # the version is older than the journal, but the change that ended it may be there
+    except ChangesGone:  # the version predates the journal, but the change that replaced it may not
         later = await caller.perform(read_changes(asked, {"limit": 1}))
     return next((each.previous for each in later if each.previous and each.previous.index == index), found)

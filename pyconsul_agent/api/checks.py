@@ -1,4 +1,4 @@
-"""Definitions of checks, of every kind."""
+"""Health check definitions."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ INTERVAL = "10s"
 
 
 class CheckOptions(TypedDict, total=False):
-    """The options of every kind of check."""
+    """Keyword arguments accepted by every kind of check."""
 
     id: str
     name: str
     notes: str
     status: Status
-    """Until its first result; by default critical."""
+    """The check's status until its first result. Defaults to critical."""
     deregister_after: Duration
-    """Its service is removed when it has been critical for so long, a minute at least."""
+    """Deregister the service after the check has been critical for this long. The minimum is one minute."""
 
 
 class ProbeOptions(CheckOptions, total=False):
-    """The options of checks that the agent runs."""
+    """Keyword arguments for checks that the agent runs periodically."""
 
     interval: Duration
-    """By default 10 s."""
+    """How often to run the check. Defaults to 10 seconds."""
     timeout: Duration
     success_before_passing: int
     failures_before_warning: int
@@ -54,7 +54,11 @@ _DURATIONS = {"TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter"}
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Check:
-    """`Check.http("http://localhost:8000/health", interval=5)`, or `Check({...})` with Consul's own field names."""
+    """A health check definition.
+
+    Use a class method such as `Check.http("http://localhost:8000/health", interval=5)`, or pass Consul's own field
+    names as `Check({...})`.
+    """
 
     definition: Document
 
@@ -68,14 +72,14 @@ class Check:
 
     @classmethod
     def ttl(cls, ttl: Duration, **options: Unpack[CheckOptions]) -> Self:
-        """Critical unless `agent.update_check` is called within every `ttl`."""
+        """Create a check that becomes critical unless `agent.update_check` is called at least once every `ttl`."""
         if not seconds_of(ttl):
             raise ValueError(f"ttl must be a number of seconds above 0: {ttl!r}")
         return cls({"TTL": ttl, **_common(options, CheckOptions.__optional_keys__)})
 
     @classmethod
     def alias(cls, service: str = "", *, node: str = "", **options: Unpack[CheckOptions]) -> Self:
-        """Mirror the health of another service, by its ID, or of another node."""
+        """Create a check that mirrors the health of another service (given by ID) or another node."""
         if not (service or node):
             raise ValueError("an alias needs a service or a node")
         return cls({**given(AliasService=service, AliasNode=node), **_common(options, CheckOptions.__optional_keys__)})
@@ -96,10 +100,11 @@ class Check:
         expect_json: Mapping[str, str | float | bool | None] | None = None,
         **options: Unpack[ProbeOptions],
     ) -> Self:
-        """Passing for 2xx, warning for 429.
+        """Create an HTTP check. A 2xx response is passing, and 429 is a warning.
 
-        `expect_status` names the codes that pass instead. The body must hold a match of the regular expression
-        `expect_body`, and have the values of `expect_json` at their paths. Consul's own agents refuse these three.
+        `expect_status` overrides the status codes that pass. `expect_body` is a regular expression that must match
+        somewhere in the body. `expect_json` maps paths in a JSON body to their required values. HashiCorp Consul agents
+        reject these three options.
         """
         expect = given(Status=list(expect_status), Body=expect_body, JSON=dict(expect_json or {}))
         header = {name: [value] for name, value in (headers or {}).items()}
@@ -117,12 +122,12 @@ class Check:
 
     @classmethod
     def tcp(cls, address: str, **options: Unpack[ProbeOptions]) -> Self:
-        """Passing while `host:port` accepts connections."""
+        """Create a check that passes while `host:port` accepts TCP connections."""
         return cls._probe(options, TCP=address)
 
     @classmethod
     def udp(cls, address: str, **options: Unpack[ProbeOptions]) -> Self:
-        """Passing unless a datagram to `host:port` is refused."""
+        """Create a check that passes unless a UDP datagram sent to `host:port` is refused."""
         return cls._probe(options, UDP=address)
 
     @classmethod
@@ -135,7 +140,7 @@ class Check:
         server_name: str = "",
         **options: Unpack[ProbeOptions],
     ) -> Self:
-        """Use gRPC's health protocol at `host:port` or `host:port/service`."""
+        """Create a check that uses the gRPC health checking protocol at `host:port` or `host:port/service`."""
         return cls._probe(options, GRPC=address, GRPCUseTLS=tls, TLSSkipVerify=not verify, TLSServerName=server_name)
 
     @classmethod
@@ -148,23 +153,26 @@ class Check:
         server_name: str = "",
         **options: Unpack[ProbeOptions],
     ) -> Self:
-        """Passing while `host:port` responds to an HTTP/2 ping."""
+        """Create a check that passes while `host:port` responds to an HTTP/2 ping."""
         check = cls._probe(options, H2PING=address, TLSSkipVerify=not verify, TLSServerName=server_name)
         return check if tls else cls({**check.definition, "H2PingUseTLS": False})
 
     @classmethod
     def script(cls, arguments: Sequence[str], **options: Unpack[ProbeOptions]) -> Self:
-        """Run a program and use its exit code: 0 is passing, 1 warning. The agent needs `enable_script_checks`."""
+        """Create a check that runs a program.
+
+        Exit code 0 is passing, and 1 is a warning. The agent must have `enable_script_checks` set.
+        """
         return cls._probe(options, Args=listed("arguments", arguments))
 
     @classmethod
     def docker(cls, container: str, arguments: Sequence[str], **options: Unpack[ProbeOptions]) -> Self:
-        """Run a program inside a Docker container, and use its exit code as `script` does."""
+        """Create a check that runs a program in a Docker container. Exit code 0 is passing, and 1 is a warning."""
         return cls._probe(options, DockerContainerID=container, Args=listed("arguments", arguments))
 
     @classmethod
     def os_service(cls, name: str, /, **options: Unpack[ProbeOptions]) -> Self:
-        """Passing while a systemd unit or a Windows service runs."""
+        """Create a check that passes while a systemd unit or Windows service is running."""
         return cls._probe(options, OSService=name)
 
     @classmethod

@@ -1,4 +1,4 @@
-"""`Client`: every call of the client, over any caller. `Consul`, `sync.Consul` and an agent of this process have it."""
+"""`Client`, the transport-independent API shared by `Consul`, `sync.Consul` and embedded agents."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ _GROUPS = {
 
 
 class Calls(Group[M]):
-    """The groups of calls, and the few calls that most programs need."""
+    """The client's operation groups, such as `kv` and `health`, plus shortcuts for the most common calls."""
 
     kv: KV[M]
     health: Health[M]
@@ -89,26 +89,30 @@ class Calls(Group[M]):
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
         for name, kind in _GROUPS.items():
-            if isinstance(getattr(type(self), name, None), Group | None):  # else a program's subclass uses the name
+            # Do not overwrite an attribute that a user's subclass defines.
+            if isinstance(getattr(type(self), name, None), Group | None):
                 setattr(self, name, self._group(kind))
 
     @operation
     def txn(self, operations: Iterable[Txn], **options: Unpack[Options]) -> Call[TxnResult]:
-        """Apply all operations or none: `txn([Txn.put("a", "1"), Txn.delete("b")])`. Raises TransactionFailed."""
+        """Apply several operations atomically, for example `txn([Txn.put("a", "1"), Txn.delete("b")])`.
+
+        Raises TransactionFailed, and changes nothing, if any operation fails.
+        """
         return transaction(operations, options)
 
     @operation
     def instances(
         self, service: str, *, tag: str | Sequence[str] = "", passing: bool = True, **options: Unpack[ReadOptions]
     ) -> Call[list[Instance]]:
-        """Return the passing instances of a service, or with `passing=False` all of them."""
+        """Return the passing instances of a service, or all of its instances if `passing` is False."""
         return read_instances(service, {"passing": passing, "tag": tag}, options)
 
     @watching
     def watch_instances(
         self, service: str, *, tag: str | Sequence[str] = "", passing: bool = True, **options: Unpack[ReadOptions]
     ) -> Call[list[Instance]]:
-        """Yield the instances of a service now and on each change. Waits out restarts of Consul."""
+        """Yield the instances of a service immediately and after each change. The watch survives Consul restarts."""
         return read_instances(service, {"passing": passing, "tag": tag}, options)
 
     @operation
@@ -121,9 +125,10 @@ class Calls(Group[M]):
         wait: Duration = 0,
         **options: Unpack[ChangeOptions],
     ) -> Call[Changes]:
-        """Return the changes after `index` with their actors, or without `index` all that the journal still has.
+        """Return the changes after `index` and who made them. Without `index`, start at the oldest journal entry.
 
-        `newest` gives the last `limit` instead of the first; `wait` is how long to wait for one. Raises ChangesGone.
+        Set `newest` to get the last `limit` changes instead of the first. `wait` is how long to wait if there are no
+        changes yet. Raises ChangesGone if the journal cannot continue from `index`.
         """
         query: Query = {"limit": limit, "newest": newest}
         if index is not None:
@@ -132,7 +137,10 @@ class Calls(Group[M]):
 
     @following
     def watch_changes(self, index: int | None = None, **options: Unpack[ChangeOptions]) -> Series[Change]:
-        """Yield each change after `index`, or from now on, exactly once. Waits out outages; raises ChangesGone."""
+        """Yield each change after `index`, or from now on, exactly once.
+
+        The watch retries during outages. Raises ChangesGone if the journal cannot continue from the watch's position.
+        """
         return Follower(self._caller, None if index is None else unsigned("index", index), options)
 
     @operation
@@ -149,7 +157,7 @@ else:
 
 
 class Client(AwaitedCalls):
-    """The calls for asyncio, with those that run in the background."""
+    """The asyncio client API, including background features such as watches, locks and registrations."""
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
@@ -158,7 +166,10 @@ class Client(AwaitedCalls):
     def watch(
         self, read: Callable[P, Coroutine[Any, Any, T]], /, *arguments: P.args, **named: P.kwargs
     ) -> AsyncGenerator[T, None]:
-        """Yield a read's result now and on each change: `async for nodes in consul.watch(consul.catalog.nodes)`."""
+        """Yield the result of a read immediately and after each change.
+
+        For example: `async for nodes in consul.watch(consul.catalog.nodes)`.
+        """
         return awaited_values(Watch(self._caller, call_of(read, *arguments, **named)))
 
     def registered(
@@ -174,12 +185,12 @@ class Client(AwaitedCalls):
         connect: bool = False,
         checks: Sequence[Check] = (),
     ) -> Registration:
-        """Register this program as a service that passes while it runs: `async with consul.registered(...)`.
+        """Register this program as a service for the duration of an `async with` block.
 
-        `ttl` is how long after its last sign of life the program counts as failed. Without an `id` it is made of name,
-        address and port, so that instances with one agent do not replace one another. `connect` says that the port
-        speaks mutual TLS (`tls`), so that proxies and other such programs find it. `checks` are additional checks,
-        which the agent runs.
+        Heartbeats keep the service passing, and it becomes critical if none is sent for `ttl`. The default `id`
+        combines the name, address and port, so that instances on the same agent do not replace each other. Set
+        `connect` if the port accepts mutual TLS (see `tls`), so that proxies and other mesh clients can discover it.
+        `checks` are additional checks for the agent to run.
         """
         return Registration(self._caller, _own(name, port, address, id, tags, meta, checks, connect=connect), ttl)
 
@@ -194,11 +205,12 @@ class Client(AwaitedCalls):
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
     ) -> Lock:
-        """Hold a lock on `key`: `async with consul.lock(...)`. `value` tells others who has it.
+        """Return a distributed lock on `key`. Use as `async with consul.lock(...)`.
 
-        `ttl` is how long after its last sign of life the program loses the lock. LockTimeout is raised after waiting
-        for `timeout`; 0 tries once. If the lock is lost, `on_lost` is called, and the block is cancelled unless
-        `interrupt` is False. With `delete_key`, the key is deleted when its last holder releases it.
+        `value` is stored in the key to identify the holder. The lock is lost if the program cannot renew it for `ttl`.
+        Acquiring raises LockTimeout after `timeout`; a timeout of 0 tries only once. If the lock is lost, `on_lost` is
+        called, and the block is cancelled unless `interrupt` is False. With `delete_key`, the key is deleted when its
+        last holder releases it.
         """
         hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key))
         return Lock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
@@ -215,7 +227,7 @@ class Client(AwaitedCalls):
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
     ) -> Lock:
-        """Return a lock that up to `limit` programs can hold at a time, with its keys below `prefix`."""
+        """Return a semaphore that up to `limit` programs can hold at a time. Its keys are stored under `prefix`."""
         hold = SemaphoreHold(self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key))
         return Lock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
@@ -230,7 +242,10 @@ class Client(AwaitedCalls):
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
     ) -> Lock:
-        """Wait to be elected, and lead while the block runs: a lock on `service/<service>/leader`."""
+        """Wait to be elected leader, and hold leadership for the duration of an `async with` block.
+
+        This is a lock on the key `service/<service>/leader`.
+        """
         return self.lock(
             LEADER_KEY.format(service),
             value=candidate,
@@ -250,10 +265,10 @@ class Client(AwaitedCalls):
         on_elected: Callable[[], object] | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> Election:
-        """Campaign to be the one process that does a job: `async with consul.election("reports") as election`.
+        """Take part in a leader election in the background. Use as `async with consul.election("reports") as election`.
 
-        `candidate` is what `leader(name)` returns while this process leads; by default its host name and process ID.
-        `on_elected` and `on_lost` are called at the start and the end of each term, and may be coroutine functions.
+        `leader(name)` returns `candidate` while this process is the leader; it defaults to the host name and process
+        ID. `on_elected` and `on_lost` are called at the start and end of each term, and may be coroutine functions.
         """
         return Election(self._caller, LEADER_KEY.format(name), candidate, ttl, on_elected, on_lost)
 
@@ -265,23 +280,27 @@ class Client(AwaitedCalls):
         local_copy: str | os.PathLike[str] | None = None,
         on_change: Callable[[S], object] | None = None,
     ) -> LiveSettings[S]:
-        """Keep a pydantic model of the keys below `prefix` current: `async with consul.live_settings(...)`.
+        """Keep a pydantic model in sync with the keys under `prefix`. Use as `async with consul.live_settings(...)`.
 
-        `local_copy` is a file for the last good keys, from which it starts while Consul is unavailable. `on_change` is
-        called with each new value. Entering raises PermissionDenied, and without a copy ConfigError or RequestFailed.
+        `local_copy` is a file that caches the last valid keys, so that the program can start while Consul is
+        unavailable. `on_change` is called with each new value. Entering the block can raise PermissionDenied or, if
+        there is no local copy, ConfigError or RequestFailed.
         """
         return LiveSettings(self._caller, model, prefix, local_copy, on_change)
 
 
 class BlockingClient(BlockingCalls, blocking=True):
-    """The client without asyncio. Its caller is a BlockingCaller."""
+    """The synchronous client API. It requires a BlockingCaller."""
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
         self.kv: BlockingKV = BlockingKV(caller)
 
     def watch(self, read: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> Generator[T, None, None]:
-        """Yield a read's result now and on each change: `for nodes in consul.watch(consul.catalog.nodes)`."""
+        """Yield the result of a read immediately and after each change.
+
+        For example: `for nodes in consul.watch(consul.catalog.nodes)`.
+        """
         return blocking_values(Watch(self._caller, call_of(read, *arguments, **named)))
 
     def registered(
@@ -297,7 +316,10 @@ class BlockingClient(BlockingCalls, blocking=True):
         connect: bool = False,
         checks: Sequence[Check] = (),
     ) -> BlockingRegistration:
-        """Register this program as a service that passes while it runs: `with consul.registered(...)`."""
+        """Register this program as a service for the duration of a `with` block.
+
+        Heartbeats keep the service passing, and it becomes critical if none is sent for `ttl`.
+        """
         return BlockingRegistration(
             self._caller, _own(name, port, address, id, tags, meta, checks, connect=connect), ttl
         )
@@ -313,11 +335,11 @@ class BlockingClient(BlockingCalls, blocking=True):
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
     ) -> BlockingLock:
-        """Hold a lock on `key`: `with consul.lock(...)`. LockTimeout is raised after waiting for `timeout`.
+        """Return a distributed lock on `key`. Use as `with consul.lock(...)`.
 
-        If the lock is lost, `on_lost` is called in another thread, and the block is interrupted unless `interrupt` is
-        False. Omitting `interrupt` is deprecated, and means True. With `delete_key`, the key is deleted when its last
-        holder releases it.
+        Acquiring raises LockTimeout after `timeout`. If the lock is lost, `on_lost` is called in another thread, and
+        the block is interrupted unless `interrupt` is False. Omitting `interrupt` is deprecated, and is the same as
+        passing True. With `delete_key`, the key is deleted when its last holder releases it.
         """
         hold = LockHold(self._caller, key, encoded(value), _terms(key, ttl, timeout, delete_key))
         return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
@@ -334,7 +356,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
     ) -> BlockingLock:
-        """Return a lock that up to `limit` programs can hold at a time, with its keys below `prefix`."""
+        """Return a semaphore that up to `limit` programs can hold at a time. Its keys are stored under `prefix`."""
         hold = SemaphoreHold(self._caller, prefix, limit, encoded(value), _terms(prefix, ttl, timeout, delete_key))
         return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
 
@@ -349,7 +371,10 @@ class BlockingClient(BlockingCalls, blocking=True):
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
     ) -> BlockingLock:
-        """Wait to be elected, and lead while the block runs: a lock on `service/<service>/leader`."""
+        """Wait to be elected leader, and hold leadership for the duration of a `with` block.
+
+        This is a lock on the key `service/<service>/leader`.
+        """
         return self.lock(
             LEADER_KEY.format(service),
             value=candidate,
@@ -369,9 +394,9 @@ class BlockingClient(BlockingCalls, blocking=True):
         on_elected: Callable[[], object] | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> BlockingElection:
-        """Campaign to be the one process that does a job: `with consul.election("reports") as election`.
+        """Take part in a leader election in the background. Use as `with consul.election("reports") as election`.
 
-        `on_elected` and `on_lost` are called in the election's thread, at the start and the end of each term.
+        `on_elected` and `on_lost` are called in the election's thread at the start and end of each term.
         """
         return BlockingElection(self._caller, LEADER_KEY.format(name), candidate, ttl, on_elected, on_lost)
 
@@ -383,15 +408,18 @@ class BlockingClient(BlockingCalls, blocking=True):
         local_copy: str | os.PathLike[str] | None = None,
         on_change: Callable[[S], object] | None = None,
     ) -> BlockingLiveSettings[S]:
-        """Read the keys below `prefix` into a pydantic model now, and keep it current from a thread.
+        """Load the keys under `prefix` into a pydantic model, and keep it up to date from a background thread.
 
-        Raises PermissionDenied, and without a `local_copy` ConfigError or RequestFailed.
+        The initial load can raise PermissionDenied or, if there is no `local_copy`, ConfigError or RequestFailed.
         """
         return BlockingLiveSettings(self._caller, model, prefix, local_copy, on_change)
 
 
 def _show_groups(kind: type[Calls[Any]], caller: Caller) -> None:
-    """Give the class groups without a Consul, so that `mock.create_autospec` finds them. Each client has its own."""
+    """Add placeholder operation groups to the class so that `mock.create_autospec` finds them.
+
+    Each client instance overrides them with its own groups.
+    """
     for name, group in vars(kind(caller)).items():
         if isinstance(group, Group):
             setattr(kind, name, group)
@@ -418,7 +446,7 @@ def _own(
 
 
 def _interrupt(given: bool | None) -> bool:
-    """Return the `interrupt` of a blocking lock, and warn the program's line that has omitted it."""
+    """Resolve a blocking lock's `interrupt` argument, and issue a DeprecationWarning if it was omitted."""
     if given is None:
         text = (
             "pass interrupt=False and check `lock.held` in the block, or pass interrupt=True: the default, an "

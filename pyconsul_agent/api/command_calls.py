@@ -1,4 +1,4 @@
-"""Calls that only the command line makes. The client does not offer them as operations."""
+"""API calls that are used only by the CLI and are not exposed on the client."""
 
 from __future__ import annotations
 
@@ -9,110 +9,113 @@ from pyconsul_agent.api.rows import Document, document, documents
 
 
 def monitor(level: str, *, as_json: bool = False) -> Call[bytes]:
-    """The agent's log, without end."""
+    """Build a call that streams the agent's log indefinitely."""
     return reading("/v1/agent/monitor", bytes, {}, {"loglevel": level, "logjson": as_json}, is_raw=True)
 
 
 def profile(name: str) -> Call[bytes]:
-    """A profile of the agent, such as "heap"."""
+    """Build a call that fetches a profile, such as "heap", from the agent."""
     return reading(f"/debug/pprof/{escaped(name)}", bytes, {}, is_raw=True)
 
 
 def diagnosis() -> Call[Document]:
-    """The agent's findings about itself and its cluster."""
+    """Build a call that fetches the agent's diagnostic findings about itself and its cluster."""
     return reading("/v1/status/diagnosis", document, {})
 
 
 def node_with_services(node: str) -> Call[Document]:
-    """A node with its services by ID. Unlike `Catalog.node`, it works before Consul 1.7."""
+    """Build a call that reads a node and its services, keyed by ID.
+
+    Unlike `Catalog.node`, this works before Consul 1.7.
+    """
     return reading(f"/v1/catalog/node/{escaped(node)}", document, {})
 
 
 def intention_by_id(method: str, id: str) -> Call[Document]:
-    """GET, PUT or DELETE of an intention in the API of before Consul 1.9."""
+    """Build a GET, PUT or DELETE call for an intention, using the legacy API from before Consul 1.9."""
     return Call(method, f"/v1/connect/intentions/{escaped(id)}", document, {})
 
 
 def new_intention() -> Call[Document]:
-    """The creation of an intention that gets an ID."""
+    """Build a call that creates a legacy intention, which is identified by an ID."""
     return writing("POST", "/v1/connect/intentions", document, {})
 
 
 def authorize(questions: Sequence[tuple[str, str, str]]) -> Call[list[Document]]:
-    """For each resource, name and access, whether the token has it."""
+    """Build a call that checks whether the token has each (resource, name, access) permission."""
     body = [{"Resource": resource, "Segment": name, "Access": access} for resource, name, access in questions]
     return writing("POST", "/v1/internal/acl/authorize", documents, {}, body)
 
 
 def key_expiries() -> Call[list[Document]]:
-    """All keys that expire."""
+    """Build a call that lists all keys that have an expiry."""
     return reading("/v1/kv-expiry/", documents, {}, {"recurse": True})
 
 
 def key_transaction(operations: Sequence[Document]) -> Call[Document]:
-    """A transaction of these operations on keys."""
+    """Build a call that applies KV operations in one transaction."""
     return writing("PUT", "/v1/txn", document, {}, [{"KV": operation} for operation in operations])
 
 
 def acl_object(method: str, kind: str, id: str, body: Document | None = None) -> Call[Document]:
-    """GET, PUT or DELETE of a "policy" or "role" as a document. A PUT without `id` creates one."""
+    """Build a GET, PUT or DELETE call for a "policy" or "role" as raw JSON. A PUT without `id` creates the object."""
     return writing(method, f"/v1/acl/{kind}/{id}".removesuffix("/"), document, {}, body)
 
 
 def login_code(user: str) -> Call[Document]:
-    """A new code that logs one browser in to the web interface, in this person's name."""
+    """Build a call that creates a one-time code for logging in to the web UI as `user`."""
     return writing("POST", "/v1/internal/ui/login-code", document, {}, query={"user": user})
 
 
 def kept_values(change: Document | None) -> Call[Document]:
-    """The prefixes under which the journals keep values, after this change if there is one."""
+    """Build a call that lists the prefixes whose values the journal retains, applying `change` first if given."""
     if change is None:
         return reading("/v1/changes/kept", document, {})
     return writing("PUT", "/v1/changes/kept", document, {}, change)
 
 
 def enrollment(method: str, subject: str, body: Document | None = None) -> Call[Document]:
-    """A request about the "tokens", "machines", "rotation" or "credentials" of an enrolled cluster."""
+    """Build a call to an enrollment endpoint: "tokens", "machines", "rotation" or "credentials"."""
     return writing(method, f"/v1/operator/enrollment/{subject}", document, {}, body)
 
 
 def node_dump(*, is_stale: bool) -> Call[list[Document]]:
-    """Every node with its services and checks."""
+    """Build a call that lists every node with its services and checks."""
     return reading("/v1/internal/ui/nodes", documents, {}, {"stale": is_stale})
 
 
 def check_changes(node: str, limit: int, *, is_stale: bool) -> Call[Document]:
-    """The newest changes to the checks of a node."""
+    """Build a call that reads the latest changes to a node's checks."""
     query: Query = {"kind": "check", "node": node, "newest": True, "limit": limit, "stale": is_stale}
     return reading("/v1/changes", document, {}, query)
 
 
 def node_order(action: str, query: Query) -> Call[Document]:
-    """A change of "maintenance" on any node, or a "deregister"."""
+    """Build a call that performs the "maintenance" or "deregister" action on any node."""
     return writing("PUT", f"/v1/operator/node/{action}", document, {}).with_query(query)
 
 
 def notification_test() -> Call[Document]:
-    """A test message from the leader to each receiver of notifications."""
+    """Build a call that makes the leader send a test message to each notification receiver."""
     return writing("POST", "/v1/operator/notifications/test", document, {})
 
 
 def peerings() -> Call[list[Document]]:
-    """Every peering."""
+    """Build a call that lists all peerings."""
     return reading("/v1/peerings", documents, {})
 
 
 def peering(method: str, name: str) -> Call[Document]:
-    """A GET or DELETE of one peering."""
+    """Build a GET or DELETE call for a peering."""
     return writing(method, f"/v1/peering/{escaped(name)}", document, {})
 
 
 def peering_write(action: str, body: Document) -> Call[Document]:
-    """A request for a "token", or to "establish" a peering."""
+    """Build a call that generates a peering token ("token") or establishes a peering ("establish")."""
     query = {"await-imports": True} if action == "establish" else {}
     return writing("POST", f"/v1/peering/{action}", document, {}, body, query)
 
 
 def exported_services() -> Call[list[Document]]:
-    """The exported services with their peers."""
+    """Build a call that lists the exported services and the peers they are exported to."""
     return reading("/v1/exported-services", documents, {})

@@ -1,4 +1,4 @@
-"""The client's connection settings, and the one reader of Consul's environment variables."""
+"""The client's connection settings. Consul's environment variables are read only here."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NO_FILE = "a token was given instead of a file name: use CONSUL_HTTP_TOKEN"
 
 
 class BadVariable(ConfigError):
-    """A variable that cannot be used. `args` are its name and the reason."""
+    """An environment variable is invalid. `args` contains its name and the reason."""
 
     def __str__(self) -> str:
         return ": ".join(self.args)
@@ -37,19 +37,19 @@ class Connection:
     url: str
     token: str = field(default="", repr=False)
     tls: ssl.SSLContext | None = None
-    """None for the system's authorities."""
+    """The SSL context for HTTPS, or None to trust the system's certificate authorities."""
     server_name: str | None = None
-    """What the certificate must be for, None for the URL's host."""
+    """The name to verify in the server's certificate, or None to use the URL's host."""
     unix_path: str = ""
     authorization: str = field(default="", repr=False)
-    """The header of that name, for a reverse proxy before the agent."""
+    """The value of the `Authorization` header, for a reverse proxy in front of the agent."""
     fallbacks: tuple[Connection, ...] = ()
-    """Other agents of the same datacenter, for when this one does not respond."""
+    """Other agents in the same datacenter to try if this agent does not respond."""
     _token_file: Reloaded[str] | None = field(default=None, repr=False, compare=False)
     _tls_files: Reloaded[ssl.SSLContext] | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        """Raises ConfigError, where an HTTP library would print the secret."""
+        """Raise ConfigError for a malformed token, before an HTTP library can leak it in an error message."""
         if not _fits_a_header(self.token):
             raise ConfigError(NO_TOKEN)
         if self._token_file is not None and self.token != self._token_file.first:  # `replace` has set another token
@@ -63,25 +63,31 @@ class Connection:
         return {name: value for name, value in headers.items() if value}
 
     def context(self) -> ssl.SSLContext | None:
-        """The TLS context for a new connection, None for plain HTTP. Certificate files are read again if changed."""
+        """Return the SSL context for a new connection, or None for plain HTTP.
+
+        Certificate files are reloaded if they have changed.
+        """
         if self._tls_files is not None:
             return self._tls_files.current()
         return (self.tls or _tls({})) if self.url.startswith("https://") else None
 
 
 def identity_of(connection: Connection) -> tuple[object, ...]:
-    """Return what is equal for two connections that see the same data, also across a rotation of their token."""
+    """Return a key that is equal for connections that see the same data, even after the token file is rotated."""
     token = connection.token if connection._token_file is None else connection._token_file.paths
     return connection.url, token, connection.authorization
 
 
 def checked_token(token: str | None) -> str | None:
-    """The token of one call, None for the client's. Raises TypeError and ValueError, which do not show it."""
+    """Validate a per-call token; None means the client's token.
+
+    Raises TypeError or ValueError without revealing the token.
+    """
     if token is None:
         return None
     if not isinstance(token, str):
         raise TypeError(f"a token must be a str, not {type(token).__name__}: pass only its SecretID")
-    if not (token := token.strip()):  # somebody who has no token must not get the client's rights
+    if not (token := token.strip()):  # an empty token must not fall back to the client's permissions
         raise ValueError("the token is empty; pass None to use the client's token")
     if not _fits_a_header(token):
         raise ValueError(NO_TOKEN)
@@ -95,7 +101,10 @@ def _fits_a_header(token: str) -> bool:
 def with_fallbacks(
     environ: Mapping[str, str], url: str | Sequence[str] = "", token: str = "", tls: ssl.SSLContext | None = None
 ) -> Connection:
-    """Return `from_environment` for one address or several: a list, or a text with commas. Raises ConfigError."""
+    """Build connection settings for one or more addresses, given as a list or a comma-separated string.
+
+    Missing settings come from the environment. Raises ConfigError.
+    """
     urls = _split(url or environ.get("CONSUL_HTTP_ADDR", "")) if isinstance(url, str) or url is None else list(url)
     if not urls or (len(urls) > 1 and not all(urls)):
         raise ConfigError("the list of Consul's addresses is empty, or has an empty item")
@@ -113,7 +122,10 @@ def _split(text: str) -> list[str]:
 def from_environment(
     environ: Mapping[str, str], url: str = "", token: str = "", tls: ssl.SSLContext | None = None
 ) -> Connection:
-    """Fill in what is not given. Raises ConfigError that names the variable."""
+    """Build connection settings, using environment variables for missing values.
+
+    Raises a ConfigError that identifies any invalid variable.
+    """
     text = url or environ.get("CONSUL_HTTP_ADDR") or address_file.url(environ) or DEFAULT
     if "://" not in text:
         is_tls = tls is not None or environ.get("CONSUL_HTTP_SSL", "").lower() not in FALSE
@@ -144,7 +156,7 @@ def from_environment(
 
 
 def _reloadable(environ: Mapping[str, str], variables: Sequence[str]) -> dict[str, str]:
-    """Return those of the variables that are set, with absolute paths. Empty if one of them names a pipe."""
+    """Map each of the variables that is set to its absolute path. Returns an empty dict if any path is a pipe."""
     paths = {name: os.path.abspath(environ[name]) for name in variables if environ.get(name)}
     return paths if all(can_reload(path) or not os.path.exists(path) for path in paths.values()) else {}
 
@@ -162,7 +174,10 @@ def _scheme(url: str) -> str:
 
 
 def _without_credentials(url: str) -> tuple[str, str]:
-    """The URL as errors may show it, and the `user:password` that it had. Raises ConfigError, which shows no secret."""
+    """Split a URL into a form that is safe to display and its `user:password`.
+
+    Raises ConfigError without revealing any secret.
+    """
     scheme, _, rest = url.partition("://")
     if scheme == "unix":
         return url, ""
@@ -182,7 +197,7 @@ def _basic(credentials: str) -> str:
 
 
 def _token(environ: Mapping[str, str]) -> str:
-    """A token file wins over a token."""
+    """Read the token from the environment. A token file takes precedence over CONSUL_HTTP_TOKEN."""
     token, path = environ.get("CONSUL_HTTP_TOKEN", ""), environ.get("CONSUL_HTTP_TOKEN_FILE", "")
     if not path:
         return token
@@ -195,7 +210,7 @@ def _token(environ: Mapping[str, str]) -> str:
         if [len(part) for part in path.split("-")] == [8, 4, 4, 4, 12] and "/" not in path:
             raise BadVariable("CONSUL_HTTP_TOKEN_FILE", NO_FILE) from None
         raise BadVariable("CONSUL_HTTP_TOKEN_FILE", f"open {path}: {(error.strerror or '').lower()}") from None
-    except DecodeError:  # its text would show a part of the secret
+    except DecodeError:  # the error message would reveal part of the secret
         raise BadVariable("CONSUL_HTTP_TOKEN_FILE", f"{path} is neither UTF-8 nor UTF-16; {NO_TOKEN}") from None
     if not token:
         raise BadVariable("CONSUL_HTTP_TOKEN_FILE", f"{path} is empty")

@@ -1,4 +1,4 @@
-"""`Consul`: the client for applications with asyncio, for any Consul (docs/guides/python-client.md)."""
+"""`Consul`, the asyncio client for Consul and pyconsul (docs/guides/python-client.md)."""
 
 from __future__ import annotations
 
@@ -31,10 +31,12 @@ if TYPE_CHECKING:
 
 
 class Consul(Client):
-    """`async with Consul() as consul`, or `consul = Consul()` and `await consul.aclose()` at the end.
+    """An asynchronous client for the Consul HTTP API.
 
-    Without a URL it is found by $CONSUL_HTTP_ADDR, as Consul's own programs do. It connects at its first call.
-    With several URLs it fails over between those agents.
+    Use it as `async with Consul() as consul`, or call `await consul.aclose()` when you are done.
+
+    The URL defaults to $CONSUL_HTTP_ADDR, as in Consul's own tools. Given several URLs, the client fails over between
+    those agents. It does not connect until the first call.
     """
 
     def __init__(
@@ -46,12 +48,16 @@ class Consul(Client):
         timeout: Duration | None = None,
         limits: Limits | None = None,
     ) -> None:
-        """`timeout` is the default for all calls; `limits` caps its connections. Raises ConfigError."""
+        """Create a client. Raises ConfigError if the connection settings are invalid.
+
+        `token` is the ACL token, and `tls` is the SSL context for HTTPS. `timeout` is the default timeout for all
+        calls, and `limits` caps the number of connections.
+        """
         self._use(with_fallbacks(os.environ, url, token, tls), timeout, limits)
 
     @classmethod
     def of(cls, connection: Connection, *, timeout: Duration | None = None, limits: Limits | None = None) -> Self:
-        """A client that reads no environment variable."""
+        """Create a client from explicit connection settings, ignoring environment variables."""
         self = cls.__new__(cls)
         self._use(connection, timeout, limits)
         return self
@@ -72,7 +78,7 @@ class Consul(Client):
 
     @property
     def url(self) -> str:
-        """The URL of its HTTP API; the first, if it has several."""
+        """The URL of the agent's HTTP API, or the first URL if several were given."""
         return self._connection.url
 
     async def __aenter__(self) -> Self:
@@ -85,7 +91,7 @@ class Consul(Client):
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Close its connections. Calls and watches that wait in other tasks raise ConsulError."""
+        """Close the client's connections. Calls and watches in progress in other tasks raise ConsulError."""
         self._is_entered, self._is_closed = False, True
         transports, self._transports = self._transports, []
         async with AsyncExitStack() as stack:
@@ -104,7 +110,10 @@ class Consul(Client):
     async def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """Send any request; `target` is path and query. Returns the response regardless of status. Raises NoAnswer."""
+        """Send a raw HTTP request and return the response, regardless of its status code.
+
+        `target` is the path and query string. Raises NoAnswer if no response is received.
+        """
         if self._is_closed:
             raise ConsulError(f"{CLOSED}: it is used outside of `async with`, or after `aclose`")
         if not self._transports:
@@ -130,34 +139,44 @@ class Consul(Client):
         avoid: tuple[str, int] | None = None,
         timeout: Duration | None = None,
     ) -> Address:
-        """Return the address of a passing instance, from the table that outlives outages. Raises NoInstance.
+        """Return the address of a passing instance of a service. Raises NoInstance if there is none.
 
-        `prefer` is returned for as long as it is passing. `avoid` has just failed, and comes last for 10 s.
-        With `peer` it is an instance that was imported from that cluster peer.
+        Instances are cached, so this keeps working during a Consul outage. The `prefer` address is returned as long as
+        it is passing. Pass an address that has just failed as `avoid` to make it the last choice for 10 seconds. Use
+        `peer` to choose among the instances imported from a cluster peer.
         """
         limit = self._timeout_s if timeout is None else timeout
         return await self._directory.pick(service, tag, dc, prefer, avoid, limit, peer)
 
     def resolver(self, *, dns: tuple[str, int] | None = None) -> ServiceResolver:
-        """For `aiohttp.TCPConnector(resolver=...)`: `http://web.service.consul/` goes to a passing instance.
+        """Return a resolver for `aiohttp.TCPConnector(resolver=...)` that resolves service names in URLs.
 
-        With `dns`, host and port of Consul's DNS interface, it queries DNS instead, which also supports prepared
-        queries.
+        Requests to `http://web.service.consul/` are sent to a passing instance of `web`. Pass the host and port of
+        Consul's DNS interface as `dns` to resolve names through DNS instead, which also supports prepared queries.
         """
         return ServiceResolver(self._caller, dns, directory=self._directory)
 
     def connector(self, *, dns: tuple[str, int] | None = None) -> aiohttp.TCPConnector:
-        """For `aiohttp.ClientSession(connector=...)`: picks an instance for every request, as `resolver` does."""
+        """Return a connector for `aiohttp.ClientSession(connector=...)` that picks an instance for each request.
+
+        See `resolver` for the supported host names and the `dns` argument.
+        """
         return ServiceConnector(self.resolver(dns=dns))
 
     def httpx_transport(self, **options: Any) -> httpx.AsyncBaseTransport:
-        """For `httpx.AsyncClient(transport=...)`: service names as hosts. Takes the options of `AsyncHTTPTransport`."""
+        """Return a transport for `httpx.AsyncClient(transport=...)` that resolves service names in URLs.
+
+        Accepts the same options as `httpx.AsyncHTTPTransport`.
+        """
         from pyconsul_agent.api.for_httpx import AsyncServiceTransport
 
         return AsyncServiceTransport(self._directory, **options)
 
     def tls(self, service: str) -> ServiceTLS:
-        """Mutual TLS as this service, with certificates that renew themselves: `async with consul.tls("web")`."""
+        """Set up mutual TLS with the identity of `service`. Use as `async with consul.tls("web") as tls`.
+
+        Certificates are renewed automatically.
+        """
         from pyconsul_agent.api.connect.service import ServiceTLS
 
         return ServiceTLS(self._caller, service, self._directory)

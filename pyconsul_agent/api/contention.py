@@ -16,7 +16,7 @@ LOSSES_MAX = 4
 
 
 class Contention:
-    """The delay of one waiter."""
+    """The backoff state of one client that is waiting for a lock."""
 
     def __init__(self) -> None:
         self._losses = 0
@@ -24,13 +24,13 @@ class Contention:
         self._free_since: float | None = None
 
     def note_lost_race(self, took_s: float) -> None:
-        """Draw a new delay. `took_s`, the duration of the attempt, is the time within which two attempts collide."""
+        """Choose a new random delay. `took_s`, the failed attempt's duration, estimates the collision window."""
         self._losses = min(self._losses + 1, LOSSES_MAX)
         self._left_s = random.uniform(0, min(took_s * GROWTH**self._losses, DELAY_S_MAX))  # noqa: S311
         self._free_since = None
 
     def delay_s(self, now: float, *, is_free: bool) -> float:
-        """Return how much longer to wait before an attempt, given what a read of the keys has just shown."""
+        """Return how much longer to wait before the next attempt, given whether the lock is currently free."""
         if self._free_since is not None:
             self._left_s = max(self._left_s - (now - self._free_since), 0)
         self._free_since = now if is_free else None

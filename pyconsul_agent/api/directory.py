@@ -28,24 +28,27 @@ Work = Callable[[Caller], Coroutine[Any, Any, None]]
 
 FAILOVERS_MAX = 8
 TABLES_MAX = 256
-"""Of one client. Beyond it the oldest is dropped."""
+"""The maximum number of cached lookup tables per client. Beyond this limit, the oldest table is evicted."""
 STOP_S = 5.0
 NEEDED = "it needs service:read and node:read"
 NEEDED_FOR_PEERS = "it needs service:write on any service, or read on all services and nodes"
 
 _SHARED: WeakValueDictionary[Hashable, Table[Any]] = WeakValueDictionary()
-"""Clients with the same agent, credentials and owner have the same tables. Any one of them runs a table's watch."""
+"""Lookup tables shared by clients with the same agent, credentials and owner.
+
+Only one of the clients runs each table's watch.
+"""
 
 
 class Stoppable(Protocol):
     """A watch that runs in the background."""
 
     def stop(self) -> None:
-        """Tell it to end."""
+        """Ask the watch to stop."""
 
 
 class Directory:
-    """The tables that a client uses. This class runs no watch, so that it asks Consul for every request."""
+    """A client's service lookup tables. This base class runs no watches, so it queries Consul for every request."""
 
     def __init__(self, caller: Caller, connection: Connection | None = None) -> None:
         self._caller, self._connection = caller, connection
@@ -53,12 +56,12 @@ class Directory:
         self._watches: dict[Table[Any], tuple[object, Stoppable]] = {}
         self._owned_by: Hashable = None
         self._inherited: dict[Hashable, Table[Any]] = {}
-        """The tables of before a fork, which have no watch here."""
+        """Tables inherited from the parent process after a fork. Their watches do not run in this process."""
         self.shared_prefix = ""
-        """The start of the paths of files in which workers pass on their tables. Empty for none."""
+        """The path prefix of the files through which worker processes share tables, or empty to disable sharing."""
 
     async def destinations(self, host: str, *, via: str = "service", timeout_s: float | None = None) -> Destinations:
-        """The passing instances behind a service's host name, at least one. Raises ConsulError."""
+        """Return the passing instances for a service's host name. Raises ConsulError if there are none."""
         name = service_name(host)
         assert name is not None, "is_service"
         return await self._passing(name, via, timeout_s)
@@ -73,7 +76,7 @@ class Directory:
         timeout: Duration | None,
         peer: str = "",
     ) -> Address:
-        """See `Consul.pick`."""
+        """Return the address of a passing instance. See `Consul.pick` for the arguments."""
         tags = tuple(filter(None, [tag] if isinstance(tag, str) else tag))
         name = ServiceName(service, tags, datacenter, "", peer)
         try:
@@ -102,7 +105,10 @@ class Directory:
         raise NoInstance(NONE_PASSING + not_imported + doubt)
 
     async def _elsewhere(self, name: ServiceName, via: str, end: float) -> Destinations | None:
-        """Those of the first datacenter that has some. Raises ConsulError if none has and one did not answer."""
+        """Return the instances in the nearest datacenter that has any.
+
+        Raises ConsulError if none are found and a datacenter failed to respond.
+        """
         failure = None
         for datacenter in (await self._value(self._table("datacenters", _read_datacenters), end))[: 1 + FAILOVERS_MAX]:
             try:
@@ -147,11 +153,11 @@ class Directory:
         return value
 
     def _owner(self) -> Hashable:
-        """What its watches run in."""
+        """Return a key for the process or event loop in which this directory's watches run."""
         return None
 
     def _start(self, work: Work) -> Stoppable | None:
-        """Run a watch in the background, if this kind of directory does."""
+        """Start a watch in the background, or return None if this kind of directory does not run watches."""
         return None
 
     def _watch(self, table: Table[Any]) -> None:
@@ -173,7 +179,7 @@ class Directory:
                 table.release(claim)
 
     def _stop(self, table: Table[Any]) -> Stoppable | None:
-        """End the watch of a table, if this directory runs it."""
+        """Stop a table's watch if this directory is running it."""
         claim, watch = self._watches.pop(table, (None, None))
         if watch is not None:
             table.release(claim)
@@ -187,12 +193,12 @@ class Directory:
 
 
 class BlockingDirectory(Directory):
-    """Runs each watch in a thread."""
+    """A service directory that runs each watch in a thread."""
 
     _caller: BlockingCaller
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """The copy in a pickled session has a client that nobody can close, so it starts no thread."""
+        """Pickle as a plain Directory, which starts no threads, because the unpickled client can never be closed."""
         return Directory, (self._caller, self._connection)
 
     def _owner(self) -> Hashable:
@@ -202,7 +208,7 @@ class BlockingDirectory(Directory):
         return Background("watch of a service", self._caller, work)
 
     def close(self) -> None:
-        """End the watches. The transport has been closed, which wakes them."""
+        """Stop the watches. The transport must already be closed, which wakes up their threads."""
         for watch in self._stop_all():
             watch.stop(STOP_S)
 

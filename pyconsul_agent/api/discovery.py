@@ -1,6 +1,6 @@
-"""Client-side load balancing for every HTTP library: service names as hosts, the choice of instances, retries.
+"""Client-side load balancing for all HTTP libraries: service host names, instance selection and retries.
 
-No I/O.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ PLACED = patterns.pattern(
 NAMES_MAX = 1024
 NONE_PASSING = "no instance is passing"
 IDEMPOTENT = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
-"""RFC 9110, 9.2.2."""
+"""The idempotent HTTP methods (RFC 9110, section 9.2.2)."""
 SENDS_MAX = 3
-"""A request that kills its server must not reach every instance."""
+"""The maximum number of times a request is sent, so that a request that crashes servers cannot reach every instance."""
 AVOIDED_S = 10.0
-"""How long an instance that took no connection comes last."""
+"""How long an instance is deprioritized after a failed connection attempt."""
 TIMEOUTS_MAX = 3
-"""After this many timeouts in a row an instance counts as hanging."""
+"""The number of consecutive timeouts after which an instance is considered hung."""
 HANGING_S, HANGING_S_MAX = 30.0, 300.0
-"""How long a hanging instance comes last. The time doubles whenever it times out again afterwards."""
+"""How long a hung instance is deprioritized, initially and at most. The time doubles with each further timeout."""
 ABANDONED_S = 0.2
-"""A request that is cancelled after waiting this long counts as a timeout: that is how `asyncio.timeout` ends it."""
+"""A request that is cancelled after this long is treated as timed out, since `asyncio.timeout` uses cancellation."""
 
 Destination = tuple[str, int]
-"""Address and port. A service without a port has 0, and takes that of the URL."""
+"""An instance's address and port. The port is 0 if the service has none, in which case the URL's port is used."""
 
 
 class Address(NamedTuple):
@@ -58,7 +58,7 @@ class Address(NamedTuple):
 
 
 class ServiceName(NamedTuple):
-    """What a host name asks for. `place` is "local", "nearest" or empty."""
+    """A parsed service host name. `place` is "local", "nearest" or empty."""
 
     service: str
     tags: tuple[str, ...]
@@ -69,7 +69,10 @@ class ServiceName(NamedTuple):
 
 @functools.lru_cache(NAMES_MAX)
 def service_name(host: str) -> ServiceName | None:
-    """Parse `[tag.]name.service[.datacenter|.NAME.peer].consul`, or a name by place. Return None for other hosts."""
+    """Parse a service host name, or return None for any other host.
+
+    Accepts `[tag.]name.service[.datacenter|.NAME.peer].consul`, and the `local`, `nearest` and `tagged` forms.
+    """
     if asked := PEERED.fullmatch(host):
         return ServiceName(asked["service"], (asked["tag"],) if asked["tag"] else (), "", "", asked["peer"])
     if asked := NAME.fullmatch(host):
@@ -81,26 +84,29 @@ def service_name(host: str) -> ServiceName | None:
 
 
 def is_service(host: str) -> bool:
-    """Whether it is the name of a service."""
+    """Return whether the host name refers to a Consul service."""
     return service_name(host) is not None
 
 
 def is_nearest(host: str) -> bool:
-    """Whether the order of its instances counts."""
+    """Return whether the host name asks for the nearest instance, which makes the order of instances significant."""
     name = service_name(host)
     return name is not None and name.place == "nearest"
 
 
 class Destinations:
-    """The passing instances of a service with their weights. Iterating gives the order for one request."""
+    """A service's passing instances and their weights. Iterating yields them in the order a request should try them."""
 
     def __init__(self, weighted: Iterable[tuple[Destination, int]], *, is_ordered: bool = False) -> None:
-        """With `is_ordered` the given order counts instead of the weights."""
+        """Store the instances. If `is_ordered` is set, they are tried in the given order and weights are ignored."""
         self._weights = {destination: max(weight, 1) for destination, weight in weighted}
         self._all, self._sums = list(self._weights), list(itertools.accumulate(self._weights.values()))
         self._is_ordered = is_ordered
         self._avoided: dict[Destination, float] = {}
-        """Until when an instance comes last. It is never left out, so a request always has somewhere to go."""
+        """The time until which each failed instance is tried last.
+
+        Instances are never excluded, so a request always has a destination.
+        """
         self._timeouts: dict[Destination, int] = {}
 
     def __len__(self) -> int:
@@ -116,7 +122,10 @@ class Destinations:
         yield from last
 
     def _drawn(self) -> Iterator[Destination]:
-        """At random by weight, each once. Most requests need only the first, which costs no sorting."""
+        """Yield each instance once, in weighted random order.
+
+        Most requests need only the first instance, so it is chosen without sorting.
+        """
         if self._all:
             (first,) = random.choices(self._all, cum_weights=self._sums)  # noqa: S311
             yield first
@@ -124,18 +133,18 @@ class Destinations:
             yield from sorted(others, key=lambda each: random.expovariate(self._weights[each]))
 
     def pick(self, preferred: Destination | None) -> Destination:
-        """Return the preferred instance, unless it is gone or avoided; else the first of a new order."""
+        """Return the preferred instance, or choose another if it is gone or being avoided."""
         if preferred in self._weights and boot_clock.now() >= self._avoided.get(preferred, 0):
             return preferred
         return next(iter(self))
 
     def avoid(self, destination: Destination) -> None:
-        """Let one that took no connection come last for a while."""
+        """Temporarily deprioritize an instance after a failed connection attempt."""
         if destination in self._weights:
             self._avoided[destination] = max(boot_clock.now() + AVOIDED_S, self._avoided.get(destination, 0))
 
     def note_timeout(self, destination: Destination) -> None:
-        """Count a request that got no response in time, and avoid an instance that hangs."""
+        """Record a timed-out request, and deprioritize the instance if it appears to be hung."""
         now, count = boot_clock.now(), self._timeouts.get(destination, 0) + 1
         if count > TIMEOUTS_MAX and now < self._avoided.get(destination, 0):
             return  # it was sent before the instance was avoided, or as a last resort
@@ -149,9 +158,9 @@ class Destinations:
             self._avoided.pop(destination, None)
 
     def inherit(self, earlier: Destinations) -> None:
-        """Keep what is known of the instances that are still there.
+        """Take over the failure records of the instances that still exist.
 
-        The records are shared, not copied: requests that are on their way will report to the earlier object.
+        The records are shared rather than copied, because in-flight requests still report to the earlier object.
         """
         self._avoided, self._timeouts = earlier._avoided, earlier._timeouts
         for record in (self._avoided, self._timeouts):
@@ -159,12 +168,12 @@ class Destinations:
                 record.pop(gone, None)
 
     def weighted(self) -> list[tuple[Destination, int]]:
-        """Return the instances with their weights, as the constructor takes them."""
+        """Return the instances and their weights in the form that the constructor accepts."""
         return list(self._weights.items())
 
 
 def name_instance(error: BaseException, host: str, destination: Destination) -> None:
-    """Add the instance to the message of an HTTP library's error, which knows only the name of the service."""
+    """Add the instance's address to an HTTP library's error message, which otherwise has only the service name."""
     instance = f"instance {endpoint(*destination)} of {host}"
     if len(error.args) <= 1 and all(isinstance(each, str) for each in error.args):
         error.args = (f"{str(error) or 'no response'} ({instance})",)
@@ -173,28 +182,28 @@ def name_instance(error: BaseException, host: str, destination: Destination) -> 
 
 
 class Attempts:
-    """The way of one request through the instances of a service, of which there is at least one."""
+    """Tracks one request's attempts across the instances of a service. There must be at least one instance."""
 
     def __init__(self, found: Destinations, method: str, *, is_replayable: bool) -> None:
-        """`is_replayable` says that the body can be sent twice."""
+        """Choose the first instance. `is_replayable` indicates whether the request body can be sent again."""
         self._found, self._others = found, iter(found)
         self.destination = next(self._others)
         self._is_idempotent = method.upper() in IDEMPOTENT
         self._sends_left = SENDS_MAX if is_replayable else 1
 
     def note_timeout(self) -> None:
-        """Count a timeout against the present instance."""
+        """Record a timeout for the current instance."""
         self._found.note_timeout(self.destination)
 
     def note_response(self) -> None:
-        """Note that the present instance has responded."""
+        """Record that the current instance has responded."""
         self._found.note_response(self.destination)
 
     def advance(self, *, was_connected: bool, is_wanted: bool = False) -> bool:
-        """Move `destination` on after a failure. False if no instance is left, or a retry is not safe.
+        """Switch to the next instance after a failure. Returns False if none is left or a retry would be unsafe.
 
-        `is_wanted` says that the application has asked its library for this retry. Then any method is repeated, at the
-        same instance if no other is left, but within the same limit of sends.
+        `is_wanted` means that the application configured its HTTP library to retry. In that case any method is retried,
+        on the same instance if no other is left, but the limit on attempts still applies.
         """
         if not was_connected:
             self._found.avoid(self.destination)

@@ -1,4 +1,4 @@
-"""Durations as callers give them: seconds, a timedelta, or text such as "30s"."""
+"""Converts durations given as seconds, a timedelta, or a string such as "30s"."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from datetime import timedelta
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration
 
 Duration = str | float | timedelta
-"""Seconds, a timedelta, or text as in the configuration: "10m"."""
+"""A duration: a number of seconds, a timedelta, or a string with a unit such as "10m"."""
 
 
 def seconds_of(time: Duration) -> float:
-    """Raises ValueError or TypeError."""
+    """Convert a duration to seconds. Raises ValueError or TypeError."""
     if isinstance(time, timedelta):
         time_s = time.total_seconds()
     elif isinstance(time, str):
@@ -32,5 +32,5 @@ def seconds_of(time: Duration) -> float:
 
 
 def duration_text(time: Duration) -> str:
-    """The duration as Consul reads it. Raises ValueError or TypeError."""
+    """Format a duration as a string that Consul accepts. Raises ValueError or TypeError."""
     return format_duration(round(seconds_of(time) * 1e9))

@@ -1,19 +1,19 @@
-"""The hold behind an election: a lock whose delay the candidates keep themselves, so that the old leader can end it.
+"""The lock behind an election. Candidates enforce the lock delay themselves, so the old leader can cut it short.
 
-When a session ends without a release, its holder may still be working, and Consul refuses the key to everyone for the
-lock delay. A client agent that is restarted ends its sessions, so each restart would leave a job without a leader for
-15 s, although the old leader is running and knows that it has stopped.
+When a session is invalidated without releasing its key, the holder may still be working, so Consul refuses the key to
+everyone for the lock delay. Restarting a client agent invalidates its sessions. Each restart would therefore leave a
+job without a leader for 15 s, even though the old leader is running and knows that it has stopped working.
 
-An election's sessions therefore have no lock delay at Consul. While the key is held, its flags carry a mark with the
-delay and a random number. A release removes the mark. A candidate that finds the mark on a key without a session waits
-for that delay, unless the old leader removes the mark first. The key is acquired in a transaction that checks its
-index, so no term can begin and end unnoticed between the read and the write.
+To avoid this, election sessions have no lock delay in Consul. While the key is held, its flags contain a mark made up
+of the delay and a random number. Releasing the key removes the mark. A candidate that finds the mark on a key without a
+session waits for the delay, unless the old leader removes the mark first. The key is acquired in a transaction that
+checks its index, so no term can begin and end unnoticed between the read and the write.
 
-A restored snapshot or a `kv delete` removes the mark although the leader is still working. A candidate that has seen
-the mark, and then finds the key missing or older, therefore waits for the delay too. The old leader does not wait: it
-campaigns with a new hold after it has stopped.
+A snapshot restore or a `kv delete` can remove the mark while the leader is still working. A candidate that has seen the
+mark and then finds the key missing or older therefore also waits for the delay. The old leader does not wait: once it
+has stopped working, it campaigns again with a new ElectionHold.
 
-`Lock` refuses a key with the mark, as it refuses any foreign flags, because it would not keep the delay.
+`Lock` would not observe the delay, so it rejects a marked key, as it does any key with unknown flags.
 """
 
 from __future__ import annotations
@@ -33,24 +33,27 @@ from pyconsul_agent.api.kv_calls import TXN, Entry, write_key
 from pyconsul_agent.api.shielding import perform_idempotent
 
 MARK = 0x1E1
-"""The top bits of the flags. Then come 8 bits for the delay in seconds, and 32 random bits. All fit in a double."""
+"""The top bits of the flags that mark a key as held by an election.
+
+They are followed by 8 bits for the delay in seconds and 32 random bits. The whole value fits in a double.
+"""
 NO_LOCK_DELAY_S = 0.001
-"""Some versions of Consul replace 0 with their default."""
+"""A negligible lock delay. It is not 0, because some Consul versions replace 0 with their default."""
 
 
 class ElectionHold(LockHold):
-    """One term of one candidate."""
+    """The lock that one candidate holds for one term."""
 
     def __init__(self, caller: Caller, key: str, value: bytes, terms: Terms) -> None:
         super().__init__(caller, key, value, terms)
         delay_s = math.ceil(super()._lock_delay_s())
         self.flags = MARK << 40 | delay_s << 32 | int.from_bytes(os.urandom(4))
         self._abandoned = (0, math.inf)
-        """The index of the key when it was first seen with a mark and without a session, and when that was."""
+        """The key's index and the time when the key was first seen with a mark but no session."""
         self._marked: Entry | None = None
         """The key as it was last read, if it had a mark."""
         self._rewound_until = -math.inf
-        """Until when a leader may be working whose mark has disappeared without a release."""
+        """The time until which a previous leader may still be working, if its mark disappeared without a release."""
 
     async def _look(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
         entries = await super()._look(caller, wait_s, late_s)
@@ -73,7 +76,7 @@ class ElectionHold(LockHold):
         return self._caller.now() >= self._rewound_until
 
     def _delay_left_s(self, entry: Entry) -> float:
-        """Return how much longer the leader whose session has ended may be working."""
+        """Return how much longer a leader whose session was invalidated may still be working."""
         if entry.flags == self.flags or not _delay_s(entry):
             return 0
         index, since = self._abandoned
@@ -85,7 +88,7 @@ class ElectionHold(LockHold):
     async def _try(self, entries: list[Entry]) -> bool:
         entry = self._own_key(entries)
         if not self._has_room(entries):
-            return entry is None or not entry.session  # the delay ends without a change of the key
+            return entry is None or not entry.session  # the key does not change when the delay expires
         unchanged = {"Verb": "check-not-exists"} if entry is None else {"Verb": "check-index", "Index": entry.index}
         lock = {"Verb": "lock", "Session": self.session, "Flags": self.flags, "Value": b64encode(self._value).decode()}
         steps = [{"KV": {**step, "Key": self.key}} for step in (unchanged, lock)]
@@ -95,17 +98,17 @@ class ElectionHold(LockHold):
         if "Permission denied" in failure:
             raise PermissionDenied(failure, HTTPStatus.FORBIDDEN)
         if "invalid session" in failure:
-            self._renew_at = -math.inf  # the next attempt finds that it has ended, and makes a new one
+            self._renew_at = -math.inf  # the next attempt will find the session gone and create a new one
         elif failure:
             self._contention.note_lost_race(self._caller.now() - began)
         return True
 
     def blocks(self, entries: list[Entry]) -> bool:
-        """See `releases.Unreleased`."""
+        """Return whether the key still has this term's mark, which blocks other candidates."""
         return any(entry.flags == self.flags for entry in entries)
 
     async def _end_session(self, limit_s: float) -> None:
-        """Destroy the session first: after that, no request that is still on its way can set the mark again."""
+        """Destroy the session and then remove the mark. In this order, no in-flight request can set the mark again."""
         await self._destroy(self.session, limit_s)
         await self._let_go(limit_s)
 
@@ -123,5 +126,5 @@ def _delay_s(entry: Entry) -> int:
 
 
 def _failure(response: Any) -> str:
-    """Return why a transaction has failed, or "" if it has not."""
+    """Return a transaction's error messages, or "" if it succeeded."""
     return "; ".join(error["What"] for error in response["Errors"] or ())

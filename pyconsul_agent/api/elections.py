@@ -1,4 +1,4 @@
-"""Elections: one of several processes leads, and all of them keep campaigning. `election_holds` has the protocol."""
+"""Leader election among processes that keep campaigning in the background. See `election_holds` for the protocol."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from pyconsul_agent.errors import ConsulError
 Callback = Callable[[], object]
 
 POLL_S = 0.05
-"""How often a leader checks the clock. No timer would count the time for which the machine was suspended."""
+"""How often a leader checks the clock. It polls because timers do not advance while the machine is suspended."""
 RETRY_S = 2.0
-"""The pause after a refusal or a failed `on_elected`, in which other candidates can take over."""
+"""How long to pause after a rejected request or a failed `on_elected`, so that other candidates can take over."""
 
 
 class _Election:
-    """The campaign, for both forms."""
+    """The campaign logic shared by the async and blocking elections."""
 
     def __init__(
         self,
@@ -53,22 +53,22 @@ class _Election:
         self._job: Job | None = None
         self._pid = 0
         self._switching = threading.Lock()
-        """Keeps a term from beginning while the election stops."""
+        """Prevents a term from starting while the election is stopping."""
         self._is_in_term = self._is_stopping = False
         self._term: ElectionHold | None = None
-        """The hold, for as long as the program may act as the leader."""
+        """The current term's lock, or None while the program must not act as leader."""
 
     def __repr__(self) -> str:
         return f"<Election {self.key!r} {'leader' if self.is_leader else 'not leader'}>"
 
     @property
     def is_leader(self) -> bool:
-        """Whether this process leads now. Makes no request, and is False in a forked child."""
+        """Whether this process is currently the leader. This sends no request, and is False in a forked child."""
         return self.fencing_token > 0
 
     @property
     def fencing_token(self) -> int:
-        """A number that is higher in each later term, whichever process leads. 0 while this one does not lead."""
+        """A number that increases with each term, across all processes. It is 0 if this process is not the leader."""
         term = self._term
         if term is None or term.lost or self._is_stopping or self._pid != os.getpid():
             return 0
@@ -139,7 +139,7 @@ class _Election:
         return has_worked
 
     async def _stop(self) -> None:
-        """End the campaign. A leader finishes its term; a candidate is stopped wherever it waits."""
+        """Stop campaigning. A leader ends its term cleanly, while a waiting candidate is cancelled."""
         job, self._job = self._job, None
         if job is None or self._pid != os.getpid():
             return
@@ -168,7 +168,10 @@ class _Election:
 
 
 class Election(_Election):
-    """`async with consul.election("reports") as election: ...`. Campaigns in a task until the block ends."""
+    """A leader election. Use as `async with consul.election("reports") as election`.
+
+    A background task campaigns for leadership until the block exits.
+    """
 
     async def __aenter__(self) -> Self:
         self._start()
@@ -182,20 +185,23 @@ class Election(_Election):
             AT_SIGTERM.leave(self)
 
     async def wait_elected(self, timeout: Duration | None = None) -> bool:
-        """Wait until this process leads. Return False if it does not within `timeout`."""
+        """Wait until this process is the leader. Returns False if `timeout` expires first."""
         return await self._wait_until(True, timeout)
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
-        """Wait until this process does not lead. Return False if it still does after `timeout`."""
+        """Wait until this process is no longer the leader. Returns False if `timeout` expires first."""
         return await self._wait_until(False, timeout)
 
 
 class BlockingElection(_Election):
-    """`with consul.election("reports") as election: ...`. Campaigns in a thread until the block ends."""
+    """A leader election. Use as `with consul.election("reports") as election`.
+
+    A background thread campaigns for leadership until the block exits.
+    """
 
     def __enter__(self) -> Self:
         self._start()
-        atexit.register(self.__exit__)  # for one that a module has entered on an `ExitStack`
+        atexit.register(self.__exit__)  # in case a module entered the election on a global `ExitStack`
         AT_SIGTERM.enter(self)
         return self
 
@@ -207,9 +213,9 @@ class BlockingElection(_Election):
             AT_SIGTERM.leave(self)
 
     def wait_elected(self, timeout: Duration | None = None) -> bool:
-        """Wait until this process leads. Return False if it does not within `timeout`."""
+        """Wait until this process is the leader. Returns False if `timeout` expires first."""
         return finish(self._wait_until(True, timeout))
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
-        """Wait until this process does not lead. Return False if it still does after `timeout`."""
+        """Wait until this process is no longer the leader. Returns False if `timeout` expires first."""
         return finish(self._wait_until(False, timeout))

@@ -1,4 +1,4 @@
-"""The errors of the client, and the one place where a refusal of Consul becomes one of them."""
+"""The client's exceptions, and the mapping from Consul's error responses to those exceptions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class RequestFailed(ConsulError):
 
 
 class APIError(RequestFailed):
-    """Consul refused a request. `status` and `body` are those of its response."""
+    """Consul returned an error response. `status` and `body` contain its HTTP status code and body."""
 
     body = b""
 
@@ -40,15 +40,15 @@ class BadRequest(APIError):
 
 
 class BadName(BadRequest, ValueError):
-    """A name that Consul would refuse, found before it is sent."""
+    """The client rejected a name before sending it, because Consul would not accept it."""
 
 
 class TooLarge(BadRequest):
-    """A value, request or transaction is above Consul's limit."""
+    """A value, request or transaction exceeds Consul's size limit."""
 
 
 class PermissionDenied(APIError):
-    """The token does not allow it."""
+    """The ACL token lacks the permission required for the request."""
 
 
 class TokenNotFound(PermissionDenied):
@@ -56,7 +56,7 @@ class TokenNotFound(PermissionDenied):
 
 
 class ACLDisabled(APIError):
-    """This Consul runs without ACLs."""
+    """The request requires ACLs, but they are disabled."""
 
 
 class NotFound(APIError):
@@ -64,30 +64,31 @@ class NotFound(APIError):
 
 
 class RateLimited(APIError):
-    """A limit on requests or connections is reached. Try again later."""
+    """A request rate limit or connection limit was exceeded. Try again later."""
 
 
 class NoLeader(APIError):
-    """The servers have no leader, or the agent reaches none of them. Reads with `stale=True` may still work."""
+    """The cluster has no leader, or the agent cannot reach any server. Reads with `stale=True` may still work."""
 
 
 class UnknownDatacenter(APIError):
-    """No server of that datacenter is known."""
+    """No server is known in the requested datacenter."""
 
 
 class TransactionFailed(APIError):
-    """A transaction failed, and none of it was applied.
+    """A transaction failed, and none of its operations were applied.
 
-    `failures` has the position and the reason of each failed operation.
+    `failures` contains the position and error message of each failed operation.
     """
 
     failures: tuple[tuple[int, str], ...] = ()
 
 
 class ChangesGone(APIError):
-    """The journal cannot vouch for all changes after that index: read the state again, and continue from `index`.
+    """The journal may be missing changes after the requested index.
 
-    `index` is 0 where the servers keep no journal. `history` goes with it.
+    To recover, read the current state again and continue from this exception's `index` and `history`. `index` is 0 if
+    the servers do not keep a journal.
     """
 
     index = 0
@@ -95,9 +96,9 @@ class ChangesGone(APIError):
 
 
 class NoAnswer(RequestFailed):
-    """Consul does not respond at that address, or the connection broke.
+    """Consul could not be reached, or the connection was lost before it responded.
 
-    `outcome_unknown` says whether a write had been sent.
+    `outcome_unknown` is True if a write had already been sent.
     """
 
     outcome_unknown = True
@@ -112,7 +113,7 @@ class NoInstance(ConsulError):
 
 
 class LockLost(ConsulError):
-    """The lock was lost while it was needed."""
+    """The lock was lost before the program released it."""
 
 
 class LockTimeout(ConsulError, TimeoutError):
@@ -120,21 +121,21 @@ class LockTimeout(ConsulError, TimeoutError):
 
 
 class LockConflict(ConsulError):
-    """The key is used for something else, or the semaphore has another limit."""
+    """The key is already used for something else, or the semaphore exists with a different limit."""
 
 
 def is_passing(error: RequestFailed) -> bool:
-    """Whether it may go away by itself: no answer, no leader, a restart, a limit."""
+    """Return whether the error may be transient, such as a connection failure, a missing leader or a rate limit."""
     if not isinstance(error, APIError):
         return True
     return not isinstance(error, BadRequest) and (error.status >= 500 or error.status == HTTPStatus.TOO_MANY_REQUESTS)
 
 
 def no_answer(url: str, method: str, target: str, cause: Exception, *, was_sent: bool = True) -> NoAnswer:
-    """The error for a failure of a transport."""
+    """Convert a transport failure to a NoAnswer or RequestTimeout exception."""
     is_late = isinstance(cause, TimeoutError)
     reason = "timed out" if is_late else str(cause) or type(cause).__name__
-    if "\0" in reason or "\\x00" in reason:  # http.client and aiohttp quote what came, as from the gRPC port
+    if "\0" in reason or "\\x00" in reason:  # http.client and aiohttp quote binary responses, such as gRPC's
         reason = "that port does not speak HTTP/1"
     is_unknown = was_sent and _is_write(method)
     doubt = "; the write may have been applied" if is_unknown else ""
@@ -164,14 +165,14 @@ _NO_LEADER_REACHED = (
     "No cluster leader|No known Consul servers|node is not the leader|leadership transfer in progress"
     "|Raft leader not found|Not ready to serve consistent reads|rpc error getting client"
 )
-"""Said before anything is done."""
+"""Matches errors that are returned before the request has had any effect."""
 _LEADER_LOST = (
     "leadership (lost|transfer)|raft is already shutdown|rpc error setting read deadline"
     "|(^|rpc error making call: |failed to decode response: )((unexpected )?EOF$|i/o deadline reached|stream closed"
     "|connection reset|session shutdown|keepalive timeout|connection write timeout|(read|write|dial) tcp)"
-    "|error reading from server|connection error: desc|transport is closing"  # the stream behind a watch of health
+    "|error reading from server|connection error: desc|transport is closing"  # from the stream behind a health watch
 )
-"""Said when the leader, or the connection to a server, went away during the request."""
+"""Matches errors that mean the leader or the connection to a server was lost during the request."""
 _BY_TEXT: tuple[tuple[str, type[APIError]], ...] = (
     ("ACL support disabled", ACLDisabled),
     ("No path to datacenter|Remote DC has no server currently reachable", UnknownDatacenter),
@@ -183,7 +184,7 @@ _BY_TEXT: tuple[tuple[str, type[APIError]], ...] = (
     ("parse ACL rules|invalid config entry kind|aliases an existing|ExpirationTime cannot|Scripts are dis", BadRequest),
     ("user event exceeds", TooLarge),
 )
-"""Errors that crossed an RPC come with status 500, whatever their cause."""
+"""Exception classes by message pattern. This is needed because RPC errors always have status 500."""
 _GO_TYPES = (
     (r"u?int", "an integer"),
     ("float", "a number"),
@@ -215,14 +216,14 @@ _REWORDED: tuple[tuple[str, str | Callable[[re.Match[str]], str]], ...] = (
     (r"expected a map, got '\w+'", "must be a mapping"),
     (r"expected type '([^']+)', got unconvertible type .*", lambda found: f"must be {_python_type(found[1])}"),
 )
-"""Go's decoders and the wrappers of its layers, in the order in which they are replaced."""
+"""Substitutions that simplify Go's decoder errors and error prefixes, applied in order."""
 
 
 _OF_THE_JOURNAL = ("/v1/changes", "/v1/changes/rollback")
 
 
 def refusal(method: str, target: str, status: int, body: bytes) -> APIError:
-    """The error for an answer with a bad status."""
+    """Return the exception that corresponds to an HTTP error response."""
     if target.partition("?")[0] in _OF_THE_JOURNAL and (gone := _gone(status, body)) is not None:
         gone.method, gone.target, gone.body = method, target, body
         return gone
@@ -250,7 +251,7 @@ def _gone(status: int, body: bytes) -> ChangesGone | None:
         error = ChangesGone(str(told["Reason"])[:TEXT_CHARACTERS_MAX], HTTPStatus.GONE)
         error.index, error.history = int(told["Index"]), str(told.get("History", ""))
     except (ValueError, KeyError, TypeError):
-        return None  # another refusal
+        return None  # some other error
     return error
 
 

@@ -1,4 +1,4 @@
-"""User events, which gossip carries to every agent. None is stored, and none is certain to arrive."""
+"""User events, which are broadcast to all agents by gossip. They are not persisted, and delivery is not guaranteed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pyconsul_agent.api.rows import go, many, one
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """An event. `lamport_time` orders those of a datacenter; it is 0 in what `fire` returns."""
+    """A user event. `lamport_time` orders the events within a datacenter, and is 0 in the result of `fire`."""
 
     id: str
     name: str
@@ -24,7 +24,7 @@ class Event:
 
 
 class Events(Group[M]):
-    """`consul.events`."""
+    """Operations on user events. Available as `consul.events`."""
 
     @operation
     def fire(

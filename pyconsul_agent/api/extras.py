@@ -17,12 +17,12 @@ DEPENDENCIES = (
     "sortedcontainers",
     "structlog",
 )
-"""The modules that a plain installation brings, and that the code cannot do without."""
+"""The required modules, which a normal installation includes."""
 
 
 @contextmanager
 def dependencies(feature: str) -> Iterator[None]:
-    """Around imports of what needs more than the blocking client: the error explains an installation without them."""
+    """Wrap imports that need more than the blocking client, and raise a helpful error if a dependency is missing."""
     try:
         yield
     except ModuleNotFoundError as error:
@@ -30,7 +30,7 @@ def dependencies(feature: str) -> Iterator[None]:
 
 
 def lack_of(feature: str, error: ModuleNotFoundError) -> str:
-    """What to do about a missing dependency. Raises `error` if it is about another module."""
+    """Return a message that explains how to install a missing dependency. Re-raises `error` for any other module."""
     if error.name not in DEPENDENCIES:
         raise error
     return (
@@ -41,7 +41,7 @@ def lack_of(feature: str, error: ModuleNotFoundError) -> str:
 
 @contextmanager
 def extra(name: str, module: str) -> Iterator[None]:
-    """Around imports of `module`: if it is missing, the error names the extra that installs it."""
+    """Wrap imports of an optional module. If it is missing, raise an error that says which extra to install."""
     try:
         yield
     except ModuleNotFoundError as error:

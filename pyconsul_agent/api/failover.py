@@ -1,4 +1,4 @@
-"""Chooses among the addresses of a client that has several agents. No I/O."""
+"""Failover between agents for a client that has several addresses. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -20,31 +20,31 @@ _LOCAL_AGENT: ContextVar[int] = ContextVar("local_agent", default=0)
 
 @contextmanager
 def at_agent(position: int) -> Iterator[None]:
-    """Send the block's requests for `/v1/agent/` to the address at this position, instead of the first."""
+    """Within the block, send `/v1/agent/` requests to the address at `position` instead of the first address."""
     outer = _LOCAL_AGENT.set(position)
     try:
         yield
     finally:
-        with suppress(ValueError):  # the collector closes an abandoned coroutine in another context
+        with suppress(ValueError):  # garbage collection closes abandoned coroutines in another context
             _LOCAL_AGENT.reset(outer)
 
 
 class Agents:
-    """The addresses of a client. Requests go to one of them until it fails, and then to the next."""
+    """A client's agent addresses. Requests use one address until it fails, and then move on to the next."""
 
     def __init__(self, connection: Connection) -> None:
         self.connections = (connection, *connection.fallbacks)
         self.active = 0
 
     def note_failure(self, position: int, reason: object) -> None:
-        """Move on from the address at this position, unless another request already has."""
+        """Fail over from the address at `position`, unless another request has already done so."""
         if self.active == position:
             self.active = (position + 1) % len(self.connections)
             LOG.info("switching to the agent at %s: %s", self.connections[self.active].url, reason)
 
 
 class Route:
-    """The way of one request through the addresses. `position` and `timeout` are those of the next attempt."""
+    """Tracks one request's attempts across the agents. `position` and `timeout` apply to the next attempt."""
 
     def __init__(self, agents: Agents, method: str, target: str, timeout: Duration | None) -> None:
         self._agents, self._method, self._target = agents, method, target
@@ -56,7 +56,10 @@ class Route:
         self.position = _LOCAL_AGENT.get() % len(agents.connections) if self._is_fixed else agents.active
 
     def advance(self, error: NoAnswer) -> bool:
-        """Move to the next address. Return False if none or no time is left, or if a write may have been done."""
+        """Switch to the next address.
+
+        Returns False if the addresses or the time have run out, or if a write may already have been applied.
+        """
         if self._is_fixed:
             return False
         self._agents.note_failure(self.position, error)
@@ -69,7 +72,10 @@ class Route:
         return True
 
     def note(self, reply: Reply) -> Reply:
-        """Return the reply. If the agent cannot reach a leader, later requests try the next one."""
+        """Return the reply unchanged.
+
+        If it shows that the agent cannot reach a leader, fail over for later requests.
+        """
         if not self._is_fixed and reply.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             error = refusal(self._method, self._target, reply.status, reply.body)
             if isinstance(error, NoLeader):
@@ -78,5 +84,5 @@ class Route:
 
 
 def _concerns_the_agent(target: str) -> bool:
-    """Return whether another agent would do something else: `leave` must never stop a different machine."""
+    """Return whether the request is specific to one agent. For example, `leave` must never stop a different machine."""
     return target.startswith("/v1/agent/") and not target.startswith("/v1/agent/connect/")

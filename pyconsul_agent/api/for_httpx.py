@@ -26,27 +26,30 @@ FAILURES = (*UNCONNECTED, httpx.ReadError, httpx.WriteError, httpx.RemoteProtoco
 
 
 class _Pools(Generic[T]):
-    """The transports that do the sending."""
+    """The underlying httpx transports, each with its own connection pool."""
 
     def __init__(self, make: Callable[[], T]) -> None:
         self._make = make
         self.by_name = {"": make()}
 
     def of(self, scheme: str, host: str) -> T:
-        """Connections are kept by address, so each name that a certificate is checked for has its own pool."""
+        """Return the transport for a host.
+
+        httpx pools connections by address, so each TLS service name needs a separate pool.
+        """
         name = host if scheme == "https" and is_service(host) else ""
         return self.by_name[name] if name in self.by_name else self.by_name.setdefault(name, self._make())
 
 
 class ServiceTransport(httpx.BaseTransport):
-    """For `httpx.Client`. Made by `sync.Consul.httpx_transport`."""
+    """A load-balancing transport for `httpx.Client`, created by `sync.Consul.httpx_transport`."""
 
     def __init__(self, directory: Directory, **options: Any) -> None:
         self._directory = directory
         self._pools = _Pools(partial(httpx.HTTPTransport, **options))
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
-        """See httpx."""
+        """Send a request. If its host is a service name, pick an instance and retry on others when that is safe."""
         host = request.url.host
         pool = self._pools.of(request.url.scheme, host)
         if not is_service(host):
@@ -61,20 +64,20 @@ class ServiceTransport(httpx.BaseTransport):
                     raise
 
     def close(self) -> None:
-        """See httpx."""
+        """Close all connection pools."""
         for pool in list(self._pools.by_name.values()):
             pool.close()
 
 
 class AsyncServiceTransport(httpx.AsyncBaseTransport):
-    """For `httpx.AsyncClient`. Made by `Consul.httpx_transport`."""
+    """A load-balancing transport for `httpx.AsyncClient`, created by `Consul.httpx_transport`."""
 
     def __init__(self, directory: Directory, **options: Any) -> None:
         self._directory = directory
         self._pools = _Pools(partial(httpx.AsyncHTTPTransport, **options))
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """See httpx."""
+        """Send a request. If its host is a service name, pick an instance and retry on others when that is safe."""
         host = request.url.host
         pool = self._pools.of(request.url.scheme, host)
         if not is_service(host):
@@ -89,14 +92,14 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
                     raise
 
     async def aclose(self) -> None:
-        """See httpx."""
+        """Close all connection pools."""
         for pool in list(self._pools.by_name.values()):
             await pool.aclose()
 
 
 @contextmanager
 def _observed(attempts: Attempts, host: str) -> Iterator[None]:
-    """Record whether the instance responds to the request in the block, and name it in errors."""
+    """Record whether the instance responds to the request made in the block, and add its address to any error."""
     began = boot_clock.now()
     try:
         yield
@@ -141,12 +144,12 @@ class _InstanceURL(httpx.URL):
 
 @lru_cache(ADDRESSES_MAX)
 def _raw_host(address: str) -> bytes:
-    """Raises InvalidURL."""
+    """Encode an address as a URL host. Raises InvalidURL."""
     return httpx.URL(scheme="http", host=address).raw_host
 
 
 def _addressed(request: httpx.Request, host: str, destination: Destination) -> httpx.Request:
-    """A copy for one instance. The Host header and the name in the certificate stay those of the service."""
+    """Return a copy of the request addressed to one instance. The Host header and TLS server name are unchanged."""
     addressed = object.__new__(httpx.Request)  # `copy.copy` would leave out the body
     vars(addressed).update(vars(request))
     addressed.extensions = {"sni_hostname": host.rstrip("."), **request.extensions}

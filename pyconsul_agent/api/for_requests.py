@@ -19,7 +19,7 @@ with extra("requests", "requests"):
     from urllib3 import exceptions as failures
 
 FAILURES = (requests.ConnectionError, requests.ReadTimeout, requests.exceptions.InvalidURL, failures.LocationValueError)
-"""The last two stand for an instance whose address is no host name."""
+"""Errors that may lead to trying another instance. The last two occur if an instance has an invalid address."""
 
 
 class _Addressed(requests.PreparedRequest):
@@ -33,7 +33,7 @@ class _Addressed(requests.PreparedRequest):
 
 
 class ServiceAdapter(HTTPAdapter):
-    """For `session.mount("http://", ...)`. Made by `sync.Consul.requests_adapter`."""
+    """A load-balancing adapter for `session.mount("http://", ...)`, created by `sync.Consul.requests_adapter`."""
 
     __attrs__ = [*HTTPAdapter.__attrs__, "_directory"]  # noqa: RUF012  # what a pickled or copied session keeps
 
@@ -50,7 +50,7 @@ class ServiceAdapter(HTTPAdapter):
         cert: Any = None,
         proxies: Any = None,
     ) -> requests.Response:
-        """See requests. Instances are reached without a proxy."""
+        """Send a request. If its host is a service name, send it directly to an instance, bypassing any proxy."""
         host = urlsplit(request.url or "").hostname or ""
         if not is_service(host):
             return super().send(request, stream, timeout, verify, cert, proxies)
@@ -73,7 +73,10 @@ class ServiceAdapter(HTTPAdapter):
                     return response
 
     def _sending_once(self) -> HTTPAdapter:
-        """This adapter with the same pools, but urllib3 repeats only attempts to connect. `_Retries` does the rest."""
+        """Return a copy of the adapter in which urllib3 retries only connection attempts.
+
+        The copy shares this adapter's pools. `_Retries` handles all other retries.
+        """
         sender = object.__new__(type(self))
         vars(sender).update(vars(self))
         sender.max_retries = self.max_retries.new(
@@ -93,7 +96,7 @@ class ServiceAdapter(HTTPAdapter):
     def build_connection_pool_key_attributes(
         self, request: requests.PreparedRequest, verify: Any, cert: Any = None
     ) -> Any:
-        """See requests. The connection goes to the instance; its certificate is checked for the service's name."""
+        """Return pool parameters that connect to the instance but verify its certificate against the service name."""
         place: Any
         options: Any
         place, options = super().build_connection_pool_key_attributes(request, verify, cert)
@@ -106,13 +109,13 @@ class ServiceAdapter(HTTPAdapter):
 
 
 class _Retries:
-    """The adapter's `max_retries` for one request, applied across the instances and within the limit of sends."""
+    """Applies the adapter's `max_retries` to one request across instances, within the overall limit on attempts."""
 
     def __init__(self, wanted: Retry, request: requests.PreparedRequest) -> None:
         self._left, self._method, self._url = wanted, request.method or "", request.path_url
 
     def after_failure(self, error: Exception, attempts: Attempts) -> bool:
-        """Whether to send it again."""
+        """Return whether to retry the request after a transport error."""
         reason = error.args[0] if error.args else error
         reason = reason.reason if isinstance(reason, failures.MaxRetryError) else reason
         if not isinstance(error, requests.ConnectionError | requests.ReadTimeout) or _is_unconnected(reason):
@@ -127,7 +130,7 @@ class _Retries:
         return goes_on
 
     def after_answer(self, response: requests.Response, attempts: Attempts) -> bool:
-        """Whether to send it again for its status. Raises RetryError as requests does."""
+        """Return whether to retry the request because of its response status. Raises RetryError as requests does."""
         if not self._left.is_retry(self._method, response.status_code, bool(response.headers.get("Retry-After"))):
             return False
         if self._count(response=response.raw) and attempts.advance(was_connected=True, is_wanted=True):
@@ -141,7 +144,7 @@ class _Retries:
         return False
 
     def _count(self, **cause: Any) -> bool:
-        """Whether one more retry is allowed."""
+        """Use up one retry. Returns False if no more retries are allowed."""
         try:
             self._left = self._left.increment(self._method, self._url, **cause)
         except (failures.HTTPError, OSError):  # MaxRetryError, or the cause itself
@@ -156,7 +159,10 @@ def _is_timeout(error: Exception) -> bool:
 
 
 def _is_unconnected(reason: Any) -> bool:
-    """Whether it failed before the request. urllib3 reports a failed TLS handshake as it does a failed read."""
+    """Return whether the failure happened before the request was sent.
+
+    This inspects the traceback, because urllib3 reports a failed TLS handshake like a failed read.
+    """
     if isinstance(reason, failures.NewConnectionError | failures.ConnectTimeoutError):
         return True
     causes = [reason.__context__] if isinstance(reason, failures.ReadTimeoutError) else getattr(reason, "args", ())

@@ -21,11 +21,11 @@ from pydantic import BaseModel, ValidationError
 S = TypeVar("S", bound=BaseModel)
 
 PROBES_MAX = 256
-"""For how many fields without a key the token's rights are checked."""
+"""The maximum number of missing keys to probe when checking the token's permissions."""
 
 
 class SettingsKeys(Generic[S]):
-    """The relation between a model and the keys below a prefix."""
+    """Maps the keys under a prefix to the fields of a pydantic model."""
 
     def __init__(self, model: type[S], prefix: str) -> None:
         if not (isinstance(model, type) and issubclass(model, BaseModel)):
@@ -34,7 +34,10 @@ class SettingsKeys(Generic[S]):
         self.folder = prefix if prefix.endswith("/") or not prefix else f"{prefix}/"
 
     def validated(self, entries: Sequence[Entry]) -> S:
-        """Return the model of these keys. Raises ConfigError, which names the keys and shows none of their values."""
+        """Build the model from KV entries.
+
+        Raises a ConfigError that lists invalid keys without showing their values.
+        """
         model: Any = self._model
         try:
             return self._model(**KVSettingsSource(model, self.folder, entries)())
@@ -45,16 +48,16 @@ class SettingsKeys(Generic[S]):
             raise ConfigError(f"invalid settings in {self.folder}: {error}") from None
         except ConfigError:
             raise
-        except Exception as error:  # pydantic passes on what a program's validator raises, except for ValueError
+        except Exception as error:  # pydantic propagates validator exceptions other than ValueError
             raise ConfigError(f"invalid settings in {self.folder}: a validator raised {error!r}") from error
 
     async def check_access(
         self, caller: Caller, entries: Sequence[Entry], is_filtered: bool | None, options: ReadOptions
     ) -> None:
-        """Raise PermissionDenied if a default could be standing in for a key that the token may not read.
+        """Raise PermissionDenied if a field might fall back to its default because the token cannot read its key.
 
-        Consul silently leaves such keys out of a list, and only newer versions report that they did. Every version
-        refuses to read a single one, so this reads the key of each field that has none in the list.
+        Consul silently omits such keys from a listing, and only newer versions report that they did. All versions deny
+        a direct read, so this method reads each missing field's key individually.
         """
         if is_filtered:
             raise PermissionDenied(f"the token may not read all keys below {self.folder}", HTTPStatus.FORBIDDEN)
@@ -69,7 +72,7 @@ class SettingsKeys(Generic[S]):
 
 
 def _missing_keys(model: type[BaseModel], folder: str, listed: set[str]) -> Iterator[str]:
-    """Yield the keys of the fields that have no value. Descends into nested models of which some keys are listed."""
+    """Yield the keys of fields that have no value, descending into partially populated nested models."""
     for name, field in model.model_fields.items():
         key = folder + (field.validation_alias if isinstance(field.validation_alias, str) else name)
         if key.lower() in listed or not fits_a_path(key):
@@ -89,7 +92,7 @@ def _is_model(kind: Any) -> TypeGuard[type[BaseModel]]:
 
 
 def _is_nested(annotation: Any) -> bool:
-    """Return whether a field of this type can be a folder of keys."""
+    """Return whether a field of this type can be stored as nested keys."""
     return any(_is_model(kind) or dict in (kind, get_origin(kind)) for kind in (annotation, *get_args(annotation)))
 
 
@@ -99,7 +102,7 @@ class KVSettingsSource(EnvSettingsSource):
     def __init__(self, settings: type[BaseSettings], folder: str, entries: Sequence[Entry]) -> None:
         self._folder, self._entries = folder, entries
         super().__init__(settings, env_prefix="", env_nested_delimiter="/")
-        self.maxsplit = -1  # `env_nested_max_split` is for a delimiter that also stands within names
+        self.maxsplit = -1  # `env_nested_max_split` is only needed for delimiters that also occur in names
 
     def __repr__(self) -> str:
         return f"KVSettingsSource({self._folder!r})"
@@ -118,13 +121,13 @@ class KVSettingsSource(EnvSettingsSource):
                 text = entry.value.decode("utf-8-sig")
             except UnicodeDecodeError:
                 raise ConfigError(f"the value of {entry.key} is not UTF-8") from None
-            line = text.removesuffix("\n").removesuffix("\r")  # as `echo` and editors end it
+            line = text.removesuffix("\n").removesuffix("\r")  # drop the newline that `echo` and editors append
             values[name] = text if "\n" in line else line
         folders = {name[:end] for name in values for end, letter in enumerate(name) if letter == "/"}
         return {name: value for name, value in values.items() if value or name not in folders}
 
     def __call__(self) -> dict[str, object]:
-        """See pydantic-settings."""
+        """Return the field values, converting the `env_parse_none_str` string to None."""
         return {name: _with_none(value, self.env_parse_none_str) for name, value in super().__call__().items()}
 
 

@@ -17,7 +17,7 @@ STATUSES: tuple[Status, ...] = ("passing", "warning", "critical")
 
 @dataclass(frozen=True, slots=True)
 class HealthCheck:
-    """A check and its last result. `service_id` is empty for a check of the node."""
+    """A health check and its latest result. `service_id` is empty for a node check."""
 
     id: str = field(metadata=go("CheckID"))
     name: str
@@ -33,7 +33,7 @@ class HealthCheck:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node of the catalog. `peer` is the cluster peer from which it was imported, and empty for a local one."""
+    """A node in the catalog. `peer` is the cluster peer it was imported from, or empty for a local node."""
 
     name: str = field(metadata=go("Node"))
     id: str
@@ -46,7 +46,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class ServiceInfo:
-    """A service as it is registered. An empty `address` stands for that of its node."""
+    """A service registration. An empty `address` means that the service uses its node's address."""
 
     name: str = field(metadata=go("Service"))
     id: str
@@ -63,10 +63,13 @@ class ServiceInfo:
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """One instance. `address` is its own, else its node's; `status` is the worst of its and its node's `checks`.
+    """A service instance and its health.
 
-    `peer` is the cluster peer from which it was imported, and empty for a local one.
-    The output of a check does not affect `==`, so it does not trigger a watch.
+    `address` falls back to the node's address if the service has none. `status` is the worst status among `checks`,
+    which include the node's checks. `peer` is the cluster peer that the instance was imported from, or empty for a
+    local instance.
+
+    Check output is ignored by `==`, so a change in output does not trigger a watch.
     """
 
     name: str
@@ -79,7 +82,7 @@ class Instance:
     status: Status = "passing"
     datacenter: str = field(default="", compare=False, repr=False)
     weight: int = field(default=1, compare=False, repr=False)
-    """Its share of requests in its present status, as in SRV records."""
+    """The instance's load-balancing weight for its current status, as used in SRV records."""
     checks: tuple[HealthCheck, ...] = field(default=(), compare=False, repr=False)
     peer: str = field(default="", repr=False)
 
@@ -96,7 +99,7 @@ class _Row:
 
 
 class Health(Group[M]):
-    """`consul.health`: instances and checks."""
+    """Health queries for service instances and checks. Available as `consul.health`."""
 
     @operation
     def instances(
@@ -110,9 +113,10 @@ class Health(Group[M]):
         via: Literal["service", "connect", "ingress"] = "service",
         **options: Unpack[ReadOptions],
     ) -> Call[list[Instance]]:
-        """List the instances that have every `tag`, the closest to the node `near` ("_agent": this one) first.
+        """List the instances of a service that have all the given tags. By default, only passing ones are included.
 
-        `via="connect"` gives the ports that speak mutual TLS for the service, `via="ingress"` its ingress gateways.
+        `near` sorts them by distance from a node; use "_agent" for the local node. `via="connect"` returns the
+        service's mutual TLS endpoints instead, and `via="ingress"` returns its ingress gateways.
         """
         return read_instances(service, {"passing": passing, "tag": tag, **nearby(near, node_meta)}, options, via)
 
@@ -128,25 +132,25 @@ class Health(Group[M]):
 
     @operation
     def checks(self, status: Status | None = None, **options: Unpack[ReadOptions]) -> Call[list[HealthCheck]]:
-        """List all checks in the datacenter, or those with a status."""
+        """List the checks in the datacenter, optionally filtered by status."""
         state = "any" if status is None else checked_status(status)
         return reading(f"/v1/health/state/{state}", many(HealthCheck), options, filters=True)
 
 
 def read_instances(service: str, query: Query, options: ReadOptions, via: str = "service") -> Call[list[Instance]]:
-    """The read of a service's instances."""
+    """Build a call that lists a service's instances."""
     if via not in ("service", "connect", "ingress"):
         raise ValueError(f"via must be service, connect or ingress: {via!r}")
     return reading(f"/v1/health/{via}/{escaped(service)}", instances_of, options, query, filters=True)
 
 
 def instances_of(rows: Any) -> list[Instance]:
-    """The reader of rows with `Node`, `Service` and `Checks`."""
+    """Parse instances from JSON objects with `Node`, `Service` and `Checks` fields."""
     return [instance_of(row.node, row.service, row.checks) for row in many(_Row)(rows)]
 
 
 def instance_of(node: Node, service: ServiceInfo, checks: tuple[HealthCheck, ...]) -> Instance:
-    """A service on its node."""
+    """Combine a node, a service and their checks into an Instance."""
     status = worst(check.status for check in checks)
     weight = service.weights.get(status.title(), int(status != "critical"))
     return Instance(
@@ -166,18 +170,18 @@ def instance_of(node: Node, service: ServiceInfo, checks: tuple[HealthCheck, ...
 
 
 def worst(statuses: Iterable[str]) -> Status:
-    """The status of something with these checks. One that is not known counts as critical."""
+    """Return the worst of the given check statuses. An unknown status is treated as critical."""
     found = set(statuses) - {"passing"}
     return "critical" if found - {"warning"} else "warning" if found else "passing"
 
 
 def checked_status(status: Status) -> Status:
-    """Raises ValueError."""
+    """Return `status`, or raise ValueError if it is not a valid check status."""
     if status not in STATUSES:
         raise ValueError(f"a status must be one of {', '.join(STATUSES)}: {status!r}")
     return status
 
 
 def nearby(near: str, node_meta: Mapping[str, str] | None) -> Query:
-    """The parameters that sort and select by node."""
+    """Return the query parameters that sort by distance and filter by node metadata."""
     return {"near": near, "node-meta": [f"{key}:{value}" for key, value in (node_meta or {}).items()]}

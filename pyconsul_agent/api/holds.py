@@ -1,13 +1,13 @@
-"""The distributed lock on a session and a key, compatible with that of Consul's Go client.
+"""A distributed lock built on a session and a key, compatible with the lock in Consul's Go client.
 
-The key is acquired for the session. Its flags say whether it is a lock or a semaphore (`semaphores.py`).
+The session acquires the key. The key's flags identify it as a lock or a semaphore (`semaphores.py`).
 
-Why two never hold it at once: the session is bound to no health check, so it lasts at least its TTL from the moment
-when its last renewal was *sent*. A hold counts as lost a margin before that, by the clock alone, whatever requests
-hang. When a session is destroyed from outside, Consul's lock delay keeps others out until the holder has stopped; so a
-renewal never counts for longer than that delay.
+Mutual exclusion is guaranteed as follows. The session is not tied to any health check, so it lasts for at least its TTL
+from the moment its last renewal was *sent*. The holder considers the lock lost shortly before then, based only on the
+clock, even if requests are hanging. If another client destroys the session, Consul's lock delay keeps others out until
+the holder has stopped. For this reason, a renewal is never trusted for longer than the lock delay.
 
-Each step is a coroutine that waits only through a `Caller`. `locks.py` and the command `lock` run them.
+Each step is a coroutine that awaits only a `Caller`. `locks.py` and the `lock` command run these steps.
 """
 
 from __future__ import annotations
@@ -45,37 +45,42 @@ from pyconsul_agent.errors import ConsulError
 LOCK_FLAGS = 0x2DDCCBC058A50C18
 TTL_S_MIN = 10.0
 LOCK_DELAY_S_MIN, LOCK_DELAY_S_MAX = 15.0, 60.0
-"""Consul's default, and the most that it grants."""
+"""Consul's default and maximum lock delay."""
 RENEWALS = 3
-"""Within the time for which a renewal counts."""
+"""How many times the session is renewed during the period for which one renewal is valid."""
 REQUEST_S = 10.0
-"""For a request while the lock is not held. Consul waits 7 s for a leader before it says that there is none."""
+"""The request timeout while acquiring. Consul waits 7 s for a leader before it reports that there is none."""
 GOODBYE_S = 5.0
 LATE_S = 2.0
-"""How much longer than its wait a blocking query may take while the lock is held, and the least that a request is
-given when the time for acquiring runs out."""
+"""How long a blocking query may overrun its wait time while the lock is held.
+
+This is also the minimum request timeout when the deadline for acquiring is near.
+"""
 DELAYED_S = 1.0
-"""Between attempts during an outage or a lock delay."""
+"""The pause between attempts during an outage or a lock delay."""
 
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """How to acquire and hold."""
+    """Settings for acquiring and holding a lock."""
 
     session_name: str
     ttl_s: float = 15.0
     timeout_s: float | None = None
-    """For acquiring; None is for ever."""
+    """How long to wait for the lock, or None to wait forever."""
     margin_s: float = 1.0
-    """What the holder needs to stop: the hold is lost so long before its session can end."""
+    """The time the holder needs to stop. The lock is considered lost this long before its session could expire."""
     errors_max: int | None = None
-    """Errors in a row that are waited out once there is a session; None for all, as long as the session is certain."""
+    """How many consecutive errors to tolerate once a session exists.
+
+    None tolerates any number, as long as the session cannot have expired.
+    """
     deletes_key: bool = False
-    """Whether the key goes with its last holder."""
+    """Whether the key is deleted when its last holder releases it."""
     marks_session: bool = False
-    """Whether the session's name gets a random suffix, by which it is found when the answer with its ID is lost."""
+    """Whether to add a random suffix to the session name, so that it can be found if the create response is lost."""
     retries_release: bool = False
-    """Whether a release that cannot reach Consul is repeated later (`releases.py`)."""
+    """Whether a release that cannot reach Consul is retried later (see `releases.py`)."""
 
     def __post_init__(self) -> None:
         if self.ttl_s < TTL_S_MIN:
@@ -83,14 +88,14 @@ class Terms:
 
 
 class LockUnanswered(LockTimeout, RequestTimeout):
-    """The time for acquiring ran out while Consul did not answer."""
+    """Acquiring the lock timed out while Consul was not responding."""
 
 
 class Hold(ABC):
-    """A session, and what it holds: `acquire`, then `keep` in the background, then `release`."""
+    """A session and the lock it holds. Call `acquire`, run `keep` in the background, and finally call `release`."""
 
     behavior: str
-    """What becomes of the session's keys when it ends."""
+    """What happens to the session's keys when it is invalidated: "release" or "delete"."""
 
     def __init__(self, caller: Caller, key: str, value: bytes, terms: Terms) -> None:
         escaped(key)
@@ -101,13 +106,13 @@ class Hold(ABC):
         self._value = value
         self._terms = terms
         self._certain_s = min(terms.ttl_s, LOCK_DELAY_S_MAX)
-        """For so long after a renewal was sent nobody else can have it."""
+        """How long after sending a renewal the lock is guaranteed not to pass to another client."""
         self._valid_s = self._certain_s - terms.margin_s
         self._name = terms.session_name
         self._unanswered = 0
-        """Requests for a session that may have made one whose ID we do not know."""
+        """The number of session create requests that may have succeeded without returning a session ID."""
         self._end = math.inf
-        """Of the time for acquiring."""
+        """The deadline for acquiring the lock."""
         self._renewed = self._seen = self._renew_at = -math.inf
         """When the last successful renewal was sent, when the keys were last read, when the next renewal is due."""
         self._index = 0
@@ -116,7 +121,7 @@ class Hold(ABC):
 
     @property
     def lost(self) -> str:
-        """Why it is not held, "" while it is. Asks only the clock, from any thread."""
+        """The reason the lock is not held, or "" if it is. This only checks the clock, and is safe in any thread."""
         if not self._lost and self._caller.now() >= self._renewed + self._valid_s:
             self._lose("its session could not be renewed in time")
         if not self._lost and self._caller.now() >= self._seen + self._valid_s:
@@ -125,7 +130,7 @@ class Hold(ABC):
 
     @property
     def deadline(self) -> float:
-        """When another may have it unless the session is renewed, on the caller's clock."""
+        """The time, on the caller's clock, at which another client could get the lock unless the session is renewed."""
         return self._renewed + self._certain_s
 
     def _lose(self, why: str) -> None:
@@ -134,7 +139,7 @@ class Hold(ABC):
     # --- acquiring -------------------------------------------------------------------------------------------------
 
     async def acquire(self) -> None:
-        """Return when it is held. Raises LockTimeout, LockConflict, and RequestFailed for what no waiting mends."""
+        """Wait until the lock is acquired. Raises LockTimeout, LockConflict, or RequestFailed for permanent errors."""
         terms = self._terms
         self._end = self._caller.now() + (math.inf if terms.timeout_s is None else terms.timeout_s)
         self._contention = Contention()
@@ -170,9 +175,9 @@ class Hold(ABC):
                 raise kind(text if failure is None else f"{text}: {failure}") from failure
 
     async def _attempt(self, wait_s: float) -> float | None:
-        """Look at the keys and try to take it. None when it is held, else how long the next look may wait."""
+        """Read the keys and try to acquire the lock. Returns None on success, or how long the next read may block."""
         caller = self._caller
-        if not self.session:  # a conflict is told before a session is made
+        if not self.session:  # report a conflict before creating a session
             self._token(await self._look(caller, 0, self._limit_s()))
             await self._open()
         await self._keep_session()
@@ -195,7 +200,7 @@ class Hold(ABC):
         return wait_s
 
     def _limit_s(self, after_s: float = 0.0) -> float:
-        """The time-out of a request while acquiring; of a blocking query, what comes on top of its wait."""
+        """Return the timeout for a request while acquiring. For a blocking query, this is added to its wait time."""
         return min(REQUEST_S, max(self._end - self._caller.now() - after_s, LATE_S))
 
     def _is_waited_out(self, error: RequestFailed, errors: int) -> bool:
@@ -204,7 +209,7 @@ class Hold(ABC):
         return self._terms.errors_max is None or (bool(self.session) and not self._is_too_many(errors))
 
     async def _keep_session(self) -> bool:
-        """Renew the session if that is due. False when it had ended, and there is a new one."""
+        """Renew the session if a renewal is due. Returns False if the session was gone and had to be replaced."""
         if self._caller.now() < self._renew_at:
             return True
         if await self._renew(self._caller, self._limit_s()):
@@ -235,7 +240,7 @@ class Hold(ABC):
         return min(max(self._terms.ttl_s, LOCK_DELAY_S_MIN), LOCK_DELAY_S_MAX)
 
     async def _renew(self, caller: Caller, limit_s: float) -> bool:
-        """False when the session has ended."""
+        """Renew the session. Returns False if it no longer exists."""
         sent = caller.now()
         try:
             await caller.perform(command("PUT", f"/v1/session/renew/{escaped(self.session)}", {"timeout": limit_s}))
@@ -248,7 +253,7 @@ class Hold(ABC):
         self._renewed, self._renew_at = sent, sent + self._valid_s / RENEWALS
 
     async def _look(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
-        """The keys, after at most `wait_s` without a change since the last look."""
+        """Read the lock's keys, blocking for up to `wait_s` if they have not changed since the last read."""
         call, index, self._index = self._read(), self._index, 0
         wait_s = min(wait_s, WAIT_S) if index and wait_s > 0 else 0
         target = call.target(index=index, wait=wait_text(wait_s)) if wait_s else call.target()
@@ -263,7 +268,7 @@ class Hold(ABC):
     # --- holding ---------------------------------------------------------------------------------------------------
 
     async def keep(self, caller: Caller) -> None:
-        """Renew the session and watch the keys. Returns when the hold is lost."""
+        """Keep renewing the session and watching the keys until the lock is lost."""
         errors = 0
         while not self.lost:
             try:
@@ -284,7 +289,7 @@ class Hold(ABC):
     async def _confirm(self, caller: Caller) -> None:
         if caller.now() >= self._renew_at:
             left_s = self._renewed + self._valid_s - caller.now()
-            if not await self._renew(caller, min(max(left_s / 2, DELAYED_S), REQUEST_S)):  # time for another attempt
+            if not await self._renew(caller, min(max(left_s / 2, DELAYED_S), REQUEST_S)):  # leave time for a retry
                 self._lose("its session has ended")
                 return
         entries = await self._look(caller, self._renew_at - caller.now(), LATE_S)
@@ -294,9 +299,9 @@ class Hold(ABC):
     # --- releasing -------------------------------------------------------------------------------------------------
 
     async def release(self, limit_s: float = GOODBYE_S) -> None:
-        """Let others have it, and end the session. The holder must have stopped. Raises ConsulError.
+        """Release the lock and destroy the session. The holder must have stopped working. Raises ConsulError.
 
-        `limit_s` is for each request. None follows one that timed out.
+        `limit_s` is the timeout for each request. After a timeout, no further requests are sent.
         """
         self._lose("it has been released")
         if not self.session:
@@ -312,7 +317,7 @@ class Hold(ABC):
         try:
             await self._let_go(limit_s)
         except ConsulError as error:
-            # To destroy a session that still holds the key starts the lock delay, which a repeated release avoids.
+            # Destroying a session that holds the key starts the lock delay. Retrying the release avoids that.
             is_repeated = self._terms.retries_release and isinstance(error, RequestFailed) and is_passing(error)
             if not is_repeated and not isinstance(error, RequestTimeout):
                 await self._destroy(self.session, limit_s)
@@ -320,7 +325,10 @@ class Hold(ABC):
         await self._destroy(self.session, limit_s)
 
     async def give_up(self, limit_s: float = GOODBYE_S) -> None:
-        """`release`, and remove what else it has made. A failure is logged, and repeated if the terms say so."""
+        """Release the lock and clean up leftover keys and sessions.
+
+        Failures are logged, and retried if `Terms.retries_release` is set.
+        """
         unreleased = copy.copy(self)
         try:
             await self._remove_all(limit_s)
@@ -343,11 +351,14 @@ class Hold(ABC):
             await self._destroy_strays(limit_s)
 
     def blocks(self, entries: list[Entry]) -> bool:
-        """See `releases.Unreleased`."""
+        """Return whether this session still holds any of the given keys."""
         return any(entry.session == self.session for entry in entries)
 
     async def release_through(self, caller: Caller, limit_s: float) -> None:
-        """See `releases.Unreleased`. It works on a copy, because a waiter and the client's retry may both call it."""
+        """Release the lock through `caller`.
+
+        This works on a copy, because a waiter and the client's background retry may both call it.
+        """
         await self.copy_for(caller)._remove_all(limit_s)
 
     def copy_for(self, caller: Caller) -> Self:
@@ -361,7 +372,7 @@ class Hold(ABC):
         await perform_idempotent(self._caller, destroy)
 
     async def _destroy_strays(self, limit_s: float) -> None:
-        """End the sessions whose IDs were lost on the way. They hold nothing."""
+        """Destroy sessions whose create responses were lost. These sessions hold no keys."""
 
         def strays(rows: list[dict[str, str]] | None) -> list[str]:
             return [row["ID"] for row in rows or () if row["Name"] == self._name]
@@ -372,7 +383,7 @@ class Hold(ABC):
         self._unanswered = 0
 
     async def clean_up(self, limit_s: float = GOODBYE_S) -> bool:
-        """Delete the key unless somebody holds it; False if so. Raises ConsulError."""
+        """Delete the key if the lock is not in use, and return False if it is. Raises ConsulError."""
         entry = self._own_key(await self._last_look(limit_s))
         if entry is None:
             return True
@@ -381,11 +392,17 @@ class Hold(ABC):
         return await perform_idempotent(self._caller, delete_key(self.key, entry.index, {"timeout": limit_s}))
 
     async def _last_look(self, limit_s: float) -> list[Entry]:
-        """The keys, for a release. No later attempt follows, so the read is repeated if its connection breaks."""
+        """Read the keys during a release.
+
+        There is no later attempt, so the read is retried if its connection breaks.
+        """
         return await perform_idempotent(self._caller, replace(self._read(), timeout_s=limit_s))
 
     def _own_key(self, entries: list[Entry]) -> Entry | None:
-        """Raises LockConflict: taking it would overwrite the value."""
+        """Return the lock's entry, if any.
+
+        Raises LockConflict if the key is used for something else, because acquiring it would overwrite its value.
+        """
         entry = next((entry for entry in entries if entry.key == self.key), None)
         if entry is not None and not self._is_own_kind(entry):
             raise LockConflict(f"the key {self.key} already exists for another use: its flags are {entry.flags}")
@@ -400,35 +417,35 @@ class Hold(ABC):
 
     @abstractmethod
     def _read(self) -> Call[list[Entry]]:
-        """The consistent read of its keys."""
+        """Build a consistent read of the lock's keys."""
 
     @abstractmethod
     def _token(self, entries: list[Entry]) -> int:
-        """The fencing token if the session holds it, else 0. Raises LockConflict."""
+        """Return the fencing token if the session holds the lock, or 0 otherwise. Raises LockConflict."""
 
     @abstractmethod
     def _why_not(self, entries: list[Entry]) -> str:
-        """How it was lost."""
+        """Return a description of how the lock was lost."""
 
     @abstractmethod
     def _is_unused(self, entry: Entry) -> bool:
-        """Whether nobody holds it."""
+        """Return whether the lock has no holders."""
 
     @abstractmethod
     def _has_room(self, entries: list[Entry]) -> bool:
-        """Return whether another holder fits. Raises LockConflict."""
+        """Return whether there is room for another holder. Raises LockConflict."""
 
     @abstractmethod
     async def _try(self, entries: list[Entry]) -> bool:
-        """Try to take it. False when only a change of the keys can make that worthwhile."""
+        """Try to acquire the lock. Returns False if there is no point in retrying until the keys change."""
 
     @abstractmethod
     async def _let_go(self, limit_s: float) -> None:
-        """Give it back, if the session has it."""
+        """Release the lock if this session holds it."""
 
 
 class LockHold(Hold):
-    """One holder."""
+    """An exclusive lock, which has at most one holder."""
 
     behavior = "release"
     flags = LOCK_FLAGS

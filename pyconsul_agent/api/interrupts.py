@@ -1,6 +1,6 @@
-"""Interrupts the body of a `with` statement from outside, by cancelling its task or raising in its thread.
+"""Interrupts the body of a `with` statement by cancelling its task or raising an exception in its thread.
 
-`blocks` says where the block runs.
+The `blocks` module finds the task or thread that is running the block.
 """
 
 from __future__ import annotations
@@ -23,44 +23,55 @@ from pyconsul_agent.env.gc_pause import without_collections
 F = TypeVar("F", bound=Callable[..., Any])
 
 TICK_S = 0.1
-"""Between looks at the clock, and at a block that goes on. No timer would count the time for which the machine was
-suspended."""
+"""How often to check the clock, and whether an interrupted block is still running.
+
+Polling is needed because timers do not advance while the machine is suspended.
+"""
 CANCEL_AGAIN_S = 5.0
-"""A task that is still in its block so long after it was cancelled has swallowed that. Below the least lock delay."""
+"""How long to wait before assuming that a task swallowed its cancellation, and cancelling it again.
+
+This is shorter than the minimum lock delay.
+"""
 SOON_S = 0.002
 SPARED_LOOKS_MAX = 100
-"""For so many looks a thread is spared while it is in code that an exception at any instruction leaves broken."""
+"""How many times to postpone an interrupt while the thread is in code that an asynchronous exception could corrupt."""
 FRAGILE = {"threading", "queue", "logging", "contextlib", "importlib", "concurrent", "pyconsul_agent"}
 CAUSES_MAX = 100
 CAN_INTERRUPT = sys.implementation.name == "cpython" and sys.version_info < (3, 13)
-"""Later versions raise the exception at the backward jump of a loop, which no handler may cover. It would then leave
-the function without running any `finally` or `__exit__` (CPython's issues 130279 and 139622)."""
+"""Whether this Python version can interrupt a thread safely.
+
+Python 3.13 and later raise the exception at a loop's backward jump, which may not be covered by any handler. The
+exception would then leave the function without running `finally` or `__exit__` (CPython issues 130279 and 139622).
+"""
 
 _UNINTERRUPTED: set[CodeType] = set()
 
 
 class LockInterrupt(BaseException):
-    """Raised in the thread that has lost its lock. It passes `except Exception`; `with` makes it LockLost."""
+    """Raised in a thread that has lost its lock.
+
+    It bypasses `except Exception`, and the `with` statement converts it to LockLost.
+    """
 
 
 def uninterrupted(function: F) -> F:
-    """Mark a function that gives something back: no interrupt is sent to a thread while it is in there."""
+    """Mark a cleanup function, so that no interrupt is sent to a thread while it is running the function."""
     _UNINTERRUPTED.add(function.__code__)
     return function
 
 
 class TaskBlock:
-    """The block of an `async with`."""
+    """The body of an `async with` statement, which is interrupted by cancelling its task."""
 
     def __init__(self, caller: FrameType | None) -> None:
-        """`caller` is the frame that awaits `__aenter__`."""
+        """Record which task or generator runs the block. `caller` is the frame that awaits `__aenter__`."""
         self._generator = blocks.generator_of_block(caller)
         self._task = asyncio.current_task()
         self._before = 0 if self._task is None else self._task.cancelling()
         self._cancelled: Counter[asyncio.Task[Any]] = Counter()
 
     def stop(self) -> float:
-        """Cancel the task that is in the block, if any. Returns the seconds until this is due again."""
+        """Cancel the task that is running the block, if any. Returns the seconds to wait before trying again."""
         task = self._task if self._generator is None else blocks.task_in(self._generator)
         if task is None or not task.cancel():
             return TICK_S
@@ -68,7 +79,7 @@ class TaskBlock:
         return CANCEL_AGAIN_S
 
     def leave(self, kind: type[BaseException] | None) -> bool:
-        """Take our cancellations back. Whether the block ends by them, and by no other."""
+        """Undo the cancellations made by `stop`, and return whether they are the only reason the block is exiting."""
         task = asyncio.current_task()
         is_cancelled = task in self._cancelled
         for cancelled in self._cancelled.elements():
@@ -79,26 +90,29 @@ class TaskBlock:
 
 
 class ThreadBlock:
-    """The block of a `with`.
+    """The body of a `with` statement, which is interrupted by raising an exception in its thread.
 
-    A thread has room for one pending exception, and a finalizer or a bare `except` swallows it. So the interrupt is
-    sent again until the block is left, except while the thread is handling one.
+    A thread can have only one pending exception, and a finalizer or a bare `except` can swallow it. The interrupt is
+    therefore repeated until the block exits, except while the thread is already handling one.
     """
 
     def __init__(self, caller: FrameType | None, key: str) -> None:
-        """`caller` is the frame that calls `__enter__`, and `key` that of the lock."""
+        """Find the block's frame. `caller` is the frame that calls `__enter__`, and `key` is the lock's key."""
         self._key = key
         self._has_warned = False
         self._frame = blocks.frame_of_block(caller)
         self._switching = threading.Lock()
         self._spared = 0
         self._kind: type[LockInterrupt] | None = None
-        """Each block has its own class, since only a class can be sent: an inner block lets ours pass."""
+        """The exception class for this block.
+
+        Only a class can be sent to a thread, so each block has its own class, which nested blocks let propagate.
+        """
         self._raised: deque[LockInterrupt] = deque(maxlen=1)
-        """The last interrupt that has arrived, until it is known where."""
+        """The most recent interrupt, kept until its traceback shows where it was raised."""
 
     def stop(self) -> float:
-        """Interrupt the thread that is in the block, if that is safe. Returns the seconds until this is due again."""
+        """Interrupt the thread running the block, if that is safe. Returns the seconds to wait before trying again."""
         self._complete_exit()
         with self._switching:
             if self._frame is None:
@@ -120,13 +134,16 @@ class ThreadBlock:
             if _is_fragile(frames) and self._spared < SPARED_LOOKS_MAX:
                 self._spared += 1
                 return SOON_S
-            if _place_of(thread) != place or self._has_arrived():  # it was given the GIL while we looked
+            if _place_of(thread) != place or self._has_arrived():  # the thread ran while we were inspecting it
                 return SOON_S
             send(thread, kind)
         return TICK_S
 
     def leave(self, kind: type[BaseException] | None) -> bool:
-        """Send no more interrupts; one that is on its way is raised here. Whether the block ends by ours."""
+        """Stop sending interrupts, and return whether the block is exiting because of its own interrupt.
+
+        A pending interrupt is raised here.
+        """
         with self._switching:
             self._frame = None
         self._complete_exit()
@@ -146,9 +163,9 @@ class ThreadBlock:
         return bool(self._raised) and self._raised[0].__traceback__ is not None
 
     def _complete_exit(self) -> None:
-        """Call an `__exit__` again that an interrupt has hit before its first statement, where no `try` can be.
+        """Call `__exit__` again if an interrupt hit it before its first statement, where no `try` can catch it.
 
-        That happens when the last thing in a block is no call and releases the GIL, as an operator of NumPy does.
+        This happens when a block ends with something other than a call that releases the GIL, such as a NumPy operator.
         """
         with self._switching:
             if not self._has_arrived():
@@ -172,7 +189,11 @@ def _interrupt_class(raised: deque[LockInterrupt]) -> type[LockInterrupt]:
 
 
 def _sender() -> Callable[[int, type[BaseException]], object]:
-    """Made before the look at a thread, which must not move on between that and the interrupt: an import lets it."""
+    """Return a function that raises an exception in another thread.
+
+    Call this before inspecting the thread. Otherwise the import could let the thread advance between the inspection and
+    the interrupt.
+    """
     import ctypes
 
     set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
@@ -180,7 +201,10 @@ def _sender() -> Callable[[int, type[BaseException]], object]:
 
 
 def _thread_in(block: FrameType) -> tuple[int, list[FrameType]]:
-    """The thread that runs this frame, and its frames from the innermost to this one; none if no thread does."""
+    """Return the thread that is running the `block` frame, and its stack from the innermost frame up to `block`.
+
+    The stack is empty if no thread is running the frame.
+    """
     for thread, innermost in _of_all_threads(sys._current_frames).items():
         frames = list(blocks.stack(innermost))
         if block in frames:
@@ -194,7 +218,7 @@ def _place_of(thread: int) -> tuple[FrameType, int] | None:
 
 
 def _is_cleaning_up(thread: int, frames: list[FrameType]) -> bool:
-    """Whether it is in `__del__` or `__exit__`, gives something back, or is handling an interrupt."""
+    """Return whether the thread is in `__del__`, `__exit__` or other cleanup code, or is handling an interrupt."""
     if any(frame.f_code in _UNINTERRUPTED or frame.f_code.co_name in ("__del__", "__exit__") for frame in frames):
         return True
     handled = _of_all_threads(sys._current_exceptions).get(thread)
@@ -207,13 +231,16 @@ def _is_cleaning_up(thread: int, frames: list[FrameType]) -> bool:
 
 
 def _of_all_threads(ask: Callable[[], dict[int, Any]]) -> dict[int, Any]:
-    """In Python 3.11 a collection during these calls can deadlock the interpreter (CPython's issue 106883)."""
+    """Call `ask` with garbage collection disabled, because a collection can deadlock Python 3.11 (issue 106883)."""
     with without_collections():
         return ask()
 
 
 def _is_fragile(frames: list[FrameType]) -> bool:
-    """Whether the thread is in the midst of such code. One that has only just called it has changed nothing yet."""
+    """Return whether the thread is partway through code from a FRAGILE package.
+
+    A function that was only just entered has changed nothing yet, and is ignored.
+    """
     code = frames[0].f_code
     has_begun = frames[0].f_lineno != code.co_firstlineno or code.co_name in ("__exit__", "release")
     return _package(frames[0 if has_begun or len(frames) == 1 else 1]) in FRAGILE

@@ -1,4 +1,4 @@
-"""`Job`: a coroutine in the background, in a thread for a blocking caller and in a task otherwise."""
+"""`Job`, which runs a coroutine in the background: in a thread for a blocking caller, and otherwise in a task."""
 
 from __future__ import annotations
 
@@ -21,26 +21,26 @@ SLOW_CALLBACK_S = 10.0
 
 
 class Job:
-    """Starts at once. `work` must wait only through the caller that it is given."""
+    """A background job that starts immediately. `work` must await only the caller that is passed to it."""
 
     def __init__(self, name: str, caller: Caller, work: Callable[[Caller], Coroutine[Any, Any, None]]) -> None:
         self._runner: Background | asyncio.Task[None]
         if isinstance(caller, BlockingCaller):
             self._runner = Background(name, caller, work)
         else:
-            from asyncio import create_task  # blocking programs do without asyncio
+            from asyncio import create_task  # synchronous programs should not import asyncio
 
             self._runner = create_task(work(caller), name=name, context=contextvars.Context())
 
     def stop(self) -> None:
-        """Cancel the task, or end the thread at its next request or pause."""
+        """Cancel the task, or stop the thread at its next request or pause."""
         if isinstance(self._runner, Background):
             self._runner.stop()
         else:
             self._runner.cancel()
 
     async def join(self, thread_s: float | None = None) -> None:
-        """Wait for its end. A thread cannot be woken from a request, so `thread_s` bounds the wait for one."""
+        """Wait for the job to finish. A thread cannot be woken during a request, so `thread_s` limits that wait."""
         if isinstance(self._runner, Background):
             self._runner.join(thread_s)
         else:
@@ -53,12 +53,12 @@ class Job:
 
     @property
     def is_done(self) -> bool:
-        """Whether it has ended."""
+        """Whether the job has finished."""
         return self._runner.done()
 
 
 def check_callback(name: str, callback: F | None, caller: Caller) -> F | None:
-    """Return a program's callback. Raises TypeError if a job of this caller could not run it."""
+    """Validate and return a user callback. Raises TypeError if this kind of caller cannot run it."""
     if callback is not None and not callable(callback):
         raise TypeError(f"{name} must be a function, not {type(callback).__name__}")
     if isinstance(caller, BlockingCaller) and inspect.iscoroutinefunction(callback):
@@ -67,7 +67,7 @@ def check_callback(name: str, callback: F | None, caller: Caller) -> F | None:
 
 
 async def call_back(caller: Caller, callback: Callable[..., object] | None, what: str, *arguments: object) -> bool:
-    """Run a program's callback, and await it if it is a coroutine. Log a failure and return False."""
+    """Run a user callback, awaiting its result if needed. If it fails, log the error and return False."""
     if callback is None:
         return True
 
@@ -96,10 +96,10 @@ async def call_back(caller: Caller, callback: Callable[..., object] | None, what
 
 
 def _ends_the_job(caller: Caller, error: BaseException) -> bool:
-    """Return whether an exception from a callback is meant for the job or for the program.
+    """Return whether an exception from a callback should propagate instead of being logged.
 
-    In a thread, `sys.exit()` would end only the job, and silently. In a task, a callback that cancels and awaits its
-    own work raises CancelledError, although nobody has cancelled the job.
+    In a thread, `sys.exit()` would silently stop only the job. In a task, a callback that cancels and awaits its own
+    work raises CancelledError even though the job was not cancelled. Neither of these propagates.
     """
     if isinstance(caller, BlockingCaller) or isinstance(error, Exception):
         return False

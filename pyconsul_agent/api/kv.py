@@ -42,7 +42,7 @@ T = TypeVar("T")
 
 
 class KV(Group[M]):
-    """`consul.kv`: the key-value store."""
+    """Operations on the key-value store. Available as `consul.kv`."""
 
     @operation
     def get(self, key: str, **options: Unpack[ReadOptions]) -> Call[str | None]:
@@ -51,14 +51,17 @@ class KV(Group[M]):
 
     @operation
     def entry(self, key: str, **options: Unpack[ReadOptions]) -> Call[Entry | None]:
-        """Return `key` with its index, flags and session."""
+        """Return the entry for `key`, including its index, flags and session, or None if it does not exist."""
         return read_key(key, options)
 
     @operation
     def entries(
         self, prefix: str = "", *, limit: int | None = None, after: str = "", **options: Unpack[ReadOptions]
     ) -> Call[list[Entry]]:
-        """List the keys that begin with `prefix`, in order; for a page, at most `limit` of those after `after`."""
+        """List the entries whose keys start with `prefix`, sorted by key.
+
+        To paginate, set `limit` to the page size and `after` to the last key of the previous page.
+        """
         return _paged(read_tree(prefix, options), limit, after, lambda entry: entry.key)
 
     @operation
@@ -71,12 +74,19 @@ class KV(Group[M]):
         after: str = "",
         **options: Unpack[ReadOptions],
     ) -> Call[list[str]]:
-        """List the key names that begin with `prefix`; with a `separator`, only up to its next occurrence."""
+        """List the key names that start with `prefix`.
+
+        With `separator`, names are cut off after the first separator that follows the prefix, like a directory listing.
+        Use `limit` and `after` to paginate.
+        """
         return _paged(read_names(prefix, separator, options), limit, after, str)
 
     @procedure
     async def history(self, key: str, *, limit: int = 100, **options: Unpack[ReadOptions]) -> list[Version]:
-        """Return the last `limit` versions of `key`, oldest first. `kv keep` sets which earlier values are kept."""
+        """Return the last `limit` versions of `key`, oldest first.
+
+        The `kv keep` command controls which earlier values are retained.
+        """
         entry = await self._caller.perform(read_any_key(key, options))
         known = {each.index: each for each in await versions(self._caller, key, _count(limit), 0, options)}
         if entry is not None:
@@ -86,10 +96,11 @@ class KV(Group[M]):
 
     @procedure
     async def rollback(self, key: str, index: int, *, cas: int | None = None, **options: Unpack[Options]) -> bool:
-        """Restore `key` to version `index`, as a new version. Raises NotFound if that is not kept.
+        """Restore `key` to the version at `index` by writing it as a new version.
 
-        False if the key is modified concurrently, or with `cas` if its index is not that one (0: if it exists).
-        Raises LockConflict for a key that a session holds.
+        Returns False if the key is modified concurrently, or if `cas` is given and does not match the key's current
+        index (0 for a missing key). Raises NotFound if the version was not retained, or LockConflict if a session has
+        locked the key.
         """
         index, cas, reads = unsigned("index", index), checked_index(cas), cast("ReadOptions", options)
         entry = await self._caller.perform(read_any_key(key, reads))
@@ -122,10 +133,10 @@ class KV(Group[M]):
         history: str = "",
         **options: Unpack[Options],
     ) -> Call[Rollback]:
-        """Atomically restore the keys under `prefix` to their state at `index`; held locks are skipped.
+        """Atomically restore the keys under `prefix` to their state at `index`, skipping locked keys.
 
-        `cas` is the `index` of a dry run's plan. The result is false, with a `reason`, if it is refused. Raises
-        ChangesGone.
+        To apply the plan from a dry run, pass its `index` as `cas`. If the rollback is refused, the result is falsy and
+        its `reason` explains why. Raises ChangesGone if the journal does not reach back to `index`.
         """
         position: Query = {"index": str(unsigned("index", index)), "history": history}
         asked: Query = {"prefix": [prefix], "dry-run": dry_run, "cas": checked_index(cas)}
@@ -133,9 +144,9 @@ class KV(Group[M]):
 
     @operation
     def forget(self, key: str, *, recurse: bool = False, **options: Unpack[Options]) -> Call[list[str]]:
-        """Erase the values of `key`, or with `recurse` of all keys with this prefix, from all journals.
+        """Erase the values of `key` from every server's journal. With `recurse`, `key` is treated as a prefix.
 
-        Returns the names of the servers that have not confirmed it.
+        Returns the names of the servers that have not confirmed the erasure.
         """
         return forget_values(key, options, recurse=recurse)
 
@@ -150,10 +161,13 @@ class KV(Group[M]):
         expire_after: Duration | None = None,
         **options: Unpack[Options],
     ) -> Call[bool]:
-        """Set `key`. With `cas` only if its index is still that one (0: if there is none yet); False if it is not.
+        """Set the value of `key`, and return whether it was written.
+
+        With `cas`, the write succeeds only if the key's index still equals `cas`. Use `cas=0` to write only if the key
+        does not exist.
 
         With `expire_after`, the key is deleted after that time; without it, the key becomes permanent. If the agent or
-        a server cannot expire keys, nothing is written and APIError is raised.
+        a server does not support expiry, nothing is written and APIError is raised.
         """
         return expiring(write_key(key, value, flags, options, cas=checked_index(cas)), expire_after)
 
@@ -166,19 +180,22 @@ class KV(Group[M]):
     def acquire(
         self, key: str, session: str, value: str | bytes = b"", *, flags: int = 0, **options: Unpack[Options]
     ) -> Call[bool]:
-        """Set `key` and lock it for a session; False if another session holds it. Prefer `consul.lock`."""
+        """Set `key` and lock it for a session.
+
+        Returns False if another session holds the lock. Most programs should use `consul.lock` instead.
+        """
         return write_key(key, value, flags, options, acquire=_named(session))
 
     @operation
     def release(
         self, key: str, session: str, value: str | bytes = b"", *, flags: int = 0, **options: Unpack[Options]
     ) -> Call[bool]:
-        """Set `key` and unlock it; False if the session does not hold it."""
+        """Set `key` and unlock it. Returns False if the session does not hold the lock."""
         return write_key(key, value, flags, options, release=_named(session))
 
     @operation
     def delete(self, key: str, *, cas: int | None = None, **options: Unpack[Options]) -> Call[bool]:
-        """Remove `key`; it is not an error if it does not exist. `cas` is as in `put`."""
+        """Delete `key` if it exists. With `cas`, return False instead if the key's index no longer equals `cas`."""
         return delete_key(key, cas, options)
 
     @operation
@@ -188,12 +205,15 @@ class KV(Group[M]):
 
     @watching
     def watch(self, key: str, **options: Unpack[ReadOptions]) -> Call[Entry | None]:
-        """Yield `key` now and on each change, or None while it does not exist. Waits out restarts of Consul."""
+        """Yield the entry for `key` immediately and after each change, or None if the key does not exist.
+
+        The watch survives Consul restarts.
+        """
         return read_key(key, options)
 
     @watching
     def watch_entries(self, prefix: str = "", **options: Unpack[ReadOptions]) -> Call[list[Entry]]:
-        """Yield all keys that begin with `prefix`, now and on each change."""
+        """Yield the list of entries under `prefix` immediately and after each change."""
         return read_tree(prefix, options)
 
 
@@ -204,10 +224,10 @@ else:
 
 
 class BlockingKV(_BlockingKV, blocking=True):
-    """`sync.KV`: the key-value store of `sync.Consul` and of `sync.Agent`."""
+    """Synchronous operations on the key-value store. Available as `kv` on `sync.Consul` and `sync.Agent`."""
 
     awaited: KV
-    """The same for code with asyncio. Only that of a `sync.Agent` has it."""
+    """The asyncio version of these operations. Only available on a `sync.Agent`."""
 
 
 def _count(limit: int) -> int:
@@ -217,7 +237,7 @@ def _count(limit: int) -> int:
 
 
 def _paged(call: Call[list[T]], limit: int | None, after: str, name: Callable[[T], str]) -> Call[list[T]]:
-    """HashiCorp's Consul ignores both parameters, so its answer is cut here."""
+    """Add pagination to a list call. HashiCorp Consul ignores the parameters, so the result is also trimmed locally."""
     if limit is None and not after:
         return call
     query, read = {**call.query, "limit": None if limit is None else _count(limit), "after": after}, call.read
@@ -225,7 +245,7 @@ def _paged(call: Call[list[T]], limit: int | None, after: str, name: Callable[[T
 
 
 def _named(session: str) -> str:
-    """Without a session the write would be unconditional."""
+    """Return the session ID. Raises ValueError if it is empty, because the write would then be unconditional."""
     if not session:
         raise ValueError("a session is missing")
     return session

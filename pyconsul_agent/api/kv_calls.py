@@ -1,4 +1,4 @@
-"""`Entry`, and the calls on keys and trees that `kv.KV`, locks and commands share. It loads quickly, for `kv get`."""
+"""`Entry` and the KV calls shared by `kv.KV`, locks and CLI commands. It imports quickly to keep `kv get` fast."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ TXN = "/v1/txn"
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A key with its value and metadata. `index` is what `put(..., cas=)` takes."""
+    """A key with its value and metadata. Pass `index` as `cas` to `put` for a check-and-set write."""
 
     key: str
     value: bytes
@@ -58,28 +58,28 @@ class Expiry:
 
 
 def read_key(key: str, options: ReadOptions) -> Call[Entry | None]:
-    """The read of one key."""
+    """Build a call that reads one key."""
     return reading(KV_PATH + escaped(key), first(Entry), options, accepted=MISSING)
 
 
 def read_tree(prefix: str, options: ReadOptions) -> Call[list[Entry]]:
-    """The read of all keys below a prefix."""
+    """Build a call that reads all entries under a prefix."""
     return reading(_tree(prefix or ""), many(Entry), options, {"recurse": True}, accepted=MISSING)
 
 
 def read_names(prefix: str, separator: str, options: ReadOptions) -> Call[list[str]]:
-    """The read of the names below a prefix."""
+    """Build a call that lists the key names under a prefix."""
     return reading(_tree(prefix), many(str), options, {"keys": True, "separator": separator}, accepted=MISSING)
 
 
 def write_key(key: str, value: str | bytes, flags: int, options: Options, **condition: str | int | None) -> Call[bool]:
-    """The write of one key, with at most one of `cas`, `acquire` and `release`."""
+    """Build a call that writes one key, with at most one of the conditions `cas`, `acquire` and `release`."""
     query = {"flags": unsigned("flags", flags or 0) or None, **condition}
     return writing("PUT", KV_PATH + escaped(key), one(bool), options, encoded(value), query)
 
 
 def expiring(write: Call[bool], after: Duration | None) -> Call[bool]:
-    """Return a write of `write_key` that expires. It uses a route which agents that cannot expire keys do not have."""
+    """Add an expiry to a `write_key` call. It uses a separate route, so agents without expiry support reject it."""
     if after is None:
         return write
     path = EXPIRY_PATH + write.path.removeprefix(KV_PATH)
@@ -87,17 +87,17 @@ def expiring(write: Call[bool], after: Duration | None) -> Call[bool]:
 
 
 def read_expiry(key: str, options: ReadOptions) -> Call[Expiry | None]:
-    """Return the read of one key's expiry."""
+    """Build a call that reads a key's expiry."""
     return reading(EXPIRY_PATH + escaped(key), first(Expiry), options)
 
 
 def delete_key(key: str, cas: int | None, options: Options) -> Call[bool]:
-    """The removal of one key."""
+    """Build a call that deletes one key."""
     return writing("DELETE", KV_PATH + escaped(key), one(bool), options, query={"cas": checked_index(cas)})
 
 
 def delete_tree(prefix: str, options: Options) -> Call[None]:
-    """The removal of all keys below a prefix."""
+    """Build a call that deletes all keys under a prefix."""
     return command("DELETE", _tree(prefix), options, query={"recurse": True})
 
 
@@ -106,12 +106,15 @@ def _tree(prefix: str) -> str:
 
 
 def fits_a_path(key: str) -> bool:
-    """Whether `/v1/kv/` reaches it. Only transactions reach a key with `//`, or with `.` or `..` between slashes."""
+    """Return whether the key can be used in a `/v1/kv/` URL.
+
+    Keys that contain `//`, or a `.` or `..` segment, can only be accessed in transactions.
+    """
     return not isinstance(key, str) or not ("//" in f"/{key}" or {".", ".."} & set(key.split("/")))
 
 
 def read_any_key(key: str, options: ReadOptions) -> Call[Entry | None]:
-    """The read of one key, in a transaction if no path reaches it."""
+    """Build a call that reads one key, using a transaction if the key cannot appear in a URL."""
     if fits_a_path(key):
         return read_key(key, options)
     call = reading(TXN, _found, options, accepted=(HTTPStatus.CONFLICT,))
@@ -119,13 +122,13 @@ def read_any_key(key: str, options: ReadOptions) -> Call[Entry | None]:
 
 
 def _found(answer: Any) -> Entry | None:
-    """The result of a transaction that gets one key, which fails if there is none."""
+    """Parse the result of a transaction that reads one key. Returns None if it failed because the key is missing."""
     _raise_unless(answer, "doesn't exist")
     return first(Entry)([result["KV"] for result in answer["Results"] or ()])
 
 
 def write_any_key(key: str, value: bytes, flags: int, options: Options) -> Call[object]:
-    """The write of one key, in a transaction if no path reaches it."""
+    """Build a call that writes one key, using a transaction if the key cannot appear in a URL."""
     if fits_a_path(key):
         return write_key(key, value, flags, options)
     step = {"Verb": "set", "Key": key, "Flags": flags, "Value": b64encode(value).decode()}
@@ -133,7 +136,7 @@ def write_any_key(key: str, value: bytes, flags: int, options: Options) -> Call[
 
 
 def replace_any_key(key: str, cas: int, value: bytes | None, flags: int, options: Options) -> Call[bool]:
-    """Set a key, or without `value` remove it, if its index is `cas`."""
+    """Build a check-and-set call that writes a key, or deletes it if `value` is None."""
     if fits_a_path(key):
         return delete_key(key, cas, options) if value is None else write_key(key, value, flags, options, cas=cas)
     change = {"Verb": "delete-cas"} if value is None else {"Verb": "cas", "Value": b64encode(value).decode()}
@@ -143,7 +146,7 @@ def replace_any_key(key: str, cas: int, value: bytes | None, flags: int, options
 
 
 def _raise_unless(answer: Any, expected: str) -> bool:
-    """Whether a transaction has failed for the `expected` reason. Raises APIError for any other."""
+    """Return whether a transaction failed for the `expected` reason. Raises APIError for any other failure."""
     why = "".join(error["What"] for error in answer["Errors"] or ())
     if why and not why.endswith(expected):
         status = HTTPStatus.FORBIDDEN if "Permission denied" in why else HTTPStatus.CONFLICT

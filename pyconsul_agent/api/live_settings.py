@@ -1,4 +1,4 @@
-"""Live settings: a pydantic model of the keys below a prefix, replaced whenever they change to something valid."""
+"""Live settings: a pydantic model that is built from the keys under a prefix and replaced after each valid change."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ if TYPE_CHECKING:
 S = TypeVar("S", bound="BaseModel")
 
 START_S = 3.0
-"""For each request of the first read."""
+"""The timeout for each request of the initial load."""
 AFTER_FORK_S = 1.0
-"""The same in a forked child, which has its parent's value to fall back on."""
+"""The timeout for each request of the first load in a forked child, which can fall back on its parent's value."""
 RETRY_S = 2.0
-"""Between reads while the token is refused. New rights change no key, so no watch would report them."""
+"""The pause between reads while the token is denied. A watch would not notice newly granted permissions."""
 SAVE_S = 1.0
 """How long a change waits for the local copy to be written."""
 SAVE_POLL_S = 0.005
 
 
 class _LiveSettings(Generic[S]):
-    """The reads, for both forms."""
+    """The loading logic shared by the async and blocking live settings."""
 
     def __init__(
         self,
@@ -65,20 +65,27 @@ class _LiveSettings(Generic[S]):
 
     @property
     def value(self) -> S:
-        """The last good settings. Each change makes a new object, so keep one for the length of a request."""
+        """The latest valid settings.
+
+        Each change creates a new object, so hold on to one value for a consistent view throughout a request.
+        """
         if self._value is None:
             raise ConsulError(f"the settings {self._keys.folder} have not been read: use them in `async with`")
         return self._value
 
     @property
     def error(self) -> ConsulError | None:
-        """Why the keys in Consul were refused or could not be read at the start; None if `value` is made of them."""
+        """The reason the keys in Consul were rejected or could not be read at startup.
+
+        This is None if `value` reflects those keys.
+        """
         return self._error
 
     async def _load(self) -> None:
-        """Get the first value: from the leader, else from the local copy, else from any server.
+        """Load the initial value from the leader, falling back to the local copy and then to any server.
 
-        The copy also stands in for invalid keys, so that a bad edit does not stop workers that start afterwards.
+        The local copy is also used if the keys are invalid, so that a bad edit does not prevent new workers from
+        starting.
         """
         try:
             await self._read({"timeout": START_S})
@@ -100,7 +107,7 @@ class _LiveSettings(Generic[S]):
     async def _accept(
         self, caller: Caller, entries: list[Entry], is_filtered: bool | None, options: ReadOptions
     ) -> bool:
-        """Switch to these keys, and return whether the value has changed. Raises ConsulError."""
+        """Validate and apply new entries, and return whether the value changed. Raises ConsulError."""
         await self._keys.check_access(caller, entries, is_filtered, options)
         value = self._keys.validated(entries)
         has_changed = value != self._value
@@ -154,7 +161,7 @@ class _LiveSettings(Generic[S]):
         self._error = error
 
     async def _follow(self, caller: Caller) -> None:
-        """Apply each change until the client is closed. The watch waits out outages."""
+        """Apply each change until the client is closed, retrying during outages."""
         call, watch = read_tree(self._keys.folder, {}), None
         while True:
             watch = watch or Watch(caller, call)
@@ -173,7 +180,7 @@ class _LiveSettings(Generic[S]):
                 return
 
     def _report_change(self) -> None:
-        """Call `on_change` in a job of its own, so that a slow callback does not stop the reloads."""
+        """Call `on_change` in a separate job, so that a slow callback does not block reloading."""
         what, unreported = f"on_change of the settings {self._keys.folder}", self._unreported
 
         async def report_all(caller: Caller) -> None:
@@ -198,7 +205,10 @@ class _LiveSettings(Generic[S]):
 
 
 class LiveSettings(_LiveSettings[S]):
-    """`async with consul.live_settings(Settings, "shop") as settings: ...`. A task reloads them during the block."""
+    """Settings that reload automatically. Use as `async with consul.live_settings(Settings, "shop") as settings`.
+
+    A background task reloads them until the block exits.
+    """
 
     async def __aenter__(self) -> Self:
         if self._job is not None:
@@ -213,7 +223,10 @@ class LiveSettings(_LiveSettings[S]):
 
 
 class BlockingLiveSettings(_LiveSettings[S]):
-    """`settings = consul.live_settings(Settings, "shop")`. A thread reloads them until they or their client close."""
+    """Settings that reload automatically. Create them with `settings = consul.live_settings(Settings, "shop")`.
+
+    A background thread reloads them until you close the settings or their client.
+    """
 
     def __init__(
         self,
@@ -225,13 +238,16 @@ class BlockingLiveSettings(_LiveSettings[S]):
     ) -> None:
         super().__init__(caller, model, prefix, local_copy, on_change)
         self._followers: dict[int, object] = {os.getpid(): self}
-        """By process ID. `setdefault` lets only one of several threads start the reloads, without a lock."""
+        """Records, by process ID, that reloading has started.
+
+        `setdefault` ensures without a lock that only one thread starts it.
+        """
         finish(self._load())
         self._start(self._follow)
 
     @property
     def value(self) -> S:
-        """The last good settings. In a forked child, the first use reads them again and starts its own thread."""
+        """The latest valid settings. In a forked child, the first access reloads them and starts a new thread."""
         if os.getpid() not in self._followers and not self._is_closed:
             claim = object()
             if self._followers.setdefault(os.getpid(), claim) is claim:
@@ -240,7 +256,7 @@ class BlockingLiveSettings(_LiveSettings[S]):
         return super().value
 
     def _resume_after_fork(self) -> None:
-        self._unreported, self._unsaved = Newest(), Newest()  # their workers have stayed with the parent
+        self._unreported, self._unsaved = Newest(), Newest()  # their threads did not survive the fork
         has_changed = False
 
         async def follow(caller: Caller) -> None:
@@ -256,7 +272,7 @@ class BlockingLiveSettings(_LiveSettings[S]):
             self._start(follow)
 
     def close(self) -> None:
-        """Stop reloading. `value` stays as it is."""
+        """Stop reloading. `value` keeps returning the last settings."""
         self._is_closed = True
         if os.getpid() in self._followers:
             finish(self._stop())

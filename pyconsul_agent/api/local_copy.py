@@ -1,4 +1,4 @@
-"""`LocalCopy`: a private file with the last good result of a read, for a process that starts while Consul is away."""
+"""`LocalCopy`, a private file that caches a read's last good result for processes that start during an outage."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class LocalCopy:
     """A JSON document that several processes may replace. Failures are logged, because the copy is only a fallback."""
 
     def __init__(self, path: str | os.PathLike[str], *, is_durable: bool = False) -> None:
-        """With `is_durable` the copy survives a power failure."""
+        """Set the file's path. With `is_durable`, writes are synced to disk so that they survive a power failure."""
         self.path = os.path.abspath(path)
         self._is_durable = is_durable
         self._has_warned = False

@@ -1,4 +1,4 @@
-"""Locks and semaphores as programs use them: a block that is stopped when its hold is lost. `holds` has the rules."""
+"""Locks and semaphores as context managers that interrupt their block if lost. See `holds` for the protocol."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ OnLost = Callable[[], object]
 
 
 class _Lock:
-    """What both forms share."""
+    """The logic shared by the async and blocking locks."""
 
     def __init__(self, caller: Caller, hold: Hold, *, interrupt: bool = True, on_lost: OnLost | None = None) -> None:
         if on_lost is not None and (not callable(on_lost) or inspect.iscoroutinefunction(on_lost)):
@@ -36,12 +36,12 @@ class _Lock:
         self.key = hold.key
         self._caller = caller
         self._hold = self._unused = hold
-        """Each acquisition has a copy, so that a late answer to an earlier one changes nothing."""
+        """The lock's state. Each acquisition uses a fresh copy, so a late response to an earlier one has no effect."""
         self._interrupt = interrupt
         self._on_lost = on_lost
         self._in_use = threading.Lock()
         self._reported = threading.Lock()
-        """Taken by whoever reports the loss, or by the release of a lock that was not lost."""
+        """Ensures that a loss is reported at most once, and never after a normal release."""
         self._pid = 0
 
     def __repr__(self) -> str:
@@ -54,12 +54,15 @@ class _Lock:
 
     @property
     def fencing_token(self) -> int:
-        """Higher than that of every earlier holder. A store that refuses lower ones is safe from a paused holder."""
+        """A number that is higher than that of every earlier holder of the lock.
+
+        A data store can protect itself from a paused former holder by rejecting lower tokens.
+        """
         return self._hold.fencing_token
 
     @property
     def session(self) -> str:
-        """The ID of its session, for `Txn.check_session`; "" when it has none."""
+        """The lock's session ID, for use with `Txn.check_session`, or "" if there is no session."""
         return self._hold.session
 
     async def _acquire(self) -> None:
@@ -83,14 +86,14 @@ class _Lock:
         return True
 
     def _report(self, lost: str, reported: threading.Lock) -> None:
-        """Log the loss and call `on_lost`, once for an acquisition. After a call with "" nothing is reported."""
+        """Log the loss and call `on_lost`, at most once per acquisition. An empty `lost` suppresses later reports."""
         if not reported.acquire(blocking=False) or not lost:
             return
         LOG.warning("the lock %s was lost: %s", self.key, lost)
         try:
             if self._on_lost is not None:
                 self._on_lost()
-        except Exception:  # the block must be stopped and the session ended all the same
+        except Exception:  # the block must still be stopped and the session destroyed
             LOG.exception("on_lost of the lock %s has failed", self.key)
 
     def _check_acquired(self) -> None:
@@ -103,23 +106,29 @@ class _Lock:
 
 
 class Lock(_Lock):
-    """`async with consul.lock("service/jobs/leader"): ...`. Waits until the lock is acquired.
+    """A distributed lock. `async with consul.lock("service/jobs/leader")` waits until the lock is acquired.
 
-    When it is lost inside the block, the block is cancelled unless `interrupt` is False, and LockLost raised at its
-    end.
+    If the lock is lost inside the block, the block is cancelled unless `interrupt` is False. LockLost is raised when
+    the block exits.
     """
 
     _block: TaskBlock | None = None
     _tasks: tuple[asyncio.Task[None], ...] = ()
 
     async def acquire(self) -> None:
-        """Wait for the lock. Without `async with`, nothing is cancelled if it is lost: see `held` and `wait_lost`."""
+        """Wait until the lock is acquired.
+
+        Unlike `async with`, this cancels nothing if the lock is lost, so check `held` or use `wait_lost`.
+        """
         await self._acquire()
         keeper = asyncio.create_task(self._hold.keep(self._caller), name=f"lock {self.key}")
         self._tasks = (keeper, asyncio.create_task(self._guard(keeper), name=f"lock {self.key}: guard"))
 
     async def release(self) -> None:
-        """Release the lock, even if the caller is cancelled. Raises LockLost if it was lost before."""
+        """Release the lock, even if the calling task is cancelled.
+
+        Raises LockLost if the lock had already been lost.
+        """
         self._check_acquired()
         self._raise_if(await self._end())
 
@@ -156,7 +165,7 @@ class Lock(_Lock):
             await sleep(self._block.stop())
 
     async def _end(self) -> str:
-        """Release it, unless that has been done. Why it was lost before, if it was."""
+        """Release the lock if it has not been released yet. Returns the reason it was lost, or "" if it was not."""
         tasks, self._tasks, lost = self._tasks, (), self._hold.lost
         if not tasks:
             return ""
@@ -177,11 +186,13 @@ class Lock(_Lock):
 
 
 class BlockingLock(_Lock):
-    """`with consul.lock("service/jobs/leader"): ...`. Waits until the lock is ours; threads renew and watch it.
+    """A distributed lock. `with consul.lock("service/jobs/leader")` waits until the lock is acquired.
 
-    When it is lost inside the block, the block is interrupted as by Ctrl-C unless `interrupt` is False, and LockLost
-    raised at its end. A system call that blocks is not cut short: the interrupt comes when it returns. Python
-    3.13 and later cannot be interrupted safely, so there the block runs to its end.
+    Background threads renew and monitor the lock. If it is lost inside the block, the block is interrupted, much like
+    by Ctrl-C, unless `interrupt` is False. LockLost is raised when the block exits.
+
+    A blocking system call delays the interrupt until it returns. Python 3.13 and later cannot be interrupted safely, so
+    on those versions the block runs to completion.
     """
 
     def __init__(self, caller: Caller, hold: Hold, *, interrupt: bool = True, on_lost: OnLost | None = None) -> None:
@@ -189,15 +200,18 @@ class BlockingLock(_Lock):
         self._block: ThreadBlock | None = None
         self._threads: list[Background | _Guard] = []
         self._ending = threading.Lock()
-        """`on_lost` may release it while its holder does."""
+        """Serializes releases, because `on_lost` and the holder may both release the lock at the same time."""
 
     def acquire(self) -> None:
-        """Wait until it is ours. Without `with` nothing is interrupted at a loss: see `held` and `wait_lost`."""
+        """Wait until the lock is acquired.
+
+        Unlike `with`, this interrupts nothing if the lock is lost, so check `held` or use `wait_lost`.
+        """
         self._begin(None)
 
     @uninterrupted
     def release(self) -> None:
-        """Let others have it. Raises LockLost if it was lost before. In a forked child it does nothing."""
+        """Release the lock. Raises LockLost if it had already been lost. Does nothing in a forked child."""
         self._check_acquired()
         self._raise_if(self._end())
 
@@ -216,7 +230,7 @@ class BlockingLock(_Lock):
     ) -> None:
         try:
             is_stopped = self._leave_block(kind)
-        except LockInterrupt as late:  # it was on its way when the block ended
+        except LockInterrupt as late:  # the interrupt was already pending when the block ended
             is_stopped = self._leave_block(type(late))
             if not is_stopped:
                 raise
@@ -244,7 +258,10 @@ class BlockingLock(_Lock):
 
     @uninterrupted
     def _end(self) -> str:
-        """Release it, unless that has been done or this is a forked child. Why it was lost before, if it was."""
+        """Release the lock, unless it is already released or this is a forked child.
+
+        Returns the reason the lock was lost, or "" if it was not.
+        """
         if self._pid != os.getpid():
             return ""
         self._leave_block(None)
@@ -259,7 +276,7 @@ class BlockingLock(_Lock):
             for thread in threads:
                 thread.stop()
             self._report(lost, self._reported)
-            hold.session = session  # a release that was cut short has forgotten it
+            hold.session = session  # an interrupted release has cleared the session ID
             finish(hold.give_up(limit_s))
 
         try:
@@ -267,12 +284,12 @@ class BlockingLock(_Lock):
         finally:
             self._in_use.release()
             for thread in threads:
-                thread.stop(JOIN_S)  # the release has answered the blocking query
+                thread.stop(JOIN_S)  # the release has woken up the blocking query
         return lost
 
 
 class _Guard:
-    """The thread that waits for the loss of a blocking lock, reports it, and stops its block."""
+    """A thread that waits until a blocking lock is lost, and then reports the loss and interrupts the `with` block."""
 
     def __init__(self, hold: Hold, block: ThreadBlock | None, report: Callable[[], None]) -> None:
         self._hold = hold
@@ -280,11 +297,11 @@ class _Guard:
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"lock {hold.key}: guard", daemon=True)
         self._reporter = threading.Thread(target=report, name=f"lock {hold.key}: on_lost", daemon=True)
-        """Of its own, so that a slow `on_lost` does not hold up the interrupt."""
+        """A separate thread for `on_lost`, so that a slow callback does not delay the interrupt."""
         self.start = self._thread.start
 
     def stop(self, wait_s: float = 0.0) -> None:
-        """End it, and wait so long for each thread. `on_lost` may call this."""
+        """Stop the guard, waiting up to `wait_s` for each of its threads. This is safe to call from `on_lost`."""
         self._stopped.set()
         for thread in (self._thread, self._reporter):
             if thread.is_alive() and thread is not threading.current_thread():

@@ -1,6 +1,6 @@
-"""The client's logger. It stands alone so that short commands need not import `logging`."""
+"""The client's logger. It has its own module so that short-lived commands can avoid importing `logging`."""
 
 import logging
 
 LOG = logging.getLogger("pyconsul_agent")
-"""For failures in the background, which no caller can be told."""
+"""The logger for background failures, which cannot be raised to a caller."""

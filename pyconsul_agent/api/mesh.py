@@ -28,13 +28,16 @@ from pyconsul_agent.api.rows import Document, document, documents, go, many, one
 INTENTIONS = "/v1/connect/intentions"
 CONFIG = "/v1/config"
 VERSIONS_MAX = 10_000
-"""Of a config entry, among which a rollback looks."""
+"""The maximum number of config entry versions that a rollback searches."""
 CA_PATH = "/v1/connect/ca"
 
 
 @dataclass(frozen=True, slots=True)
 class Intention:
-    """Whether `source` may call `destination`; either may be "*". With `permissions`, `action` is empty."""
+    """A rule that controls whether `source` may connect to `destination`.
+
+    Either name may be "*". `action` is empty if the intention has `permissions`.
+    """
 
     source: str = field(metadata=go("SourceName"))
     destination: str = field(metadata=go("DestinationName"))
@@ -44,7 +47,7 @@ class Intention:
     precedence: int
     meta: Mapping[str, str]
     id: str
-    """Only of those that were made by ID, as before Consul 1.9."""
+    """The intention's ID. Only intentions created with the legacy API from before Consul 1.9 have one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +72,7 @@ class Leaf:
 
 
 class Intentions(Group[M]):
-    """`consul.intentions`. `put` and `delete` need Consul 1.9."""
+    """Operations on intentions. Available as `consul.intentions`. `put` and `delete` require Consul 1.9 or later."""
 
     @operation
     def put(
@@ -82,18 +85,21 @@ class Intentions(Group[M]):
         description: str = "",
         **options: Unpack[Options],
     ) -> Call[None]:
-        """Create or replace the intention between two services: an `action`, or `permissions` by Consul's names."""
+        """Create or replace the intention between two services.
+
+        Pass either an `action`, or `permissions` that use Consul's field names.
+        """
         body = given(SourceType="consul", Action=action, Permissions=list(permissions), Description=description)
         return command("PUT", f"{INTENTIONS}/exact", options, body, {"source": source, "destination": destination})
 
     @operation
     def delete(self, source: str, destination: str, **options: Unpack[Options]) -> Call[None]:
-        """Remove it; it is not an error if it does not exist."""
+        """Delete the intention between two services. Does nothing if it does not exist."""
         return command("DELETE", f"{INTENTIONS}/exact", options, query={"source": source, "destination": destination})
 
     @operation
     def get(self, source: str, destination: str, **options: Unpack[ReadOptions]) -> Call[Intention | None]:
-        """Return the intention between exactly these names."""
+        """Return the intention with exactly this source and destination, or None if it does not exist."""
         query = {"source": source, "destination": destination}
         call = reading(f"{INTENTIONS}/exact", optional(Intention), options, query, accepted=MISSING)
         call.is_blocking = False
@@ -120,7 +126,7 @@ class Intentions(Group[M]):
 
 
 def _writable(entry: Document) -> Document:
-    """Without what the old API of intentions notes in its sources, which a config entry may not set."""
+    """Return the entry without the fields added by the legacy intentions API, which config entry writes may not set."""
     if entry["Kind"] != "service-intentions":
         return entry
     sources = [{name: value for name, value in each.items() if "Legacy" not in name} for each in entry["Sources"]]
@@ -128,21 +134,28 @@ def _writable(entry: Document) -> Document:
 
 
 class ConfigEntries(Group[M]):
-    """`consul.config`. An entry is a document as `consul config write` takes it: `{"Kind": ..., "Name": ...}`."""
+    """Operations on config entries. Available as `consul.config`.
+
+    An entry is a mapping in the format that `consul config write` accepts: `{"Kind": ..., "Name": ...}`.
+    """
 
     @operation
     def put(self, entry: Document, *, cas: int | None = None, **options: Unpack[Options]) -> Call[bool]:
-        """Store an entry. With `cas` only if that is still its `ModifyIndex` (0: if it is new); False if it is not."""
+        """Create or replace a config entry, and return whether it was written.
+
+        With `cas`, the write succeeds only if the entry's `ModifyIndex` still equals `cas`. Use `cas=0` to write only
+        if the entry does not exist.
+        """
         return writing("PUT", CONFIG, one(bool), options, entry, {"cas": checked_index(cas)})
 
     @operation
     def get(self, kind: str, name: str, **options: Unpack[ReadOptions]) -> Call[Document | None]:
-        """Return one entry."""
+        """Return the config entry with the given kind and name, or None if it does not exist."""
         return reading(f"{CONFIG}/{escaped(kind)}/{escaped(name)}", _entry, options, accepted=MISSING)
 
     @operation
     def all(self, kind: str, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
-        """List the entries of a kind."""
+        """List the config entries of the given kind."""
         return reading(f"{CONFIG}/{escaped(kind)}", documents, options)
 
     @operation
@@ -154,12 +167,15 @@ class ConfigEntries(Group[M]):
     async def history(
         self, kind: str, name: str, *, limit: int = 100, **options: Unpack[ReadOptions]
     ) -> list[ConfigVersion]:
-        """Return the last `limit` versions that the journal has of an entry, oldest first."""
+        """Return the last `limit` versions of a config entry from the change journal, oldest first."""
         return await config_versions(self._caller, kind, name, unsigned("limit", limit), options)
 
     @procedure
     async def rollback(self, kind: str, name: str, index: int, **options: Unpack[Options]) -> bool:
-        """Restore an entry to version `index`; False if it is modified concurrently. Raises NotFound."""
+        """Restore a config entry to the version at `index`.
+
+        Returns False if the entry is modified concurrently. Raises NotFound if the journal does not have that version.
+        """
         reads, path = cast("ReadOptions", options), f"{CONFIG}/{escaped(kind)}/{escaped(name)}"
         present = await self._caller.perform(reading(path, _entry, reads, accepted=MISSING))
         cas = {"cas": 0 if present is None else present["ModifyIndex"]}
@@ -178,11 +194,11 @@ class ConfigEntries(Group[M]):
 
 
 class CA(Group[M]):
-    """`consul.ca`: the certificate authority of the mesh."""
+    """Operations on the service mesh's certificate authority. Available as `consul.ca`."""
 
     @operation
     def roots(self, **options: Unpack[ReadOptions]) -> Call[list[Root]]:
-        """List the trusted roots."""
+        """List the trusted root certificates."""
         return reading(f"{CA_PATH}/roots", lambda found: many(Root)(found.get("Roots")), options)
 
     @operation

@@ -1,8 +1,8 @@
-"""Decorators that turn one definition of a client's method into its typed async and blocking forms.
+"""Decorators that generate typed async and blocking versions of a client method from a single definition.
 
-An operation is a method that returns a `Call[T]`. In a group `KV[Awaited]` it is an `async def` that returns T; in
-`KV[Blocking]` it returns T itself. A `watching` method is an async generator of T, or a generator. Both forms are
-spelled out for editors in `signatures/`, which `scripts/reference` writes.
+An operation is a method that returns a `Call[T]`. In `KV[Awaited]`, for example, it becomes an `async def` that returns
+T, and in `KV[Blocking]` it returns T directly. A `watching` method becomes an async generator or a generator of T.
+`scripts/reference` generates stubs for both versions in `signatures/`, for use by editors.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Awaited:
 
 
 class Blocking:
-    """Marks a client or group whose calls return when they are done."""
+    """Marks a client or group whose calls block until they complete."""
 
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ else:
 
 
 class Group(Generic[M]):
-    """Operations that share a caller. A subclass with `blocking=True` has them all in their blocking form."""
+    """A group of operations that share a caller. Subclassing with `blocking=True` makes all operations blocking."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -53,18 +53,18 @@ class Group(Generic[M]):
         return f"<{type(self).__name__} of a Consul>"
 
     def _group(self, kind: Any) -> Any:
-        """Another group with the same caller, in the same form."""
+        """Create another group that shares this group's caller and its async or blocking mode."""
         return (_blocking_form(kind) if isinstance(self._caller, BlockingCaller) else kind)(self._caller)
 
 
 @functools.cache
 def _blocking_form(kind: Any) -> type[Group[Any]]:
-    """The class that stands for `kind[Blocking]` at run time."""
+    """Return the runtime class for `kind[Blocking]`."""
     return type(kind.__name__, (kind,), {"__doc__": kind.__doc__, "__module__": kind.__module__}, blocking=True)
 
 
 class Operation(Protocol[P, R]):
-    """What a type checker sees of an operation."""
+    """The static type of a method decorated with `operation` or `procedure`."""
 
     @overload
     def __get__(self, of: Group[Blocking], owner: Any, /) -> Callable[P, R]: ...
@@ -73,7 +73,7 @@ class Operation(Protocol[P, R]):
 
 
 class Watching(Protocol[P, R]):
-    """What a type checker sees of a watch."""
+    """The static type of a method decorated with `watching` or `following`."""
 
     @overload
     def __get__(self, of: Group[Blocking], owner: Any, /) -> Callable[P, Generator[R, None, None]]: ...
@@ -82,14 +82,14 @@ class Watching(Protocol[P, R]):
 
 
 class Series(Protocol[R]):
-    """Values without end."""
+    """An endless stream of values."""
 
     async def next(self) -> R:
-        """Waits only through a caller."""
+        """Wait for the next value. Implementations must await only a Caller."""
 
 
 def operation(build: Callable[Concatenate[Any, P], Call[T]]) -> Operation[P, T]:
-    """Decorates a method that builds a call."""
+    """Turn a method that builds a call into a method that performs it."""
 
     async def awaited(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> T:
         return await self._caller.perform(build(self, *arguments, **named))
@@ -101,7 +101,10 @@ def operation(build: Callable[Concatenate[Any, P], Call[T]]) -> Operation[P, T]:
 
 
 def procedure(run: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Operation[P, T]:
-    """Decorates a coroutine of several calls, which waits only through its group's caller. It cannot be watched."""
+    """Turn a coroutine that makes several calls into an operation.
+
+    The coroutine must await only its group's caller, and cannot be watched.
+    """
 
     @functools.wraps(run)
     def blocking(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> T:
@@ -112,7 +115,7 @@ def procedure(run: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Ope
 
 
 def following(build: Callable[Concatenate[Any, P], Series[T]]) -> Watching[P, T]:
-    """Decorates a method that builds a series of values of its own."""
+    """Turn a method that returns a custom Series into a generator of its values."""
 
     def awaited(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> AsyncGenerator[T, None]:
         return awaited_values(build(self, *arguments, **named))
@@ -124,7 +127,7 @@ def following(build: Callable[Concatenate[Any, P], Series[T]]) -> Watching[P, T]
 
 
 def watching(build: Callable[Concatenate[Any, P], Call[T]]) -> Watching[P, T]:
-    """Decorates a method that builds the call to be watched."""
+    """Turn a method that builds a call into a generator that watches the call's result."""
 
     def awaited(self: Group[Any], /, *arguments: P.args, **named: P.kwargs) -> AsyncGenerator[T, None]:
         return awaited_values(Watch(self._caller, build(self, *arguments, **named)))
@@ -138,7 +141,10 @@ def watching(build: Callable[Concatenate[Any, P], Call[T]]) -> Watching[P, T]:
 def _paired(
     build: Callable[..., Any], awaited: Any, blocking: Any, *, is_watch: bool = False, builds_call: bool = True
 ) -> Any:
-    """The awaited form, which knows the other. Both have the parameters of `build`, and their own result."""
+    """Attach the blocking version of a method to the async version, and return the latter.
+
+    Both get the parameters of `build` and their own return type.
+    """
     signature = inspect.signature(build)
     value: Any = signature.return_annotation.partition("[")[2].removesuffix("]")  # of `Call[T]` or `Series[T]`
     results = (AsyncGenerator[value, None], Generator[value, None, None]) if is_watch else (value, value)
@@ -153,7 +159,7 @@ def _paired(
 
 
 def call_of(method: Callable[..., Any], /, *arguments: Any, **named: Any) -> Call[Any]:
-    """The call that a bound operation would perform. Raises TypeError for anything else."""
+    """Return the call that a bound operation would perform. Raises TypeError if `method` is not a bound operation."""
     build, group = getattr(method, "_build", None), getattr(method, "__self__", None)
     if build is None or group is None:
         raise TypeError(f"pass the read method without calling it, as in watch(consul.kv.get, key): {method!r}")
@@ -162,12 +168,12 @@ def call_of(method: Callable[..., Any], /, *arguments: Any, **named: Any) -> Cal
 
 
 async def awaited_values(watch: Series[T]) -> AsyncGenerator[T, None]:
-    """A watch for `async for`."""
+    """Yield a watch's values from an async generator."""
     while True:
         yield await watch.next()
 
 
 def blocking_values(watch: Series[T]) -> Generator[T, None, None]:
-    """A watch for `for`."""
+    """Yield a watch's values from a blocking generator."""
     while True:
         yield finish(watch.next())

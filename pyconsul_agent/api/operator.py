@@ -1,4 +1,4 @@
-"""The cluster as its operator sees it: raft, autopilot, the keyring, coordinates, snapshots."""
+"""Cluster administration: Raft, autopilot, the gossip keyring, network coordinates and snapshots."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ OPERATOR = "/v1/operator"
 
 @dataclass(frozen=True, slots=True)
 class RaftServer:
-    """A server of the raft configuration."""
+    """A server in the Raft configuration."""
 
     id: str
     node: str
@@ -46,7 +46,7 @@ class Keyring:
 
 
 class Operator(Group[M]):
-    """`consul.operator`."""
+    """Operations for cluster administration. Available as `consul.operator`."""
 
     @operation
     def leader(self, **options: Unpack[ReadOptions]) -> Call[str | None]:
@@ -82,7 +82,10 @@ class Operator(Group[M]):
     def set_autopilot(
         self, configuration: Document, *, cas: int | None = None, **options: Unpack[Options]
     ) -> Call[bool]:
-        """Replace autopilot's configuration. With `cas` only if that is still its `ModifyIndex`; False if it is not."""
+        """Replace autopilot's configuration, and return whether it was written.
+
+        With `cas`, the write succeeds only if the configuration's `ModifyIndex` still equals `cas`.
+        """
         path = f"{OPERATOR}/autopilot/configuration"
         return writing("PUT", path, one(bool), options, configuration, {"cas": checked_index(cas)})
 
@@ -118,12 +121,12 @@ class Operator(Group[M]):
 
     @operation
     def remove_key(self, key: str, **options: Unpack[Options]) -> Call[None]:
-        """Remove a gossip key that is not the primary key from every member."""
+        """Remove a gossip key from every member. The primary key cannot be removed."""
         return command("DELETE", f"{OPERATOR}/keyring", options, {"Key": key})
 
     @operation
     def coordinates(self, node: str | None = None, **options: Unpack[ReadOptions]) -> Call[list[Document]]:
-        """List the network coordinates of every node, or of one."""
+        """List the network coordinates of all nodes, or only of the given node."""
         path = "/v1/coordinate/nodes" if node is None else f"/v1/coordinate/node/{escaped(node)}"
         return reading(path, documents, options, accepted=MISSING)
 
@@ -134,7 +137,10 @@ class Operator(Group[M]):
 
 
 class Snapshots(Group[M]):
-    """`consul.snapshots`. An archive is held in memory; `consul snapshot` streams those of any size."""
+    """Operations on snapshots. Available as `consul.snapshots`.
+
+    These methods hold the whole archive in memory. The `consul snapshot` command streams archives of any size.
+    """
 
     @operation
     def save(self, **options: Unpack[ReadOptions]) -> Call[bytes]:
@@ -145,7 +151,7 @@ class Snapshots(Group[M]):
 
     @operation
     def restore(self, archive: bytes, **options: Unpack[Options]) -> Call[None]:
-        """Replace the whole state with that of an archive."""
+        """Replace the cluster's entire state with the contents of a snapshot archive."""
         if not isinstance(archive, bytes):
             raise TypeError(f"an archive must be bytes, not {type(archive).__name__}")
         return command("PUT", "/v1/snapshot", options, archive)

@@ -1,7 +1,8 @@
-"""Checks the reads of a cluster peer's rows. No I/O.
+"""Verifies that a read with `peer` returned imported data. This module does no I/O.
 
-An agent that does not know `?peer=` ignores it, and responds with its own cluster's rows. Consul 1.10 always does, and
-1.16 does except for a service's instances. Imported rows name their peer, so a row without that name reveals this.
+An agent that does not support `?peer=` ignores it and returns data from its own cluster. Consul 1.10 always does this,
+and 1.16 does it except when listing a service's instances. Imported rows include their peer's name, so a row without
+that name reveals the problem.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ from pyconsul_agent.api.errors import APIError
 T = TypeVar("T")
 
 SERVICE_NAMES = "/v1/catalog/services"
-"""The only read whose response does not name the peer. `Caller.result` confirms it with a read of `NODES`."""
+"""The only endpoint whose response does not include the peer name. `Caller.result` verifies it by reading `NODES`."""
 NODES = "/v1/catalog/nodes"
 _WITH_ROWS = ("/v1/health/", NODES, "/v1/catalog/service/", "/v1/catalog/connect/", "/v1/catalog/node-services/")
 
 
 def peer_reader(path: str, peer: str, read: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Return a reader that refuses local rows. Raises ValueError for a path that has no rows of peers."""
+    """Wrap a response parser so that it rejects local rows. Raises ValueError if the path does not support peers."""
     if not isinstance(peer, str):
         raise TypeError(f"peer must be the name of a peering, not {type(peer).__name__}")
     if path == SERVICE_NAMES:
@@ -44,7 +45,7 @@ def peer_reader(path: str, peer: str, read: Callable[[Any], T]) -> Callable[[Any
 
 
 def _rows_in(value: Any) -> list[Any]:
-    """Return the rows of a list, or the node of a response about one node."""
+    """Return the rows of a list response, or the node from a single-node response."""
     if isinstance(value, list):
         return value
     return [value["Node"]] if value and value.get("Node") else []

@@ -27,9 +27,10 @@ PEERING = "/v1/peering"
 
 @dataclass(frozen=True, slots=True)
 class Peering:
-    """This cluster's end of a peering. `state` is PENDING, ESTABLISHING, ACTIVE, FAILING, DELETING or TERMINATED.
+    """This cluster's side of a peering. `state` is PENDING, ESTABLISHING, ACTIVE, FAILING, DELETING or TERMINATED.
 
-    `cause` says what fails, and `since` when the leader first saw this state. HashiCorp's Consul reports neither.
+    `cause` describes the failure, if any, and `since` is when the leader first saw the current state. HashiCorp Consul
+    reports neither.
     """
 
     name: str
@@ -43,7 +44,10 @@ class Peering:
 
 
 class Peerings(Group[M]):
-    """`consul.peerings`. Each `name` is this cluster's name for the other one."""
+    """Operations on cluster peerings. Available as `consul.peerings`.
+
+    In every method, `name` is the local name for the other cluster.
+    """
 
     @operation
     def generate_token(
@@ -54,9 +58,9 @@ class Peerings(Group[M]):
         meta: Mapping[str, str] | None = None,
         **options: Unpack[Options],
     ) -> Call[str]:
-        """Return a secret with which another cluster can peer with this one, once.
+        """Generate a secret, single-use token that another cluster can use to peer with this one.
 
-        `external_addresses` are the `host:port` at which it reaches these servers, if they are behind NAT.
+        If this cluster's servers are behind NAT, pass their reachable `host:port` addresses as `external_addresses`.
         """
         addresses = listed("external_addresses", external_addresses)
         body = {"PeerName": name, **given(ServerExternalAddresses=addresses, Meta=meta)}
@@ -66,13 +70,13 @@ class Peerings(Group[M]):
     def establish(
         self, name: str, peering_token: str, *, meta: Mapping[str, str] | None = None, **options: Unpack[Options]
     ) -> Call[None]:
-        """Peer with the cluster that has generated `peering_token`."""
+        """Establish a peering with the cluster that generated `peering_token`."""
         body = {"PeerName": name, "PeeringToken": peering_token.strip(), **given(Meta=meta)}
         return command("POST", f"{PEERING}/establish", options, body, {"await-imports": True})
 
     @operation
     def get(self, name: str, **options: Unpack[ReadOptions]) -> Call[Peering | None]:
-        """Return one peering, or None."""
+        """Return the peering with the given name, or None if it does not exist."""
         call = reading(f"{PEERING}/{escaped(name)}", _optional_peering, options, accepted=MISSING)
         call.is_blocking = False  # a blocking query does not end when the state changes
         return call
@@ -86,7 +90,7 @@ class Peerings(Group[M]):
 
     @operation
     def delete(self, name: str, **options: Unpack[Options]) -> Call[None]:
-        """Delete a peering. Both clusters then remove what they have imported through it."""
+        """Delete a peering. Both clusters then remove the data that they imported through it."""
         return command("DELETE", f"{PEERING}/{escaped(name)}", options)
 
 

@@ -1,4 +1,4 @@
-"""Prepared queries: stored look-ups of a service, with failover to other datacenters."""
+"""Prepared queries: stored service lookups that can fail over to other datacenters."""
 
 from __future__ import annotations
 
@@ -29,24 +29,27 @@ QUERY = "/v1/query"
 
 
 class QueryOptions(Options, total=False):
-    """What defines a prepared query besides its name and service."""
+    """Keyword arguments that define a prepared query, in addition to its name and service."""
 
     tags: Sequence[str]
-    """Those that an instance must have, and with a leading `!` must not."""
+    """The tags that an instance must have. Prefix a tag with `!` to exclude instances that have it."""
     only_passing: bool
     near: str
     failover: Sequence[str]
-    """Datacenters to ask, in order, when this one has no healthy instance."""
+    """The datacenters to try, in order, if the local datacenter has no healthy instance."""
     failover_nearest: int
-    """So many of the closest datacenters are asked before those."""
+    """How many of the nearest datacenters to try before the ones listed in `failover`."""
     dns_ttl: Duration
     extra: Document
-    """Further fields by Consul's names: `Template`, `Session`, `Token`; `Service` is merged."""
+    """Additional fields by their Consul names, such as `Template`, `Session` or `Token`.
+
+    A `Service` field is merged with the other options.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class PreparedQuery:
-    """A stored query; its parts have Consul's names."""
+    """A prepared query. Its nested mappings use Consul's field names."""
 
     id: str
     name: str
@@ -58,7 +61,7 @@ class PreparedQuery:
 
 @dataclass(frozen=True, slots=True)
 class QueryResult:
-    """The instances that a query found, and where. `peer` is set after a failover to a cluster peer."""
+    """The instances that a prepared query found, and their datacenter. `peer` is set after failover to a peer."""
 
     service: str
     datacenter: str
@@ -68,7 +71,7 @@ class QueryResult:
 
 
 class Queries(Group[M]):
-    """`consul.queries`."""
+    """Operations on prepared queries. Available as `consul.queries`."""
 
     @operation
     def create(self, name: str, service: str, **options: Unpack[QueryOptions]) -> Call[str]:
@@ -87,7 +90,7 @@ class Queries(Group[M]):
 
     @operation
     def get(self, id: str, **options: Unpack[ReadOptions]) -> Call[PreparedQuery | None]:
-        """Return one query."""
+        """Return the prepared query with the given ID, or None if it does not exist."""
         return reading(f"{QUERY}/{escaped(id)}", first(PreparedQuery), options, accepted=MISSING)
 
     @operation

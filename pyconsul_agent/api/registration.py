@@ -28,25 +28,24 @@ if TYPE_CHECKING:
     from pyconsul_agent.api.workers import Workers
 
 RENEWALS = 3
-"""In each TTL."""
+"""The number of heartbeats sent per TTL."""
 GOODBYE_S = 5.0
 START_S = 3.0
-"""How long the start of a web application waits for its first registration."""
+"""How long a starting web application waits for its first registration."""
 POLL_S = 1.0
-"""Between attempts while the agent is away, and between checks for a new token."""
+"""The interval between retries while the agent is unavailable, and between checks for a new token."""
 UPDATES_MAX = 5
-"""In a row, each because the status has changed while the one before was on its way."""
+"""The maximum number of consecutive updates when the status keeps changing while an update is in flight."""
 FORGOTTEN_AFTER = "10m"
-"""An instance whose program died without a word is critical after its TTL, and gone after this; Consul takes no less
-than a minute."""
+"""How long the instance of a crashed program stays critical before it is deregistered. Consul's minimum is a minute."""
 
 
 class _Registered:
-    """The requests of a registration, for both forms."""
+    """The logic shared by the async and blocking registrations."""
 
     def __init__(self, caller: Caller, definition: Mapping[str, Any], ttl: Duration) -> None:
         self.id = str(definition["ID"])
-        escaped(self.id)  # an ID that could not be deregistered is refused now
+        escaped(self.id)  # reject an ID that could not be deregistered later
         self._caller = caller
         self._definition = definition
         self._check = Check.ttl(ttl, id=f"service:{self.id}", name="alive", deregister_after=FORGOTTEN_AFTER).definition
@@ -55,29 +54,32 @@ class _Registered:
         self._workers: Workers | None = None
         self._is_withdrawn = self._is_handed_over = self._is_failing = False
         self._agent = 0
-        """The position, among the client's addresses, of the agent that has the entry."""
+        """The index, in the client's address list, of the agent that the service is registered with."""
         self._registered_with: object = None
         """The agent and the credentials of the last successful registration."""
         self._pid = 0
-        """Of the process that keeps the entry; 0 outside of the block."""
+        """The ID of the process that maintains the registration, or 0 outside the `with` block."""
 
     def __repr__(self) -> str:
         return f"<Registration {self.id!r} {self._status.get()[0]}>"
 
     def share(self, workers: Workers) -> None:
-        """For `WebService`, before entering: the entry stays while another of these workers has it.
+        """Share the registration with other workers, so that it remains until the last worker exits.
 
-        Entering then also succeeds while Consul is unavailable, because a worker that fails to start stops its whole
-        server.
+        `WebService` calls this before entering the block. Entering then succeeds even if Consul is unavailable, because
+        a worker that fails to start brings down its whole server.
         """
         self._workers = workers
 
     def hand_over(self) -> None:
-        """For `WebService`, before leaving: keep the entry if the server is only replacing this worker."""
+        """Keep the service registered if the server is only replacing this worker.
+
+        `WebService` calls this before leaving the block.
+        """
         self._is_handed_over = self._workers is not None and self._workers.has_successor and not self._is_withdrawn
 
     def withdraw(self, caller: BlockingCaller, timeout_s: float) -> None:
-        """For `WebService`, from a signal handler: stop renewing and deregister now, before the block ends."""
+        """Stop renewing and deregister before the block exits. `WebService` calls this from a signal handler."""
         self._is_withdrawn = True
         finish(self._deregister(caller, timeout_s))
 
@@ -96,20 +98,20 @@ class _Registered:
                 await shielded(self._caller, self._register(self._caller), IN_FLIGHT_S)
             else:
                 await shielded(self._caller, self._register_if_possible(self._workers), IN_FLIGHT_S)
-        except APIError:  # refused: an entry with this ID is not ours
+        except APIError:  # rejected, so any service with this ID belongs to another program
             self._pid = 0
             with self._leaving():
                 raise
-        except BaseException:  # it may have been made
+        except BaseException:  # the registration may have succeeded
             self._pid = 0
             await shielded(self._caller, self._deregister(self._caller, IN_FLIGHT_S, logging.INFO))
             raise
 
     async def _register_if_possible(self, workers: Workers) -> None:
-        """Register, or leave that to `_keep`. Raises APIError for a mistake of the program or its deployment.
+        """Try to register, leaving retries to `_keep`. Raises APIError for programming or deployment errors.
 
-        An agent that reaches no server denies every token that it has not cached. So a denial counts as a mistake only
-        if it is repeated while there is a leader, and only for the first worker: the others must keep serving.
+        An agent that cannot reach a server denies every token that it has not cached. A denial is therefore fatal only
+        if it recurs while there is a leader, and only for the first worker, because the others must keep serving.
         """
         try:
             try:
@@ -134,7 +136,7 @@ class _Registered:
             return False
 
     async def _register(self, caller: Caller, timeout_s: float | None = None) -> None:
-        """Register with the present agent, or with the first of the client's other agents that responds."""
+        """Register with the current agent, failing over to the client's other agents if it does not respond."""
         body = {**self._definition, "Check": {**self._check, "Status": self._status.get()[0]}}
         for others in reversed(range(self._agent_count)):
             wanted = self._agent_and_token()
@@ -151,7 +153,10 @@ class _Registered:
 
     @property
     def _agent_count(self) -> int:
-        """How many agents could have the entry. Without an address of its own it would get that of another host."""
+        """The number of agents that the service can be registered with.
+
+        A service without an explicit address cannot fail over, because it would inherit another host's address.
+        """
         connection = self._caller.connection
         if connection is None or not self._definition.get("Address"):
             return 1
@@ -162,7 +167,10 @@ class _Registered:
         return self._agent, None if connection is None else connection.headers
 
     async def _renew(self, caller: Caller, timeout_s: float | None = None) -> None:
-        """Send the status; again if another was set meanwhile, whose own update this one may have overtaken."""
+        """Send the current status.
+
+        If it changed during the request, send it again, because this update may have overwritten the newer one.
+        """
         for _ in range(UPDATES_MAX):
             if not self._is_kept:
                 return
@@ -183,7 +191,7 @@ class _Registered:
         if not self._is_kept:
             return
         await self._register(caller, timeout_s)
-        if not self._is_kept:  # the removal may have come first
+        if not self._is_kept:  # the deregistration may have arrived first
             await self._deregister(self._caller)
 
     async def _keep(self, caller: Caller) -> None:
@@ -198,14 +206,14 @@ class _Registered:
             except ConsulError as error:
                 self._note_failure(error)
                 if isinstance(caller, BlockingCaller) and not isinstance(error, RequestFailed):
-                    return  # the client has been closed, and no loop ends this thread
+                    return  # the client was closed, and no event loop will stop this thread
             else:
                 if self._is_failing:
                     LOG.info("%s is registered", self.id)
                 self._is_failing = False
 
     async def _wait_for_renewal(self, caller: Caller) -> None:
-        """Wait for one interval; for less after a failure, or when the token file changes."""
+        """Wait for one renewal interval, returning early after a failure or when the token file changes."""
         polls = max(math.ceil(self._interval_s / POLL_S), 1)
         for _ in range(polls):
             await caller.pause(self._interval_s / polls)
@@ -230,7 +238,7 @@ class _Registered:
                 if is_last:
                     with at_agent(self._agent):
                         await perform_idempotent(caller, removal("service", self.id, {"timeout": timeout_s}))
-        except ConsulError as failure:  # its TTL will tell
+        except ConsulError as failure:  # the TTL will eventually mark the service critical
             LOG.log(level, "%s could not be deregistered: %r", self.id, failure)
 
     def _leaving(self) -> AbstractContextManager[bool]:
@@ -238,7 +246,10 @@ class _Registered:
 
 
 class Registration(_Registered):
-    """`async with consul.registered("web", port=80): ...`. Registers again when the agent has forgotten it."""
+    """A service registration for the running program. Use as `async with consul.registered("web", port=80)`.
+
+    A background task sends heartbeats, and registers the service again if the agent loses it.
+    """
 
     _task: asyncio.Task[None] | None = None
 
@@ -260,12 +271,15 @@ class Registration(_Registered):
         await shielded(self._caller, leave())
 
     async def set_status(self, status: Status, output: str = "") -> None:
-        """Set the program's health status, until this or another worker changes it."""
+        """Set the service's health status. It remains in effect until this or another worker changes it."""
         await self._set_status(status, output)
 
 
 class BlockingRegistration(_Registered):
-    """`with consul.registered("web", port=80): ...`. A thread renews it. A forked child leaves it to its parent."""
+    """A service registration for the running program. Use as `with consul.registered("web", port=80)`.
+
+    A background thread sends heartbeats. After a fork, the parent process remains responsible for the registration.
+    """
 
     _thread: Background | None = None
 
@@ -285,12 +299,12 @@ class BlockingRegistration(_Registered):
 
         def give_back(limit_s: float) -> None:
             if thread is not None:
-                thread.stop(limit_s)  # a renewal on its way would register it again
+                thread.stop(limit_s)  # an in-flight renewal would register the service again
             finish(self._deregister(self._caller, limit_s))
 
         if pid == os.getpid():
             despite_interrupt(give_back, GOODBYE_S)
 
     def set_status(self, status: Status, output: str = "") -> None:
-        """Set the program's health status, until this or another worker changes it."""
+        """Set the service's health status. It remains in effect until this or another worker changes it."""
         finish(self._set_status(status, output))

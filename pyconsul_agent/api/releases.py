@@ -1,6 +1,6 @@
-"""Repeats the releases of locks that could not reach Consul.
+"""Retries lock releases that could not reach Consul.
 
-A new leader of the servers restarts every TTL, so an unreleased lock would stay taken for up to 45 s after an outage.
+A new Raft leader restarts all session TTLs, so an unreleased lock would remain held for up to 45 s after an outage.
 """
 
 from __future__ import annotations
@@ -19,60 +19,64 @@ PAUSE_S = 0.5
 REQUEST_S = 3.0
 RETRY_S_MAX = 24 * 3600.0
 RETRIES_MAX = 64
-"""Releases that one client repeats at a time. The sessions of further ones are left to expire."""
+"""The maximum number of releases that one client retries at a time. Any further sessions are left to expire."""
 UNRELEASED_MAX = 1024
 
 
 class Unreleased(Protocol):
-    """A hold whose holder has stopped, and whose session may still exist."""
+    """A lock whose holder has stopped but whose session may still exist."""
 
     key: str
     session: str
 
     def blocks(self, entries: list[Entry]) -> bool:
-        """Return whether it keeps others from taking these keys."""
+        """Return whether this lock prevents others from acquiring the given keys."""
 
     async def release_through(self, caller: Caller, limit_s: float) -> None:
-        """Release it, with `limit_s` for each request. Raises ConsulError."""
+        """Release the lock, using `limit_s` as the timeout for each request. Raises ConsulError."""
 
 
 _UNRELEASED: dict[str, Unreleased] = {}
-"""By session, for the whole process: the client that made a session may be closed when the next one waits for it."""
+"""Unreleased locks by session ID.
+
+This is process-wide, because the client that created a session may already be closed when another client waits for the
+lock.
+"""
 
 
 def remember(hold: Unreleased) -> None:
-    """Let any waiter of this process complete the release."""
+    """Record a failed release so that any waiter in this process can complete it."""
     _UNRELEASED[hold.session] = hold
     for oldest in list(_UNRELEASED)[:-UNRELEASED_MAX]:
         _UNRELEASED.pop(oldest, None)
 
 
 def blocking(key: str, entries: list[Entry]) -> Sequence[Unreleased]:
-    """Return the earlier holds of this process that are in the way of a waiter."""
+    """Return this process's unreleased locks that are blocking a waiter for `key`."""
     return [hold for hold in list(_UNRELEASED.values()) if hold.key == key and hold.blocks(entries)]
 
 
 async def complete(hold: Unreleased, caller: Caller, limit_s: float) -> None:
-    """Release it and forget it. Raises ConsulError."""
+    """Release a lock and remove it from the unreleased locks. Raises ConsulError."""
     await hold.release_through(caller, limit_s)
     _UNRELEASED.pop(hold.session, None)
 
 
 class Retries:
-    """The releases that one client repeats in the background, until it is closed."""
+    """Retries a client's failed lock releases in the background until the client is closed."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
         self._jobs: list[Job] = []
 
     def start(self, hold: Unreleased) -> None:
-        """Repeat the release of this hold."""
+        """Start retrying the release of a lock."""
         self._jobs = [job for job in self._jobs if not job.is_done]
         if len(self._jobs) < RETRIES_MAX:
             self._jobs.append(Job(f"release of {hold.key}", self._caller, lambda caller: _repeat(hold, caller)))
 
     async def close(self) -> None:
-        """Stop repeating."""
+        """Stop all retries."""
         jobs, self._jobs = self._jobs, []
         for job in jobs:
             job.stop()
@@ -88,7 +92,7 @@ async def _repeat(hold: Unreleased, caller: Caller) -> None:
             await complete(hold, caller, REQUEST_S)
         except RequestFailed as error:
             LOG.debug("the lock %s still cannot be released: %r", hold.key, error)
-        except ConsulError as error:  # the client has been closed, or the key has another use now
+        except ConsulError as error:  # the client was closed, or the key is now used for something else
             LOG.info("the lock %s is left to expire: %r", hold.key, error)
             return
         else:

@@ -15,13 +15,13 @@ FILE_BYTES_MAX = 4 * 1024 * 1024
 
 
 class Reloaded(Generic[T]):
-    """The last good value that `load` has made of the files that some environment variables name.
+    """The last valid value loaded from files whose paths come from environment variables.
 
-    Threads share it without a lock: at worst two of them load the same files.
+    Threads share this object without a lock. At worst, two of them load the same files.
     """
 
     def __init__(self, load: Callable[[Mapping[str, str]], T], variables: Mapping[str, str], value: T) -> None:
-        """`value` is what the files contain now. Their paths are absolute, because a daemon may change directory."""
+        """Start with `value`, the files' current content. Paths must be absolute, as a daemon may change directory."""
         self._load = load
         self._variables = variables
         self.first = self._value = value
@@ -29,17 +29,17 @@ class Reloaded(Generic[T]):
         self.paths = tuple(path for path in variables.values() if os.path.isabs(path))
 
     def current(self) -> T:
-        """Return the value, after loading the files if they have changed.
+        """Return the value, reloading the files first if they have changed.
 
-        A file that is missing or unusable is logged, and the previous value stays: a rotation may be half done, with
-        a new certificate next to the old key.
+        If a file is missing or invalid, log a warning and keep the previous value. This can happen partway through a
+        rotation, when the certificate is new but the key is still old.
         """
         version = _version(self.paths)
         if version != self._version:
             try:
                 self._value = self._load(self._variables)
             except ConfigError as error:
-                from pyconsul_agent.api.log import LOG  # commands do without `logging`
+                from pyconsul_agent.api.log import LOG  # keeps `logging` out of CLI startup
 
                 LOG.warning("cannot reload the credentials for Consul, so the previous ones stay in use: %s", error)
             self._version = version
@@ -52,7 +52,7 @@ def can_reload(path: str) -> bool:
 
 
 def _version(paths: Sequence[str]) -> list[object]:
-    """Return something that changes with the files. Timestamps are too coarse for a file that is rewritten at once."""
+    """Return a value that changes whenever the files do. Timestamps are too coarse to detect a quick rewrite."""
     found: list[object] = []
     for path in paths:
         try:

@@ -1,4 +1,4 @@
-"""Names of services in URLs of an aiohttp session: `http://web.service.consul/` goes to an instance, on its port."""
+"""Service discovery for aiohttp: requests to `http://web.service.consul/` go to an instance's address and port."""
 
 from __future__ import annotations
 
@@ -38,16 +38,16 @@ from pyconsul_agent.errors import ConsulError
 _Offer = tuple[Destinations, Destination, ResolveResult]
 
 STALLED_S = 1.0
-"""An attempt to connect that is given up after so long counts against its instance."""
+"""A connection attempt that is abandoned after this long is treated as a failure of the instance."""
 RESPONSE_CLASSES_MAX = 16
 _OFFERED: contextvars.ContextVar[list[_Offer] | OSError] = contextvars.ContextVar("offered")
-"""The result of the lookup that the connector has already made for the present request."""
+"""The result of the lookup that the connector has already made for the current request."""
 _REACHED: WeakKeyDictionary[object, _Offer] = WeakKeyDictionary()
-"""The instance at the other end of each connection, by its protocol."""
+"""The instance at the other end of each connection, keyed by the connection's protocol object."""
 
 
 class _Task:
-    """See `directory.Stoppable`."""
+    """Adapts an asyncio task to the `directory.Stoppable` protocol."""
 
     def __init__(self, task: asyncio.Task[None]) -> None:
         self.task = task
@@ -57,17 +57,17 @@ class _Task:
 
 
 class AsyncDirectory(Directory):
-    """Runs each watch in a task."""
+    """A service directory that runs each watch in an asyncio task."""
 
     def _owner(self) -> Hashable:
         return asyncio.get_running_loop()
 
     def _start(self, work: Work) -> Stoppable:
-        empty = contextvars.Context()  # the watch is no part of the request that happens to start it
+        empty = contextvars.Context()  # the watch must not inherit the context of the request that starts it
         return _Task(asyncio.create_task(work(self._caller), name="watch of a service", context=empty))
 
     async def close(self) -> None:
-        """End the watches."""
+        """Stop the watches."""
         if tasks := [watch.task for watch in self._stop_all()]:
             await asyncio.wait(tasks)
 
@@ -80,12 +80,12 @@ class ServiceConnector(aiohttp.TCPConnector):
         self._services = resolver
 
     async def connect(self, req: aiohttp.ClientRequest, traces: Any, timeout: aiohttp.ClientTimeout) -> Any:
-        """See aiohttp.
+        """Pick an instance for the request and return a connection to it.
 
-        It pools connections by the host of the URL, so one that was kept would go on to an instance that has become
-        critical. The instance is therefore picked first, and made part of the pool's key: `proxy_headers` are in that
-        key, and have no other effect without a proxy. A request that is not idempotent always gets a new connection,
-        because it could not be repeated if the instance were closing a kept one.
+        aiohttp pools connections by URL host, so a pooled connection could lead to an instance that has become
+        critical. The instance is therefore picked first and added to the pool key through `proxy_headers`, which have
+        no other effect without a proxy. A non-idempotent request always gets a new connection, because it could not be
+        retried if the instance were just closing a pooled one.
         """
         host = req.url.raw_host or ""
         if req.proxy or not self._services._is_consul_name(host):
@@ -113,13 +113,13 @@ class ServiceConnector(aiohttp.TCPConnector):
         outer, began = _OFFERED.set(offered), boot_clock.now()
         try:
             return await super().connect(*arguments)
-        except (TimeoutError, asyncio.CancelledError):  # the latter at a `total` time-out
+        except (TimeoutError, asyncio.CancelledError):  # a `total` timeout shows up as a cancellation
             if isinstance(offered, list) and boot_clock.now() - began >= STALLED_S:
                 found, destination, _ = offered[0]
                 found.avoid(destination)
             raise
         finally:
-            with suppress(ValueError):  # the collector closes an abandoned coroutine in another context
+            with suppress(ValueError):  # garbage collection closes abandoned coroutines in another context
                 _OFFERED.reset(outer)
 
 
@@ -154,7 +154,10 @@ def _peer(offer: _Offer) -> tuple[str, int]:
 
 
 def _avoid_passed_over(offered: list[_Offer], peer: tuple[str, int]) -> _Offer | None:
-    """Avoid those before the one that was reached, and return that. aiohttp keeps the order within a family only."""
+    """Return the instance that was reached, and deprioritize those that were tried before it.
+
+    Note that aiohttp preserves the order only within an address family.
+    """
     for position, (_, reached, result) in enumerate(offered):
         if (result["host"], result["port"]) == peer:
             for number, (found, destination, other) in enumerate(offered[:position]):
@@ -165,7 +168,10 @@ def _avoid_passed_over(offered: list[_Offer], peer: tuple[str, int]) -> _Offer |
 
 
 class ServiceResolver(AbstractResolver):
-    """`[tag.]name.service[.datacenter].consul` by Consul, every other name by the system."""
+    """An aiohttp resolver that looks up `[tag.]name.service[.datacenter].consul` in Consul.
+
+    All other names are passed to the system resolver.
+    """
 
     def __init__(
         self,
@@ -175,7 +181,7 @@ class ServiceResolver(AbstractResolver):
         connect: bool = False,
         directory: Directory | None = None,
     ) -> None:
-        """With `connect` the ports that speak mutual TLS: those of proxies and native services."""
+        """Create a resolver. With `connect`, it returns the mutual TLS ports of proxies and Connect-native services."""
         self._via = "connect" if connect else "service"
         self._dns = dns
         self._directory = directory or Directory(caller)
@@ -184,7 +190,7 @@ class ServiceResolver(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        """The passing instances, in random order by their weights. Raises OSError when there are none."""
+        """Return the addresses of the passing instances in weighted random order. Raises OSError if there are none."""
         if not self._is_consul_name(host):
             return await self._others.resolve(host, port, family)
         offered = _OFFERED.get(None) or await self._offers(host, port, family)
@@ -205,7 +211,7 @@ class ServiceResolver(AbstractResolver):
             raise socket.gaierror(code, f"{host}: {error}") from error
         offered: list[_Offer] = []
         why = NONE_PASSING
-        for address, own_port in found:  # an address may be a name; a service without a port takes the URL's
+        for address, own_port in found:  # an address may be a host name; the port defaults to the URL's port
             try:
                 results = await self._addresses(address, own_port or port, family)
                 offered += [(found, (address, own_port), {**result, "hostname": host}) for result in results]
@@ -216,7 +222,10 @@ class ServiceResolver(AbstractResolver):
         return offered
 
     async def _addresses(self, address: str, port: int, family: socket.AddressFamily) -> list[ResolveResult]:
-        """A numeric one is not looked up: that takes a thread, and fails on a host with nothing but loopback."""
+        """Resolve an instance's address.
+
+        IP addresses skip the lookup, which needs a thread and fails on hosts that have only a loopback interface.
+        """
         try:
             own = socket.AF_INET if ipaddress.ip_address(address).version == 4 else socket.AF_INET6
         except ValueError:
@@ -232,5 +241,5 @@ class ServiceResolver(AbstractResolver):
         return await self._directory.destinations(host, via=self._via)
 
     async def close(self) -> None:
-        """See aiohttp."""
+        """Release the resolver's resources."""
         await self._others.close()

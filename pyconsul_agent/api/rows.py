@@ -1,7 +1,8 @@
-"""The one reader of Consul's JSON into frozen dataclasses. Go leaves zero values out or writes null: both read as zero.
+"""Parses Consul's JSON into frozen dataclasses. Missing and null fields become zero values, as in Go.
 
-A field `service_id` is read from `ServiceID`; `go("Name")` names another source. The annotation says how: text, number,
-base64 for `bytes`, `timedelta`, `datetime`, a tuple, a mapping, another row, or `Any` for a frozen copy.
+A field named `service_id` is read from `ServiceID`, unless `go("Name")` specifies another JSON name. The annotation
+determines the conversion: string, number, `bytes` (from base64), `timedelta`, `datetime`, tuple, mapping, another
+dataclass, or `Any` for a frozen copy.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ ACRONYMS = {"id", "ttl", "dns", "pem", "wan"}
 
 
 class FrozenDict(dict[str, V]):
-    """A dict that cannot be changed and can be hashed. `{**it, "Key": value}` makes a changed copy."""
+    """An immutable, hashable dict. Use `{**original, "Key": value}` to create a modified copy."""
 
     __slots__ = ()
 
@@ -41,59 +42,62 @@ class FrozenDict(dict[str, V]):
 
 
 Document = Mapping[str, Any]
-"""JSON with Consul's own names, for what has too many forms for a class. As a result it is frozen, with tuples."""
+"""A JSON object with Consul's field names, used for data that varies too much to have its own class.
+
+Documents returned by the client are read-only, and contain tuples instead of lists.
+"""
 
 
 def frozen(value: Any) -> Any:
-    """A hashable copy of decoded JSON."""
+    """Return an immutable, hashable copy of decoded JSON."""
     if isinstance(value, Mapping):
         return FrozenDict({key: frozen(inner) for key, inner in value.items()})
     return tuple(map(frozen, value)) if isinstance(value, list | tuple) else value
 
 
 def go(name: str) -> dict[str, str]:
-    """The metadata of a field that is read from `name`."""
+    """Return dataclass field metadata that maps the field to the JSON key `name`."""
     return {"go": name}
 
 
 def one(kind: type[T]) -> Reader[T]:
-    """The reader of a value of this type."""
+    """Return a parser for a value of the given type."""
     return _reader(kind)
 
 
 def optional(kind: type[T]) -> Reader[T | None]:
-    """The same, with None for null."""
+    """Return a parser for a value of the given type that maps null to None."""
     return lambda value: None if value is None else _reader(kind)(value)
 
 
 def many(kind: type[T]) -> Reader[list[T]]:
-    """The reader of a list."""
+    """Return a parser for a list of values of the given type."""
     return lambda values: list(map(_reader(kind), _expect(list, values)))
 
 
 def first(kind: type[T]) -> Reader[T | None]:
-    """The reader of a list that has one row or none."""
+    """Return a parser that extracts the first item of a list, or None if the list is empty."""
     return lambda values: next(iter(many(kind)(values)), None)
 
 
 def by_name(kind: type[T]) -> Reader[Mapping[str, T]]:
-    """The reader of a JSON object whose values are of this type."""
+    """Return a parser for a JSON object whose values have the given type."""
     return lambda values: FrozenDict({key: _reader(kind)(value) for key, value in _expect(dict, values).items()})
 
 
 def document(value: Any) -> Document:
-    """The reader of a JSON object as it is."""
+    """Parse a JSON object into a read-only mapping."""
     found: Document = frozen(_expect(dict, value))
     return found
 
 
 def documents(values: Any) -> list[Document]:
-    """The reader of a list of them."""
+    """Parse a list of JSON objects into read-only mappings."""
     return [document(value) for value in _expect(list, values)]
 
 
 def id_of(value: Any) -> str:
-    """The reader of `{"ID": ...}`."""
+    """Extract the ID from an `{"ID": ...}` response."""
     return str(value["ID"])
 
 
@@ -136,7 +140,7 @@ def _compiled(kind: Any) -> Reader[Any]:
     if origin is Mapping:
         mapping: Reader[Any] = by_name(inner[1])
         return mapping
-    if hasattr(kind, "fromisoformat"):  # `datetime`, which under freezegun is another class from moment to moment
+    if hasattr(kind, "fromisoformat"):  # detect `datetime` by duck typing, because freezegun swaps the class
         return lambda text: datetime.fromisoformat(text)
     hints = get_type_hints(kind)
     plan = [(_go_name(field), _reader(hints[field.name])) for field in dataclasses.fields(kind)]

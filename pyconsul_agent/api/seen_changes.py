@@ -1,9 +1,8 @@
-"""Records the changes of services that this process made or saw, so that outdated instance tables are read again.
+"""Records service changes that this process made or observed, so that outdated instance caches are refreshed.
 
-No I/O.
-
-A watch hears of a change a moment after whoever made it. So that a program which changes an instance's health, or sees
-it changed, never calls that service by the state before, an instance table that is behind such a change is read again.
+A watch learns of a change slightly later than the client that made it. A program that changes an instance's health, or
+sees it change, should never route a request based on the earlier state. Any cached instance table that predates such a
+change is therefore read again. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _CHECK_UPDATE = r"/v1/agent/check/(update|pass|warn|fail)/([^?]*)"
 
 
 class SeenChanges:
-    """Numbered events; `latest` is the number of the last. Any thread may add one."""
+    """A numbered log of observed changes. `latest` is the newest event's number. Any thread may add events."""
 
     def __init__(self) -> None:
         self.latest = self._written = 0
@@ -35,7 +34,7 @@ class SeenChanges:
         self._statuses: dict[str, object] = {}
 
     def note(self, method: str, target: str, body: bytes, reply: Reply) -> Reply:
-        """Take note of a request to any agent. Returns `reply`."""
+        """Record any change revealed by a request to an agent, and return `reply`."""
         if reply.status == 200 and method == "GET" and target.startswith(_READS):
             service = unquote(target.partition("?")[0].split("/", 4)[4]).lower()
             number = next(self._numbers)
@@ -47,18 +46,18 @@ class SeenChanges:
         return reply
 
     def note_change(self) -> None:
-        """Any service may have changed."""
+        """Record a write that may have changed any service."""
         self._written = self.latest = next(self._numbers)
 
     def outdates(self, known: int, service: str, datacenter: str, index: int, peer: str = "") -> bool:
-        """Whether an event after the one numbered `known` may be missing in a read of a service at `index`."""
+        """Return whether a read of a service at `index` may be missing an event newer than event number `known`."""
         subject = (service.lower(), datacenter.lower(), peer.lower())
         return self._written > known or any(
             number > known and read == subject and seen > index for number, read, seen in self._reads.copy()
         )
 
     def _may_change_health(self, target: str, body: bytes) -> bool:
-        """Not the renewal of a TTL with the status that it had."""
+        """Return whether a write may affect service health. Renewing a TTL check with the same status does not."""
         if not target.startswith(_WRITES):
             return target.startswith("/v1/txn") and re.search(rb'"(Node|Service|Check)"\s*:', body) is not None
         update = re.match(_CHECK_UPDATE, target)

@@ -1,9 +1,7 @@
-"""The distributed semaphore, compatible with that of Consul's Go client.
+"""A distributed semaphore, compatible with the semaphore in Consul's Go client.
 
-`holds` has the rules that it shares with the lock.
-
-Each contender holds a key of its own below the prefix, and the list of holders at `<prefix>/.lock` is changed by
-compare-and-set.
+Each contender locks its own key under the prefix, and updates the list of holders at `<prefix>/.lock` with
+check-and-set. See `holds` for the logic shared with locks.
 """
 
 from __future__ import annotations
@@ -21,11 +19,11 @@ from pyconsul_agent.api.shielding import perform_idempotent
 SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
 SEMAPHORE_KEY = ".lock"
 CONFLICTS_MAX = 20
-"""Compare-and-sets in a row that others may win."""
+"""The maximum number of consecutive check-and-set conflicts before an attempt is abandoned."""
 
 
 class SemaphoreHold(Hold):
-    """Up to `limit` holders."""
+    """A slot in a semaphore that allows up to `limit` holders."""
 
     behavior = "delete"
     flags = SEMAPHORE_FLAGS
@@ -41,7 +39,7 @@ class SemaphoreHold(Hold):
         return read_tree(self._prefix, {"consistent": True})
 
     def _holders(self, entry: Entry | None) -> list[str]:
-        """The sessions in the list. Raises LockConflict."""
+        """Return the session IDs in the list of holders. Raises LockConflict."""
         if entry is None:
             return []
         try:
@@ -58,7 +56,10 @@ class SemaphoreHold(Hold):
         return next((entry for entry in entries if entry.key == key and entry.session == self.session), None)
 
     def _token(self, entries: list[Entry]) -> int:
-        """The index of the list. That of the contender's key would tell only when it began to wait."""
+        """Return the holder list's index as the fencing token, or 0 if the semaphore is not held.
+
+        The index of the contender's own key would only show when it started waiting.
+        """
         entry = self._own_key(entries)
         is_held = self.session in self._holders(entry) and self._contender(entries) is not None
         return entry.index if is_held and entry is not None else 0
@@ -96,7 +97,7 @@ class SemaphoreHold(Hold):
         return await self._caller.perform(call)
 
     async def _has_stopped(self, holder: str, options: Options) -> bool:
-        """Whether a holder whose session has ended has had the time to stop: the lock delay of its key is over."""
+        """Return whether a holder that lost its session has had time to stop, meaning that its lock delay is over."""
         return await self._claim(holder, options) and await self._remove(holder, options)
 
     async def _remove(self, name: str, options: Options) -> bool:
@@ -107,11 +108,11 @@ class SemaphoreHold(Hold):
         call = write_key(self.key, value, self.flags, options, cas=entry.index if entry else 0)
         return await perform_idempotent(
             self._caller, call
-        )  # a repeat is a conflict, after which the list is read again
+        )  # a duplicate write causes a conflict, after which the list is read again
 
     async def _let_go(self, limit_s: float) -> None:
         options: Options = {"timeout": limit_s}
-        for _ in range(CONFLICTS_MAX):  # else it stays on the list until others find that its session has ended
+        for _ in range(CONFLICTS_MAX):  # if all attempts fail, others remove this holder once its session is gone
             entry = self._own_key(await self._last_look(limit_s))
             holders = self._holders(entry)
             others = [holder for holder in holders if holder != self.session]

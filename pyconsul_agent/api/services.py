@@ -1,4 +1,4 @@
-"""Stand-in service instances for tests, with a health that the test decides."""
+"""Fake service instances whose health is controlled by a test."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.health import STATUSES, Instance, Status, checked_status, read_instances
 
 LASTING = "87600h"
-"""The TTL of a health that nobody renews."""
+"""A TTL that is long enough to never need renewing."""
 WAIT = "10s"
 
 
 class Service:
-    """One registered instance."""
+    """A service instance registered by a test."""
 
     def __init__(self, caller: Caller, name: str, service_id: str, node: str) -> None:
         self._caller = caller
@@ -33,16 +33,16 @@ class Service:
         return f"service:{self.id}"
 
     async def set_status(self, status: Status, output: str = "") -> None:
-        """Change its health, which also renews a TTL. Returns when the catalog shows it."""
+        """Set the instance's health, renew its TTL, and wait until the catalog shows the new status."""
         await self._caller.perform(check_update(self._check, status, output, {}))
         await self.until(status)
 
     async def status(self) -> str | None:
-        """Return its health according to the catalog, or None if it is not in the catalog."""
+        """Return the instance's health according to the catalog, or None if it is not in the catalog."""
         return self._status(await self._caller.perform(read_instances(self.name, {}, {})))
 
     async def until(self, *accepted: Status | None) -> None:
-        """Return when `status` is one of these."""
+        """Wait until the instance has one of the given statuses. None means that it is not in the catalog."""
         if not accepted or not {*accepted} <= {*STATUSES, None}:
             raise ValueError(f"a status must be {', '.join(STATUSES)} or None: {accepted}")
         call, index = read_instances(self.name, {}, {}), 0
@@ -53,7 +53,7 @@ class Service:
             index = reply.index
 
     async def deregister(self) -> None:
-        """Deregister the instance. Returns when it is gone from the catalog."""
+        """Deregister the instance and wait until it is gone from the catalog."""
         await self._caller.perform(removal("service", self.id, {}))
         await self.until(None)
 
@@ -77,11 +77,11 @@ async def register(
     ttl: Duration = LASTING,
     check: Check | Mapping[str, Any] | None = None,
 ) -> Service:
-    """Register an instance with its agent. Returns when the catalog shows it.
+    """Register a service instance with the agent and wait until it appears in the catalog.
 
-    Its health is `status` until `Service.set_status` changes it or `ttl` has passed; with `check`, a definition such as
-    `{"HTTP": url, "Interval": "1s"}`, the agent determines it. A mapping is sent as it is, so a number for a duration
-    in it is nanoseconds.
+    The instance keeps the given `status` until `Service.set_status` changes it or `ttl` expires. To have the agent
+    determine its health, pass a `check` such as `{"HTTP": url, "Interval": "1s"}`. A mapping is sent unchanged, so
+    numeric durations in it are in nanoseconds.
     """
     own = await caller.get("/v1/agent/self")
     service = Service(caller, name, id or name, own.json()["Config"]["NodeName"])

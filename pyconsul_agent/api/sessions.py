@@ -1,4 +1,4 @@
-"""Sessions, for those who build on them directly; `consul.lock` keeps its own."""
+"""Low-level session operations. `consul.lock` manages its own sessions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Session:
 
 
 class Sessions(Group[M]):
-    """`consul.sessions`."""
+    """Operations on sessions. Available as `consul.sessions`."""
 
     @operation
     def create(
@@ -44,10 +44,11 @@ class Sessions(Group[M]):
         service_checks: Sequence[str] = (),
         **options: Unpack[Options],
     ) -> Call[str]:
-        """Create a session and return its ID. It ends when a check is critical, or between one and two `ttl` after
-        `renew`.
+        """Create a session and return its ID.
 
-        Its keys are then released or deleted, and cannot be acquired for `lock_delay`.
+        The session is invalidated when one of its checks becomes critical, or between one and two times `ttl` after its
+        last renewal. Its keys are then released or deleted, according to `behavior`, and cannot be acquired for
+        `lock_delay`.
         """
         body = {
             "Name": name,
@@ -61,20 +62,20 @@ class Sessions(Group[M]):
 
     @operation
     def renew(self, id: str, **options: Unpack[Options]) -> Call[Session]:
-        """Reset a session's TTL. Raises NotFound if the session has ended."""
+        """Reset a session's TTL. Raises NotFound if the session no longer exists."""
         return writing("PUT", f"{SESSION}/renew/{escaped(id)}", lambda rows: one(Session)(rows[0]), options)
 
     @operation
     def destroy(self, id: str, **options: Unpack[Options]) -> Call[None]:
-        """Destroy a session; it is not an error if it has already ended."""
+        """Destroy a session. Does nothing if it no longer exists."""
         return command("PUT", f"{SESSION}/destroy/{escaped(id)}", options)
 
     @operation
     def get(self, id: str, **options: Unpack[ReadOptions]) -> Call[Session | None]:
-        """Return one session."""
+        """Return the session with the given ID, or None if it does not exist."""
         return reading(f"{SESSION}/info/{escaped(id)}", first(Session), options)
 
     @operation
     def all(self, *, node: str | None = None, **options: Unpack[ReadOptions]) -> Call[list[Session]]:
-        """List the sessions of the datacenter, or of one node."""
+        """List the sessions in the datacenter, optionally filtered by node."""
         return reading(f"{SESSION}/list" if node is None else f"{SESSION}/node/{escaped(node)}", many(Session), options)

@@ -10,23 +10,23 @@ from typing import Protocol, cast
 from pyconsul_agent.api.health import Status, checked_status
 
 RECORD_BYTES_MAX = 64 * 1024
-"""A longer output is cut. By default Consul keeps 4 kB of it."""
+"""The maximum size of a status record. Longer output is truncated; by default Consul keeps only 4 kB anyway."""
 _HEADER = struct.Struct("<II")
-"""Length and checksum of the text. No lock is taken, so a reader may meet a record that is half written."""
+"""The record header: the text's length and checksum. There is no locking, so a reader may see a partial write."""
 
 
 class Record(Protocol):
-    """Bytes that several processes see."""
+    """A byte buffer shared between processes."""
 
     def read(self) -> bytes:
-        """The last that was written, perhaps with more behind it."""
+        """Return the most recently written data, possibly followed by leftover bytes."""
 
     def write(self, data: bytes) -> None:
-        """In the place of what was there."""
+        """Overwrite the start of the record with `data`."""
 
 
 class InheritedRecord:
-    """`Record` in memory that forked children share."""
+    """A `Record` stored in memory that is shared with forked children."""
 
     def __init__(self) -> None:
         self._memory = mmap.mmap(-1, RECORD_BYTES_MAX)
@@ -39,7 +39,7 @@ class InheritedRecord:
 
 
 class SharedStatus:
-    """Status and output; passing until one is set."""
+    """A check status and output shared between processes. The status is initially passing."""
 
     def __init__(self) -> None:
         self._record: Record = InheritedRecord()
@@ -47,13 +47,13 @@ class SharedStatus:
         self._is_set = False
 
     def move_to(self, record: Record) -> None:
-        """Share it by this record from now on. A status that was set here is taken along; else the record's holds."""
+        """Switch to another record. If this process has set a status, copy it over; otherwise adopt the record's."""
         self._record = record
         if self._is_set:
             self.set(*self._known)
 
     def get(self) -> tuple[Status, str]:
-        """The last that any process has set."""
+        """Return the status and output most recently set by any process."""
         data = self._record.read()
         length, checksum = _HEADER.unpack_from(data.ljust(_HEADER.size, b"\0"))
         text = data[_HEADER.size : _HEADER.size + length]
@@ -63,7 +63,7 @@ class SharedStatus:
         return self._known
 
     def set(self, status: Status, output: str) -> None:
-        """Raises ValueError."""
+        """Publish a new status and output. Raises ValueError if the status is invalid."""
         self._known, self._is_set = (checked_status(status), output or ""), True
         text = f"{status}\n{output or ''}".encode(errors="replace")[: RECORD_BYTES_MAX - _HEADER.size]
         self._record.write(_HEADER.pack(len(text), zlib.crc32(text)) + text)

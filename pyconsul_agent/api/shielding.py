@@ -1,4 +1,4 @@
-"""Shields requests from cancellation, and repeats idempotent ones whose answer was lost."""
+"""Shields requests from cancellation, and retries idempotent requests whose response was lost."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from pyconsul_agent.api.log import LOG
 T = TypeVar("T")
 
 IN_FLIGHT_S = 2.0
-"""So long a cancelled caller waits for the answer to a write. What undoes the write must not overtake it."""
+"""How long a cancelled task waits for an in-flight write, so that the request that undoes it cannot arrive first."""
 
 
 async def shielded(caller: Caller, work: Coroutine[Any, Any, T], patience_s: float | None = None) -> T:
-    """Run `work` to its end. A cancellation meanwhile, single or repeated, is raised afterwards.
+    """Run `work` to completion, deferring any cancellation of the calling task until it has finished.
 
-    With `patience_s` the work is cancelled too when it has not ended so long after the caller was. Without, it must
-    bound itself.
+    With `patience_s`, the work is cancelled too if it is still running that long after the caller was cancelled.
+    Otherwise the work must enforce its own timeout.
     """
     if isinstance(caller, BlockingCaller):
         return await work
-    import asyncio  # blocking programs do without it
+    import asyncio  # synchronous programs should not import asyncio
 
     loop = asyncio.get_running_loop()
     task = loop.create_task(work)
@@ -49,9 +49,9 @@ async def shielded(caller: Caller, work: Coroutine[Any, Any, T], patience_s: flo
 
 
 def despite_interrupt(give_back: Callable[[float], object], limit_s: float) -> None:
-    """Call `give_back` with its time-out. If Ctrl-C or another signal's exception cuts it short, call it once more.
+    """Call `give_back` with a timeout, and call it once more if Ctrl-C or another signal interrupts it.
 
-    A blocking request cannot be shielded, so `give_back` must do no harm when it runs twice.
+    A blocking request cannot be shielded, so `give_back` must be idempotent.
     """
     try:
         give_back(limit_s)
@@ -61,14 +61,17 @@ def despite_interrupt(give_back: Callable[[float], object], limit_s: float) -> N
 
 
 def _outside_of_anyio_scopes() -> AbstractContextManager[object]:
-    """A cancelled scope of anyio cancels again in each turn of the loop, which would spin for as long as we wait."""
+    """Return a shield against anyio cancel scopes.
+
+    A cancelled scope cancels again on every event loop iteration, which would turn the wait into a busy loop.
+    """
     anyio = sys.modules.get("anyio")
     scope: AbstractContextManager[object] = nullcontext() if anyio is None else anyio.CancelScope(shield=True)
     return scope
 
 
 async def perform_idempotent(caller: Caller, call: Call[T]) -> T:
-    """Perform a call that does no harm when it is applied twice, and once more if its connection breaks."""
+    """Perform an idempotent call, retrying once if its connection breaks."""
     try:
         return await caller.perform(call)
     except RequestTimeout:

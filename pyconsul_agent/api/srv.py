@@ -1,4 +1,4 @@
-"""SRV look-ups at Consul's DNS interface. Over TCP, since an answer by UDP has three instances at most."""
+"""SRV lookups against Consul's DNS interface. They use TCP, because a UDP response has at most three instances."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ ANSWER_S = 5.0
 
 
 async def targets(server: tuple[str, int], name: str) -> list[tuple[tuple[str, int], int]]:
-    """Host and port of each SRV record, and its weight. The host is an address where the answer has one.
+    """Return the host, port and weight of each SRV record. Raises ConsulError.
 
-    Raises ConsulError.
+    The host is an IP address if the response includes one.
     """
     try:
         async with timeout(ANSWER_S):

@@ -1,4 +1,4 @@
-"""A step that runs at SIGTERM and SIGINT, before the handler that the server has installed."""
+"""Runs a callback on SIGTERM and SIGINT, before the web server's own signal handler."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ from pyconsul_agent.api.log import LOG
 
 
 class StopSignals:
-    """`with StopSignals(step)`. The step runs at most once, and only in this process. Needs the main thread."""
+    """A context manager that calls `step` when a stop signal arrives.
+
+    The callback runs at most once, and never in a forked child. This only works in the main thread.
+    """
 
     def __init__(self, step: Callable[[], None], *, with_quit: bool = False) -> None:
-        """`with_quit` adds SIGQUIT, by which gunicorn stops its workers quickly."""
+        """Choose the signals to handle. `with_quit` adds SIGQUIT, which gunicorn uses to stop its workers quickly."""
         self._numbers = [signal.SIGTERM, signal.SIGINT, *([signal.SIGQUIT] if with_quit and os.name == "posix" else [])]
         self._step: Callable[[], None] | None = step
         self._pid = os.getpid()
         self._installed: dict[int, tuple[Any, Any]] = {}
-        """By signal: our handler, and the one before it."""
+        """The installed handler and the previous handler for each signal."""
 
     def __enter__(self) -> Self:
         self.install()
@@ -36,7 +39,7 @@ class StopSignals:
                     signal.signal(number, previous)
 
     def install(self) -> None:
-        """Go before the present handlers; again, if a server has replaced ours."""
+        """Install handlers that chain to the current ones. Call this again if the server has replaced them."""
         if self._step is None or self._pid != os.getpid() or threading.current_thread() is not threading.main_thread():
             return
         for number in self._numbers:
@@ -49,7 +52,7 @@ class StopSignals:
     def _before(self, previous: Any) -> Callable[[int, FrameType | None], None]:
         def handle(number: int, frame: FrameType | None) -> None:
             gevent = sys.modules.get("gevent")
-            if gevent is not None and isinstance(gevent.getcurrent(), gevent.hub.Hub):  # nothing may wait in its loop
+            if gevent is not None and isinstance(gevent.getcurrent(), gevent.hub.Hub):  # gevent's hub must not block
                 gevent.spawn(handle, number, frame)
                 return
             step, self._step = self._step, None

@@ -1,4 +1,4 @@
-"""`Table`, a cached read: a watch on stale reads keeps it current, and it is still served while Consul is away."""
+"""`Table`, a cached read that is kept up to date by a stale-read watch and remains usable during outages."""
 
 from __future__ import annotations
 
@@ -20,34 +20,34 @@ from pyconsul_agent.backoff import backoff_s
 T = TypeVar("T")
 
 OUTAGE_S = 3600.0
-"""How long after Consul's last answer a table is served."""
+"""How long a cached result remains usable after Consul's last response."""
 UNUSED_S = 600.0
-"""The watch of a table ends when no request has needed it for so long."""
+"""How long a table can go unused before its watch stops."""
 ANSWER_S = WAIT_S * JITTER + CONNECT_S
 """The longest timeout of a blocking query."""
 PAUSE_S_MAX = 5.0
 BRIEF_S = 1.0
 """How long a request waits for the leader, and for any server if there is a result to fall back on."""
 EMPTY_READS_MAX = 5
-"""How many requests in a second ask again when the table is empty."""
+"""How many requests per second may query Consul again while the table is empty."""
 LOOK_S = 0.01
-"""How often a request looks whether another has finished the read that both need."""
+"""How often a request polls while it waits for another request to finish refreshing the table."""
 
 
 class Table(Generic[T]):
-    """Shared by tasks or threads without a lock: at worst two of them make the same read."""
+    """The cached result of a read. Tasks and threads share it without a lock; at worst they duplicate a read."""
 
     def __init__(self, call: Call[T], service: str = "", shared: LocalCopy | None = None) -> None:
-        """`shared` is the file through which the workers of a web server pass on a table of instances."""
+        """Create an empty table. `shared` is the file through which a web server's workers share the instances."""
         self._call, self._service, self._shared = call, service, shared
         self._value: T | None = None
         self.is_filtered: bool | None = False
         self._watcher: dict[str, object] = {}
-        """The claim of whoever runs `follow`. A dict, whose `setdefault` lets only one of two threads have it."""
+        """Identifies the owner of the watch. It is a dict so that `setdefault` lets only one thread claim it."""
         self._is_followed = False
-        """Whether the watch would tell of a change."""
+        """Whether the watch is working and would report a change."""
         self._failure: RequestFailed | None = None
-        """Of the last read, if it failed."""
+        """The error from the last read, or None if it succeeded."""
         self._index = self._stores = self._refreshes = self._seen = self._empty_reads = self._empty_second = 0
         self._confirmed = self._used = self._reading_until = -math.inf
         self._is_warned = False
@@ -60,7 +60,7 @@ class Table(Generic[T]):
     # --- requests --------------------------------------------------------------------------------------------------
 
     async def value(self, caller: Caller, end: float) -> T:
-        """The result, for which Consul is rarely asked, and until `end` at most. Raises ConsulError."""
+        """Return the cached result, refreshing it if necessary before the deadline `end`. Raises ConsulError."""
         now, seen = caller.now(), SEEN_CHANGES.latest
         self._used = now
         if self._is_in_doubt(now, seen):
@@ -83,16 +83,16 @@ class Table(Generic[T]):
                 return True
             self._seen = seen
         if self._failure is None and (not self._is_followed or now - self._confirmed > ANSWER_S):
-            return True  # the latter in a process that stood still
+            return True  # a response can be overdue if the process was suspended
         if self._value:
-            return False  # in an outage it is the watch that finds out when Consul is back
+            return False  # during an outage, leave it to the watch to detect recovery
         if self._empty_second != int(now):
             self._empty_second, self._empty_reads = int(now), 0
         self._empty_reads += 1
         return self._empty_reads <= EMPTY_READS_MAX
 
     async def _refresh(self, caller: Caller, end: float) -> None:
-        """Ask the leader, who has every write that was acknowledged; failing that, any server."""
+        """Refresh the result from the leader, which has every acknowledged write, or failing that from any server."""
         now, seen = caller.now(), SEEN_CHANGES.latest
         if not self._index and self._failure is None:
             self._load_shared(now)
@@ -113,7 +113,7 @@ class Table(Generic[T]):
         self._seen, self._refreshes = seen, self._refreshes + 1
 
     def _error(self) -> RequestFailed:
-        """A copy: an exception that is raised again and again keeps every traceback."""
+        """Return a copy of the last error, because raising the same exception repeatedly accumulates tracebacks."""
         failure = self._failure or RequestTimeout(f"Consul did not respond to {self._call.path} in time")
         error: RequestFailed = type(failure)(*failure.args)
         vars(error).update(vars(failure))
@@ -123,23 +123,26 @@ class Table(Generic[T]):
     # --- the watch -------------------------------------------------------------------------------------------------
 
     def wants_watch(self) -> bool:
-        """Whether it has a result that nobody keeps current."""
+        """Return whether the table has a result but no watch to keep it up to date."""
         return not self._watcher and self._value is not None
 
     def claim(self, claim: object) -> bool:
-        """Become the one who runs `follow`. False if another is."""
+        """Claim the right to run `follow`. Returns False if the table already has a watcher."""
         if self._watcher.setdefault("claim", claim) is not claim:
             return False
         self._is_followed = self._failure is None
         return True
 
     def release(self, claim: object) -> None:
-        """Leave the watch to the next who needs the table. Idempotent."""
+        """Give up the claim, so that the table's next user starts a watch. This is idempotent."""
         if self._watcher.get("claim") is claim:
             self._watcher.clear()
 
     async def follow(self, caller: Caller) -> None:
-        """Keep it current until it is unused, or Consul refuses the token. Raises ConsulError of a closed client."""
+        """Keep the table up to date until it is no longer used or the token is denied.
+
+        Raises ConsulError if the client is closed.
+        """
         failures, index = 0, self._index if self._is_followed else 0
         wait_s = longest_wait_s(caller)
         while (began := caller.now()) - self._used < UNUSED_S:
@@ -157,15 +160,15 @@ class Table(Generic[T]):
             if index or not found:  # with streaming, plain reads can succeed while every blocking query fails
                 failures = 0
                 self._note_recovery()
-            if not found:  # a read without blocking queries
+            if not found:  # the endpoint does not support blocking queries
                 await caller.pause(WAIT_S)
             elif found == index and waited_s < POLL_S:  # Consul did not wait
                 await caller.pause(POLL_S)
-            # A restored snapshot ends the wait early with the old answer, and the new one may have a lower index.
+            # A snapshot restore ends the wait early with the old result, and the new index may be lower.
             index = 0 if found == index and waited_s < wait_s - POLL_S else self._index
 
     async def _read(self, caller: Caller, limit_s: float | None, *, index: int = 0, stale: bool = False) -> int:
-        """Read and store it. Returns the answer's index. Raises ConsulError."""
+        """Fetch and store the result, and return the response's index. Raises ConsulError."""
         stores, began = self._stores, caller.now()
         target = self._call.target(
             stale=stale, index=index or "", wait=wait_text(longest_wait_s(caller)) if index else ""
@@ -173,8 +176,8 @@ class Table(Generic[T]):
         reply = await caller.send("GET", target, b"", limit_s)
         value = self._call.result(reply)
         if self._stores != stores and reply.index <= max(self._index, index):
-            self._confirm(caller.now())  # another read has brought the same, or something newer
-        elif stale and reply.index < self._index:  # a server that lags, or a new beginning: the leader knows
+            self._confirm(caller.now())  # a concurrent read stored the same or a newer result
+        elif stale and reply.index < self._index:  # the server is lagging or the index was reset; ask the leader
             return await self._read(caller, min(CONNECT_S, max(began + (limit_s or math.inf) - caller.now(), BRIEF_S)))
         else:
             self._store(value, reply, caller.now())
@@ -214,7 +217,7 @@ class Table(Generic[T]):
 
     def _fail(self, error: RequestFailed) -> None:
         self._failure = error
-        if isinstance(error, PermissionDenied):  # no outage: the token has been deleted
+        if isinstance(error, PermissionDenied):  # not an outage: the token has been deleted
             self._value, self._index = None, 0
         elif self._value and not self._is_warned:
             self._is_warned = True

@@ -1,8 +1,8 @@
-"""Releases locks at SIGTERM in a program that has no handler for that signal.
+"""Releases locks on SIGTERM in programs that do not handle the signal themselves.
 
-Such a program would die at once, and its locks would stay taken until their sessions expire. To release them in the
-handler would be unsafe, because the work that they protect may still run. So the handler ends their blocks as Ctrl-C
-would, and the signal kills the process when the last block has been left.
+Such a program would exit immediately, leaving its locks held until their sessions expire. Releasing them in the signal
+handler would be unsafe, because the work that they protect may still be running. Instead, the handler interrupts the
+`with` blocks as Ctrl-C would, and the process is killed once the last block has exited.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from types import FrameType
 from typing import Any
 
 GRACE_S = 5.0
-"""The signal kills the process after this long, even if a block has not been left."""
+"""How long to wait for lock blocks to exit after SIGTERM before killing the process anyway."""
 
 
 class _Blocks:
-    """The blocks that the main thread is in, each with its task, if it is an `async with`."""
+    """Tracks the lock blocks that the main thread is in, along with the task for each `async with` block."""
 
     def __init__(self) -> None:
         self._tasks: dict[object, asyncio.Task[Any] | None] = {}
@@ -39,7 +39,7 @@ class _Blocks:
             signal.signal(signal.SIGTERM, self._handle)
 
     def leave(self, block: object) -> None:
-        """Note that the block has released its lock. After a SIGTERM, the last one kills the process."""
+        """Record that a block has released its lock. After SIGTERM, the last block to exit kills the process."""
         if self._pid != os.getpid() or block not in self._tasks:
             return
         del self._tasks[block]

@@ -1,4 +1,4 @@
-"""The transport protocols and their shared parts: requests, replies and time-outs."""
+"""The transport protocols, and shared helpers for requests, responses and timeouts."""
 
 from __future__ import annotations
 
@@ -17,29 +17,32 @@ NOT_FOUND = 404
 ENDLESS = ("/v1/agent/monitor", "/v1/agent/metrics/stream")
 CONNECT_S = 5.0
 SILENCE_S = 75.0
-"""How long a Consul may send nothing when the call has no `timeout`."""
+"""How long to wait for data from Consul if the call has no `timeout`."""
 BLOCKING_S = 300.0
-"""Consul's `wait` when a blocking query names none."""
+"""Consul's default `wait` for blocking queries."""
 JITTER = 17 / 16
-"""Consul waits up to a sixteenth longer than it is asked to."""
+"""The factor by which Consul's jitter can extend a blocking query's wait time."""
 CLOSED = "this Consul has been closed"
 _UNSAFE = patterns.pattern(r"[^!-\"$-~]+")
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """A response with any status. `index` is its X-Consul-Index, 0 without one."""
+    """A raw HTTP response. `index` is the value of the X-Consul-Index header, or 0 if it is missing."""
 
     status: int
     index: int
     body: bytes
     is_filtered: bool | None = field(default=False, compare=False, repr=False)
-    """Whether ACLs have hidden rows. None if they may have: Consul tells only from 1.11 on, and only with a token."""
+    """Whether ACLs filtered the results, or None if unknown.
+
+    Consul reports this only in 1.11 and later, and only for requests with a token.
+    """
     default_policy: str = field(default="", compare=False, repr=False)
-    """The agent's default ACL policy, if the response names it."""
+    """The agent's default ACL policy, if the response includes it."""
 
     def json(self) -> Any:
-        """The body decoded. Raises APIError if it is not JSON."""
+        """Decode the body as JSON. Raises APIError if it is not valid JSON."""
         try:
             return json.loads(self.body)
         except (ValueError, RecursionError):
@@ -48,30 +51,30 @@ class Reply:
 
 
 class Transport(Protocol):
-    """Carries requests to one Consul."""
+    """Sends requests to a Consul agent asynchronously."""
 
     async def send(
         self, method: str, target: str, body: bytes, *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """`target` is path and query as they stand in a request line; `token` replaces its own. Raises NoAnswer."""
+        """Send a request to `target`, a path with query string. `token` overrides the default. Raises NoAnswer."""
 
 
 class BlockingTransport(Protocol):
-    """The same without asyncio."""
+    """Sends requests to a Consul agent synchronously."""
 
     def send(
         self, method: str, target: str, body: bytes, *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """See Transport."""
+        """Send a request to `target`, a path with query string. `token` overrides the default. Raises NoAnswer."""
 
 
 def index_of(header: str | None) -> int:
-    """The number in an X-Consul-Index, 0 without one."""
+    """Parse an X-Consul-Index header, returning 0 if it is missing or invalid."""
     return int(header) if header and header.isdecimal() else 0
 
 
 def reply_of(status: int, header: Callable[[str], str | None], body: bytes) -> Reply:
-    """An answer, of which `header` gives the headers by name."""
+    """Build a Reply. `header` is a function that looks up a response header by name."""
     is_filtered = header("X-Consul-Results-Filtered-By-ACLs") == "true"
     policy = header("X-Consul-Default-ACL-Policy") or ""
     hides = is_filtered or (None if policy == "deny" else False)
@@ -79,7 +82,7 @@ def reply_of(status: int, header: Callable[[str], str | None], body: bytes) -> R
 
 
 def sendable(target: str, body: bytes) -> str:
-    """The target with blanks and other characters escaped that no request line takes. Raises ValueError, TypeError."""
+    """Validate a request and return its target with unsafe characters escaped. Raises ValueError or TypeError."""
     if not target.startswith("/"):
         raise ValueError(f"a target must begin with a slash, as in /v1/kv/: {target}")
     if target.startswith(ENDLESS):
@@ -90,35 +93,35 @@ def sendable(target: str, body: bytes) -> str:
 
 
 def parameter(target: str, name: str) -> str:
-    """The first value of a query parameter, empty without one."""
+    """Return the first value of a query parameter, or "" if it is absent."""
     return unquote(f"&{target.partition('?')[2]}".partition(f"&{name}=")[2].partition("&")[0])
 
 
 def is_blocking(target: str) -> bool:
-    """Whether it is a blocking query."""
+    """Return whether the request target is a blocking query."""
     return bool(parameter(target, "index") or parameter(target, "hash"))
 
 
 def limit_of(target: str, timeout: Duration | None, default_s: float | None) -> Duration | None:
-    """A request's own time-out, else that of its client, which does not cut a blocking query short."""
+    """Return the request's timeout, falling back to the client's default except for blocking queries."""
     return default_s if timeout is None and not is_blocking(target) else timeout
 
 
 def wait_s(target: str) -> float:
-    """How long a blocking query asks Consul to wait."""
+    """Return how long a blocking query asks Consul to wait."""
     try:
         return seconds_of(parameter(target, "wait") or 0) or BLOCKING_S
-    except ValueError:  # Consul refuses it at once
+    except ValueError:  # Consul rejects an invalid wait immediately
         return 0
 
 
 def silence_s(target: str) -> float:
-    """How long Consul may send nothing: a blocking query is given its `wait` too."""
+    """Return how long to wait for data from Consul, allowing for a blocking query's `wait`."""
     return max(SILENCE_S, wait_s(target) * JITTER + CONNECT_S) if is_blocking(target) else SILENCE_S
 
 
 def is_quiet(kept: socket.socket) -> bool:
-    """Whether the other side has neither closed a connection nor sent anything since the last answer."""
+    """Return whether an idle connection is still open and has received nothing since the last response."""
     try:
         kept.setblocking(False)
         socket.socket.recv(kept, 1, socket.MSG_PEEK)  # below TLS

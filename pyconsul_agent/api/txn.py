@@ -1,4 +1,4 @@
-"""Transactions: operations on keys, nodes, services and checks that are applied all or not at all."""
+"""Transactions, which apply operations on keys, nodes, services and checks atomically."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ _RESULTS: dict[str, type] = {"KV": Entry, "Node": Node, "Service": ServiceInfo, 
 
 @dataclass(frozen=True, slots=True)
 class Txn:
-    """One operation: `consul.txn([Txn.check("a", index=7), Txn.put("b", "1")])`.
+    """An operation in a transaction, as in `consul.txn([Txn.check("a", index=7), Txn.put("b", "1")])`.
 
-    `Txn({"Node": {"Verb": "set", ...}})` is any other, with Consul's own names.
+    For operations that have no class method, pass Consul's own field names: `Txn({"Node": {"Verb": "set", ...}})`.
     """
 
     operation: Document
@@ -32,7 +32,10 @@ class Txn:
 
     @classmethod
     def get(cls, key: str) -> Self:
-        """Read a key; fails when there is none. One that the token may not read is left out of the result."""
+        """Read a key, failing the transaction if it does not exist.
+
+        If the token may not read the key, it is omitted from the result.
+        """
         return cls._kv("get", key)
 
     @classmethod
@@ -42,7 +45,7 @@ class Txn:
 
     @classmethod
     def put(cls, key: str, value: str | bytes, *, cas: int | None = None, flags: int = 0) -> Self:
-        """Set a key; with `cas` it fails unless that is the key's index (0: there is no such key)."""
+        """Set a key. With `cas`, fail the transaction unless the key's index equals `cas` (0 for a missing key)."""
         return cls._kv("set" if cas is None else "cas", key, value, Index=checked_index(cas), flags=flags)
 
     @classmethod
@@ -57,14 +60,14 @@ class Txn:
 
     @classmethod
     def check(cls, key: str, *, index: int) -> Self:
-        """Fails unless that is the key's index (0: there is no such key)."""
+        """Fail the transaction unless the key's index equals `index`. Use 0 to require that the key does not exist."""
         index = unsigned("index", index)
         return cls._kv("check-not-exists" if index == 0 else "check-index", key, Index=index)
 
     @classmethod
     def check_session(cls, key: str, session: str) -> Self:
-        """Fails unless the session holds the key: a write that only a lock's holder can make."""
-        if not session:  # Consul would find that nobody holds it, as asked
+        """Fail the transaction unless the session has locked the key. Use this to write only while holding a lock."""
+        if not session:  # with an empty session, the check would pass for an unlocked key
             raise ValueError("a session is missing")
         return cls._kv("check-session", key, Session=session)
 
@@ -80,7 +83,7 @@ class Txn:
 
     @classmethod
     def _kv(cls, verb: str, key: str, value: str | bytes = b"", *, flags: int = 0, **fields: Any) -> Self:
-        if not isinstance(key, str):  # as null it would be the prefix of every key
+        if not isinstance(key, str):  # null would be treated as a prefix that matches every key
             raise TypeError(f"a key must be a str, not {type(key).__name__}")
         stored = given(Value=base64.b64encode(encoded(value)).decode(), Flags=unsigned("flags", flags or 0), **fields)
         return cls({"KV": {"Verb": verb, "Key": key, **stored}})
@@ -88,7 +91,7 @@ class Txn:
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """The results of the operations, in order. Keys that were written or checked come without their values."""
+    """The results of a transaction, in operation order. Entries for written or checked keys do not include values."""
 
     entries: tuple[Entry, ...]
     nodes: tuple[Node, ...]
@@ -97,7 +100,7 @@ class TxnResult:
 
 
 def transaction(operations: Iterable[Txn], options: Options) -> Call[TxnResult]:
-    """The call that applies them."""
+    """Build a call that applies the operations as one transaction."""
     steps = [operations] if isinstance(operations, Txn) else list(operations)
     if not all(isinstance(step, Txn) for step in steps):
         raise TypeError("a transaction must be a list of Txn, such as [Txn.put(key, value)]")

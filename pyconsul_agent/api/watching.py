@@ -15,16 +15,19 @@ T = TypeVar("T")
 
 WAIT_S = 60.0
 FAILOVER_WAIT_S = 10.0
-"""For a client with several agents. It notices a frozen one only when a blocking query is overdue."""
+"""The blocking query wait time for a client with several agents.
+
+It is shorter because a frozen agent is only detected when a query is overdue.
+"""
 PAUSE_S = 0.1
 PAUSE_S_MAX = 10.0
 POLL_S = 1.0
-"""Between requests where Consul has no blocking query."""
+"""The polling interval for endpoints that do not support blocking queries."""
 _NOTHING = object()
 
 
 def wait_text(seconds: float) -> str:
-    """The `wait` of a blocking query. 0 would mean five minutes."""
+    """Format the `wait` parameter of a blocking query. The minimum is 1 ms, because 0 would mean five minutes."""
     return f"{max(round(seconds * 1000), 1)}ms" if seconds % 1 or seconds < 1 else f"{seconds:.0f}s"
 
 
@@ -34,7 +37,7 @@ def longest_wait_s(caller: Caller) -> float:
 
 
 class Watch(Generic[T]):
-    """The present value of a read, then every later one that differs from the one before. Some may be missed."""
+    """Produces the current result of a read, followed by each changed result. Intermediate values may be skipped."""
 
     def __init__(self, caller: Caller, call: Call[T]) -> None:
         if call.method != "GET":
@@ -47,7 +50,10 @@ class Watch(Generic[T]):
         """Whether ACLs have hidden a part of the last response."""
 
     async def next(self) -> T:
-        """Waits out outages. Raises APIError for what no waiting can mend, RequestTimeout after the call's timeout."""
+        """Return the next value, retrying during outages.
+
+        Raises APIError for permanent errors, or RequestTimeout when the call's timeout expires.
+        """
         caller, call = self._caller, self._call
         end = caller.now() + (math.inf if call.timeout_s is None else call.timeout_s)
         index, failures = 0, 0  # since the last value Consul may have restarted with a lower index
@@ -59,7 +65,7 @@ class Watch(Generic[T]):
                 if not is_passing(error) or caller.now() >= end:
                     raise
                 if not failures:
-                    from pyconsul_agent.api.log import LOG  # commands do without `logging`
+                    from pyconsul_agent.api.log import LOG  # keeps `logging` out of CLI startup
 
                     LOG.warning("the watch of %s is waiting for Consul: %s", call.path, error)
                 index, pause_s, failures = 0, backoff_s(failures, PAUSE_S, PAUSE_S_MAX), failures + 1
@@ -72,7 +78,7 @@ class Watch(Generic[T]):
                     raise RequestTimeout(f"{call.path} has not changed within {call.timeout_s:g} s")
                 waited_s = caller.now() - began if found == index else math.inf
                 pause_s, failures = POLL_S if waited_s < POLL_S or not found else 0, 0  # Consul did not wait
-                # A restored snapshot ends the wait early with the old answer, and the new one may have a lower index.
+                # A snapshot restore ends the wait early with the old result, and the new index may be lower.
                 index = 0 if found < index or waited_s < self._wait_s - POLL_S else found
             if pause_s:
                 await caller.pause(max(min(pause_s, end - caller.now()), 0))

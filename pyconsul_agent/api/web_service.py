@@ -1,4 +1,4 @@
-"""Registers a web application as a service between the start and the stop of its framework. Imports none of them."""
+"""Registers a web application as a service from startup to shutdown, without importing any web framework."""
 
 from __future__ import annotations
 
@@ -40,16 +40,20 @@ T = TypeVar("T")
 ASGI = Callable[[Any, Any, Any], Awaitable[None]]
 
 WITHDRAWAL_S = 2.0
-"""So long the stop signal is held up for an agent that does not answer."""
+"""How long deregistration may delay a stop signal if the agent does not respond."""
 _REPLACING = threading.Lock()
 
 
 class WebService(Generic[C, R]):
-    """`FastAPI(lifespan=WebService("web", port=8000).lifespan)`, and the like for aiohttp and Django.
+    """Registers a web application as a Consul service while it is running.
 
-    The arguments are those of `Consul.registered` and `Consul`. The environment is read at each start, so a test can
-    import the application first and name its Consul later. If Consul is unavailable at startup, the application starts
-    anyway and is registered later. Under WSGI its type is `WebService[sync.Consul, sync.Registration]`.
+    With FastAPI, use `FastAPI(lifespan=WebService("web", port=8000).lifespan)`. For aiohttp, Django and Flask, see
+    `cleanup_ctx`, `asgi` and `wsgi`.
+
+    The arguments are the same as for `Consul.registered` and `Consul`. Environment variables are read at each startup,
+    so a test can import the application first and set the Consul address later. If Consul is unavailable at startup,
+    the application starts anyway and is registered later. Under WSGI, the type is `WebService[sync.Consul,
+    sync.Registration]`.
     """
 
     def __init__(
@@ -87,14 +91,15 @@ class WebService(Generic[C, R]):
         self._under_wsgi: tuple[Any, Any] | None = None
         self._unstarted: tuple[Connection, blocking.Consul] | None = None
         self._open = ExitStack()
-        """What `close` ends."""
+        """The resources that `close` releases."""
 
     @property
     def consul(self) -> C:
-        """The client for handlers, under WSGI a `sync.Consul`.
+        """The client to use in request handlers. Under WSGI, this is a `sync.Consul`.
 
-        Before a start, as under a test client or in a management command, it is a `sync.Consul` for the Consul that
-        the environment names now. In an event loop that raises ConsulError.
+        Before the service has started, for example under a test client or in a management command, this is a
+        `sync.Consul` configured from the current environment. In an event loop, accessing it before startup raises
+        ConsulError.
         """
         started = self._running or self._under_wsgi
         consul: Any = self._client_without_start() if started is None else started[0]
@@ -103,7 +108,7 @@ class WebService(Generic[C, R]):
 
     @property
     def sync_consul(self) -> blocking.Consul:
-        """A `sync.Consul` under every framework: for WSGI handlers, and for FastAPI's `def` handlers."""
+        """A `sync.Consul` client, regardless of the framework. Use it in WSGI handlers and FastAPI `def` handlers."""
         started = self._running or self._under_wsgi
         if started is not None and isinstance(started[0], blocking.Consul):
             return started[0]
@@ -111,7 +116,11 @@ class WebService(Generic[C, R]):
 
     @property
     def registration(self) -> R:
-        """For `set_status`. Before a start it stands for no entry, and a warning says so; see `consul`."""
+        """The service's registration, which provides `set_status`.
+
+        Before the service has started, this logs a warning and returns an inactive registration, or raises ConsulError
+        in an event loop.
+        """
         started = self._running or self._under_wsgi
         registration: Any
         if started is None:
@@ -128,7 +137,7 @@ class WebService(Generic[C, R]):
         return self._blocking_client()
 
     def _blocking_client(self) -> blocking.Consul:
-        """Return a client for the Consul of the running lifespan, or else for the one that the environment names."""
+        """Return a blocking client that uses the running lifespan's connection settings, or else the environment's."""
         running, known = self._running, self._unstarted
         connection = self._connection() if running is None else running[0]._connection
         if known is None or identity_of(known[0]) != identity_of(connection):
@@ -151,8 +160,11 @@ class WebService(Generic[C, R]):
 
     @asynccontextmanager
     async def lifespan(self, application: object = None) -> AsyncIterator[None]:
-        """For FastAPI and Starlette; or `async with service.lifespan()` inside a lifespan of your own."""
-        from pyconsul_agent.api.consul import Consul  # WSGI does without aiohttp
+        """Register the service for the lifespan of a FastAPI or Starlette application.
+
+        Pass this method as `lifespan`, or use `async with service.lifespan()` inside your own lifespan function.
+        """
+        from pyconsul_agent.api.consul import Consul  # WSGI applications should not import aiohttp
 
         if self._running is not None:
             raise ConsulError(f"{self.name} has already been started")
@@ -172,12 +184,18 @@ class WebService(Generic[C, R]):
                     self._running = None
 
     async def cleanup_ctx(self, application: object) -> AsyncIterator[None]:
-        """For aiohttp: `application.cleanup_ctx.append(service.cleanup_ctx)`."""
+        """Register the service while an aiohttp application runs.
+
+        Use as `application.cleanup_ctx.append(service.cleanup_ctx)`.
+        """
         async with self.lifespan():
             yield
 
     def asgi(self, application: ASGI) -> ASGI:
-        """For Django's `asgi.py`, and other applications that have no lifespan: the result handles lifespan events."""
+        """Wrap an ASGI application so that lifespan events register and deregister the service.
+
+        Use this for applications that do not handle lifespan events themselves, such as in Django's `asgi.py`.
+        """
 
         async def with_lifespan(scope: Any, receive: Any, send: Any) -> None:
             if scope["type"] != "lifespan":
@@ -196,7 +214,11 @@ class WebService(Generic[C, R]):
         return with_lifespan
 
     def wsgi(self, application: T) -> T:
-        """For Django's `wsgi.py`, and Flask: register now, renew from a thread, deregister at the stop."""
+        """Register the service immediately and return the WSGI application unchanged.
+
+        Use this with Flask or in Django's `wsgi.py`. A background thread sends heartbeats, and the service is
+        deregistered at shutdown.
+        """
         consul, registration, signals = self._open.enter_context(self._registered())
         self._close_at_exit()
         if (util := sys.modules.get("multiprocessing.util")) is not None:
@@ -208,7 +230,10 @@ class WebService(Generic[C, R]):
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """`lifespan` without asyncio, for tests with Django's or Flask's client: `with service.running()`."""
+        """Register the service for the duration of a `with service.running()` block.
+
+        This is the synchronous version of `lifespan`, intended for Django and Flask test clients.
+        """
         if self._running is not None:
             raise ConsulError(f"{self.name} has already been started")
         with self._registered() as (consul, registration, _):
@@ -219,7 +244,7 @@ class WebService(Generic[C, R]):
                 self._running = None
 
     def close(self) -> None:
-        """Stop what `wsgi` started, and close its clients. Otherwise this happens at exit. Idempotent."""
+        """Stop the registration started by `wsgi` and close the clients. This is idempotent, and also runs at exit."""
         atexit.unregister(self._exit)
         self._under_wsgi = None
         self._close_unstarted()
@@ -263,7 +288,10 @@ def _is_in_event_loop() -> bool:
 def _withdrawal(
     connection: Connection, registration: Registration | BlockingRegistration, workers: Workers
 ) -> StopSignals:
-    """Servers close their port first and clean up last, so the entry is removed in the signal handler itself."""
+    """Return a context manager that deregisters the service as soon as a stop signal arrives.
+
+    Web servers close their port before they run cleanup code, which would be too late.
+    """
 
     def withdraw() -> None:
         with blocking.Consul.of(connection) as own:  # the interrupted code may be using the client

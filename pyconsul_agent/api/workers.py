@@ -1,6 +1,7 @@
-"""Tracks the worker processes of one host that share a registration, so that only the last one deregisters.
+"""Tracks the worker processes on a host that share a registration, so that only the last one deregisters.
 
-Each holds a shared lock on a file, which the kernel releases however the process ends. The file has their status.
+Each worker holds a shared lock on a file, which the kernel releases no matter how the process exits. The file also
+stores the workers' health status.
 """
 
 from __future__ import annotations
@@ -27,13 +28,16 @@ else:
 
 LOOK_S = 0.02
 LOOKS_MAX = 500
-"""A worker that leaves holds the file for one request."""
+"""The maximum number of attempts to lock the file. An exiting worker keeps it locked for the length of one request."""
 SUPERVISORS = ("gunicorn.workers.", "uvicorn._subprocess", "uvicorn.supervisors.")
-"""Modules that run a worker which its server replaces when it exits."""
+"""Modules whose presence on the stack shows that this process is a worker that is replaced when it exits."""
 
 
 class Workers:
-    """This process's place among those with the same agent and service ID. Without a lock file it counts as alone."""
+    """This process's membership in the group of workers with the same agent and service ID.
+
+    Without a lock file, the process assumes that it is the only worker.
+    """
 
     def __init__(self, url: str, service_id: str) -> None:
         self._id = service_id
@@ -55,11 +59,14 @@ class Workers:
 
     @property
     def tables_prefix(self) -> str:
-        """The start of the paths of the files with the workers' tables of instances. Empty without a lock file."""
+        """The path prefix of the workers' shared instance caches, or empty if there is no lock file."""
         return self._path and f"{self._path}.instances-"
 
     async def join(self, caller: Caller) -> bool:
-        """Take a place; False where there is no lock file. Waits for a worker that is removing the entry."""
+        """Join the group, first waiting for any worker that is deregistering.
+
+        Returns False if there is no lock file.
+        """
         if not HAS_LOCKS:
             return False
         try:
@@ -78,7 +85,7 @@ class Workers:
             return False
 
     def _clear_if_unused(self) -> None:
-        """The status of workers that have all crashed is not that of their successors."""
+        """Clear the stored status if no worker is running, so that new workers do not inherit it from crashed ones."""
         alone = self._locked(fcntl.LOCK_EX)
         self.is_first = alone is not None
         if alone is not None:
@@ -88,7 +95,7 @@ class Workers:
                 _release(alone)
 
     def read(self) -> bytes:
-        """See `shared_status.Record`. Empty without a place."""
+        """Read the shared status record. Returns empty bytes if this process has not joined the group."""
         try:
             held = self._checked()
             return b"" if held is None else os.pread(held, RECORD_BYTES_MAX, 0)
@@ -97,7 +104,7 @@ class Workers:
             return b""
 
     def write(self, data: bytes) -> None:
-        """See `shared_status.Record`."""
+        """Write the shared status record to the lock file."""
         try:
             held = self._checked()
             if held is not None:
@@ -106,21 +113,24 @@ class Workers:
             LOG.warning("%s cannot share its status with other workers, and they may undo it: %s", self._id, error)
 
     def _checked(self) -> int | None:
-        """Its descriptor. Raises OSError in a forked child that has closed it, where the number may be another file."""
+        """Return the lock file's descriptor.
+
+        Raises OSError if a forked child has closed it, since the number may now refer to another file.
+        """
         held = self._held
         if held is not None and self._file is not None and not os.path.samestat(os.fstat(held), self._file):
             raise OSError(f"{self._path} has been closed")
         return held
 
     def leave(self) -> None:
-        """Give up the place, and leave the files to other workers."""
+        """Leave the group without deleting the shared files."""
         held, self._held = self._held, None
         if held is not None:
             _release(held)
 
     @contextmanager
     def leaving(self) -> Iterator[bool]:
-        """Give the place up, and say whether no worker is left. If so, none joins during the block."""
+        """Leave the group and yield whether this was the last worker. If so, no worker can join during the block."""
         self.leave()
         if not self._path:
             yield True
@@ -137,12 +147,15 @@ class Workers:
         finally:
             if alone is not None:
                 for path in (*glob.glob(f"{glob.escape(self.tables_prefix)}*"), self._path):
-                    with suppress(FileNotFoundError, PermissionError):  # the latter for a file of another user
+                    with suppress(FileNotFoundError, PermissionError):  # the file may belong to another user
                         os.unlink(path)
                 _release(alone)
 
     def _locked(self, kind: int) -> int | None:
-        """The locked file's descriptor. None if another process is in the way, or has just removed the file."""
+        """Open and lock the file, and return its descriptor.
+
+        Returns None if another process holds a conflicting lock or has just removed the file.
+        """
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         is_locked = False
         try:
@@ -164,7 +177,7 @@ def _release(descriptor: int) -> None:
 
 
 def _network() -> str:
-    """Linux's network namespace: in another one the same URL is another agent."""
+    """Return the Linux network namespace, because the same URL refers to a different agent in another namespace."""
     try:
         return os.readlink("/proc/self/ns/net")
     except OSError:

@@ -1,4 +1,4 @@
-"""Mutual TLS between services: for applications (`Consul.tls`) and for the built-in proxy.
+"""Mutual TLS between services, for applications (`Consul.tls`) and the built-in proxy.
 
-Begin with `service` and `credentials`. `listeners`, `routes` and `relay` carry a proxy's connections.
+Start reading at `service` and `credentials`. `listeners`, `routes` and `relay` handle proxied connections.
 """

@@ -1,7 +1,8 @@
-"""`ssl` contexts that follow a service's credentials, and check the peer before a byte of the application passes.
+"""SSL contexts that track a service's credentials and verify the peer before any application data is exchanged.
 
-OpenSSL cannot forget a root. So the context that applications hold has no certificate and trusts nobody: it hands each
-connection to an inner one, which is replaced, with its sessions, when the leaf or the roots change.
+OpenSSL cannot remove a trusted root from a context, so the context given to applications has no certificate and no
+roots. It delegates each connection to an inner context, which is replaced, along with its sessions, whenever the leaf
+certificate or the roots change.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ from pyconsul_agent.wire.spiffe import Identity
 
 
 class _CheckedSocket(CheckedSocket):
-    """A socket of a service, which may also listen."""
+    """A service's TLS socket, which may be a listening socket."""
 
     outer: ServiceContext
     suppress_ragged_eofs: bool
 
     def accept(self) -> tuple[ssl.SSLSocket, Any]:
-        """With the credentials of now, not those of when the listener was wrapped."""
+        """Accept a connection using the current credentials, which may have changed since the listener was wrapped."""
         accepted, address = socket.socket.accept(self)
         return self.outer.wrap_socket(accepted, True, self.do_handshake_on_connect, self.suppress_ragged_eofs), address
 
@@ -40,13 +41,20 @@ class _InnerContext(ssl.SSLContext):
 
 
 class ServiceContext(ssl.SSLContext):
-    """Of what can be set on a context, only ALPN and a higher `minimum_version` count: nothing weakens the checks."""
+    """An SSL context that always uses a service's current credentials.
+
+    Only ALPN protocols and a higher `minimum_version` can be configured. Other settings are ignored, so they cannot
+    weaken verification.
+    """
 
     def __new__(cls, credentials: Credentials, *, server_side: bool, expected: Identity | None = None) -> Self:
         return super().__new__(cls, ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
 
     def __init__(self, credentials: Credentials, *, server_side: bool, expected: Identity | None = None) -> None:
-        """A client without `expected` reads it from the host name of each connection."""
+        """Create a context.
+
+        Without `expected`, a client derives the peer's identity from each connection's host name.
+        """
         credentials.require_started()
         self.verify_mode = ssl.CERT_REQUIRED
         self._credentials = credentials
@@ -69,7 +77,7 @@ class ServiceContext(ssl.SSLContext):
         return self.wrap_for(self._peer(server_side, server_hostname), incoming, outgoing)
 
     def wrap_for(self, expected: Identity | None, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ssl.SSLObject:
-        """As `wrap_bio`: a client's end that expects this service, or with None a server's."""
+        """Wrap memory BIOs as a client that connects to the `expected` service, or as a server if it is None."""
         inner = self._current()
         wrapped = inner.wrap_bio(incoming, outgoing, server_side=expected is None)
         assert isinstance(wrapped, CheckedObject)
@@ -118,7 +126,7 @@ class ServiceContext(ssl.SSLContext):
                 elif peer.uri.lower() != expected._replace(trust_domain=peer.trust_domain).uri.lower():
                     raise PeerRefused(f"peer certificate mismatch got {peer.uri}, want {expected.uri}")
             except PeerRefused as error:
-                if expected is None:  # servers drop failed handshakes without a word
+                if expected is None:  # servers usually drop failed handshakes silently
                     LOG.warning("refused a connection: %s", error)
                 raise
 

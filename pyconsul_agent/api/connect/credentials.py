@@ -1,4 +1,4 @@
-"""A service's leaf certificate, the roots and its intentions, kept current; and the checks of peers against them."""
+"""Keeps a service's leaf certificate, CA roots and intentions up to date, and verifies peers against them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.wire.spiffe import Identity, parse_identity
 
 SILENCE_S_MAX = 30.0
-"""Three waits for the roots. After it the agent hangs, or this is a forked process in which nothing is watched."""
+"""How long the CA roots are trusted without a response from the agent: three blocking query periods.
+
+A longer silence means that the agent is hung, or that this is a forked process in which no watches are running.
+"""
 APPLICATION_VERIFICATION = 50
 """OpenSSL's code for a certificate that the application refuses."""
 
@@ -33,7 +36,7 @@ class PeerRefused(ssl.SSLCertVerificationError):
 
 
 class Roots(NamedTuple):
-    """Certificates are in DER form."""
+    """The trust domain and its CA root certificates, in DER form."""
 
     trust_domain: str
     certificates: frozenset[bytes]
@@ -41,7 +44,7 @@ class Roots(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Leaf:
-    """`chain` is in DER form, `key` PEM."""
+    """A service's leaf certificate. `chain` is DER-encoded and `key` is PEM-encoded."""
 
     identity: Identity
     chain: list[bytes]
@@ -49,7 +52,7 @@ class Leaf:
 
 
 class Credentials:
-    """Checks never wait, and may be made from any thread."""
+    """A service's certificates and intentions. Peer checks never block and can run in any thread."""
 
     def __init__(self, caller: Caller, service: str) -> None:
         self._caller = caller
@@ -61,7 +64,7 @@ class Credentials:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Raises ConsulError."""
+        """Load the credentials and start watching them for changes. Raises ConsulError."""
         if self._tasks:
             raise ConsulError(f"the TLS of {self._service} is already open")
         watches = (self.roots, self.leaf, self._decisions)
@@ -74,7 +77,7 @@ class Credentials:
         self._tasks = [asyncio.create_task(watch.follow(), name=f"TLS of {self._service}") for watch in watches]
 
     async def stop(self) -> None:
-        """Every check fails from now on."""
+        """Stop the watches. All later peer checks fail."""
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             task.cancel()
@@ -82,12 +85,12 @@ class Credentials:
             await asyncio.wait(tasks)
 
     def require_started(self) -> None:
-        """Raises ConsulError."""
+        """Raise ConsulError unless the watches are running."""
         if not self._tasks:
             raise ConsulError(f"the TLS of {self._service} is used outside of its `with` block")
 
     def authenticate(self, certificate: Any, verified_by: Roots) -> Identity:
-        """Whose certificate OpenSSL has verified with these roots. Raises PeerRefused."""
+        """Return the identity in a certificate that OpenSSL verified against `verified_by`. Raises PeerRefused."""
         if failure := (self.roots.failure if self._tasks else "stopped"):
             raise PeerRefused(f"the roots are unknown: {failure}")
         if time.monotonic() - self.roots.answered_at > SILENCE_S_MAX:
@@ -101,7 +104,7 @@ class Credentials:
         return peer
 
     def authorize(self, peer: Identity) -> None:
-        """Raises PeerRefused unless this caller may connect."""
+        """Raise PeerRefused unless the intentions allow this peer to connect."""
         if failure := self._decisions.failure:
             raise PeerRefused(f"the intentions are unknown: {failure}")
         decisions = self._decisions.value
@@ -119,7 +122,7 @@ class Credentials:
 
 
 def identity_of(certificate: Any) -> Identity:
-    """The service that a result of `getpeercert` names. Raises PeerRefused."""
+    """Extract the service identity from a `getpeercert` result. Raises PeerRefused."""
     uris = [name for kind, name in (certificate or {}).get("subjectAltName", ()) if kind == "URI"]
     if len(uris) != 1:
         raise PeerRefused(f"the peer's certificate has {len(uris)} URIs instead of one")
@@ -139,5 +142,6 @@ async def _roots(document: Any) -> Roots:
 
 async def _leaf(document: Any) -> Leaf:
     leaf = Leaf(parse_identity(document["ServiceURI"]), certificates(document["CertPEM"]), document["PrivateKeyPEM"])
-    load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), leaf.chain, leaf.key)  # a bad one must not replace a good one
+    # Validate the new certificate before it replaces a working one.
+    load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), leaf.chain, leaf.key)
     return leaf

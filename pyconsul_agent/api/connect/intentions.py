@@ -19,14 +19,17 @@ RETRY_S = 0.1
 
 
 class Decision(NamedTuple):
-    """As `/v1/agent/connect/authorize` would answer."""
+    """An authorization decision, equivalent to a response from `/v1/agent/connect/authorize`."""
 
     allowed: bool
     reason: str
 
 
 def by_source(matches: Sequence[Mapping[str, Any]]) -> dict[str, Decision]:
-    """Of the intentions that match a destination, highest precedence first. ANY stands for all other sources."""
+    """Map each source to its decision, given a destination's intentions with the highest precedence first.
+
+    The key ANY covers all other sources.
+    """
     decisions: dict[str, Decision] = {}
     for row in matches:
         if row.get("SourcePeer") or (row.get("SourceNS") or ANY) not in ("default", ANY):
@@ -41,14 +44,14 @@ def by_source(matches: Sequence[Mapping[str, Any]]) -> dict[str, Decision]:
 
 
 async def default_decision(caller: Caller, own: Identity) -> Decision:
-    """What the agent decides for a source that no intention names. Raises ConsulError, but never APIError."""
+    """Fetch the agent's decision for a source that matches no intention. Raises ConsulError, but never APIError."""
     body = json.dumps({"Target": own.name, "ClientCertURI": own._replace(name=str(uuid.uuid4())).uri}).encode()
     for _ in range(ATTEMPTS_MAX):
         try:
             answer = (await caller.ask("POST", "/v1/agent/connect/authorize", body=body)).json()
-        except APIError as error:  # must not pass for an outage of servers, in which the older intentions stay
+        except APIError as error:  # an APIError would look like a server outage and keep the old intentions
             raise ConsulError(f"the default policy is unknown: {error}") from error
         if not answer["Reason"].startswith("Matched"):
             return Decision(answer["Authorized"] is True, answer["Reason"])
-        await sleep(RETRY_S)  # the agent's cache has a wildcard intention that the servers' list had not
+        await sleep(RETRY_S)  # the agent has cached a wildcard intention that the servers did not list
     raise ConsulError(f"the default policy is unknown: {answer['Reason']}")

@@ -1,4 +1,4 @@
-"""Listeners that turn accepted connections into relays, which outlive them."""
+"""Listeners that start a relay for each accepted connection. Relays keep running after their listener closes."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ ACCEPT_PAUSE_S = 1.0
 
 
 class Listeners:
-    """Of one program. The limit of open files bounds connections: the last eighth is kept for dialing."""
+    """A program's proxy listeners and their connections.
+
+    The open file limit caps the number of connections, with the last eighth reserved for outgoing connections.
+    """
 
     def __init__(self) -> None:
         self.routes: dict[Address, Inbound | Outbound] = {}
-        """By the address that is listened on. A route may be replaced at any time."""
+        """The route for each listening address. A route may be replaced at any time."""
         self._sockets: dict[Address, socket.socket] = {}
         self._connecting: dict[asyncio.Task[None], socket.socket] = {}
         self._relays: set[Relay] = set()
@@ -31,18 +34,18 @@ class Listeners:
 
     @property
     def connections(self) -> int:
-        """Open ones, and those in their handshake."""
+        """The number of open connections, including those that are still in the handshake."""
         return len(self._connecting) + len(self._relays)
 
     async def add(self, address: Address, route: Inbound | Outbound, mode: int | None = None) -> None:
-        """Raises NetError."""
+        """Listen on `address` and send its connections to `route`. Raises NetError."""
         if not isinstance(address, str) and not address[1]:
             raise NetError(f"listen tcp {shown(address)}: a port is missing")
         self._sockets[address], self.routes[address] = await listen(address, mode), route
         self._resume(address)
 
     def remove(self, address: Address) -> None:
-        """Accept no more there."""
+        """Stop accepting connections on `address`."""
         del self.routes[address]
         with self._sockets.pop(address) as sock:
             asyncio.get_running_loop().remove_reader(sock.fileno())
@@ -50,18 +53,18 @@ class Listeners:
             Path(address).unlink(missing_ok=True)
 
     def remove_all(self) -> None:
-        """Accept no more anywhere."""
+        """Stop accepting connections on all addresses."""
         for address in list(self.routes):
             self.remove(address)
 
     async def drained(self) -> None:
-        """Return when there is no connection."""
+        """Wait until all connections have closed."""
         while self.connections:
             self._fewer.clear()
             await self._fewer.wait()
 
     async def close(self) -> None:
-        """End all listeners and connections."""
+        """Close all listeners and connections."""
         self.remove_all()
         for task in self._connecting:
             task.cancel()

@@ -1,8 +1,8 @@
-"""Relays bytes both ways between a plain socket and one with TLS, with half-close and back pressure.
+"""Relays bytes in both directions between a plain socket and a TLS socket, with half-close and backpressure.
 
-On sockets, not transports: all connections of a thread share their buffers, and one keeps only what its receiver has
-not taken yet. That includes OpenSSL's memory BIOs, which never shrink: **every method that uses them leaves both
-empty**, also when it fails, and does not wait in between.
+The relay uses raw sockets instead of asyncio transports so that all connections in a thread can share buffers. Each
+connection stores only the data that its receiver has not accepted yet. OpenSSL's memory BIOs never shrink, so they are
+shared too: **every method that uses them must leave both empty**, even on failure, and must not await in between.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from pyconsul_agent.wire.spiffe import Identity
 READ_BYTES = 256 * 1024
 RECORD_BYTES = 16 * 1024
 LINGER_S = 10.0
-"""When one side takes no more, what it has sent may still be delivered for so long."""
+"""How long to keep delivering data from one side of a relay after that side has stopped receiving."""
 
 Converted = tuple[bytes | memoryview, bool]
-"""What to send, and whether it is the last."""
+"""The data to send, and whether it is the end of the stream."""
 
 
 class _Buffers(threading.local):
@@ -41,23 +41,23 @@ _BUFFERS = _Buffers()
 
 
 class NothingSent(ConnectionError):
-    """The peer closed before its first byte, as TCP checks do."""
+    """The peer closed the connection without sending anything, as TCP health checks do."""
 
 
 class Secured:
-    """TLS on a socket: a client's that expects a service, or with None a server's."""
+    """A TLS session on a socket. It acts as a client of the `expected` service, or as a server if that is None."""
 
     __slots__ = ("_tls", "_unsent", "sock", "unread")
 
     def __init__(self, sock: socket.socket, context: ServiceContext, expected: Identity | None) -> None:
         self.sock = sock
         self.unread = b""
-        """What has come behind the handshake."""
+        """Data that was received after the end of the handshake and has not been decrypted yet."""
         self._unsent = b""
         self._tls = context.wrap_for(expected, _BUFFERS.incoming, _BUFFERS.outgoing)
 
     async def handshake(self) -> None:
-        """Raises OSError."""
+        """Perform the TLS handshake. Raises OSError."""
         loop = asyncio.get_running_loop()
         closed: type[OSError] = NothingSent
         data = b""
@@ -65,7 +65,7 @@ class Secured:
             try:
                 is_done = self._shake(data)
             except ssl.SSLError:
-                with contextlib.suppress(OSError):  # the alert, if the peer is still there
+                with contextlib.suppress(OSError):  # send the TLS alert if the peer is still connected
                     self.sock.send(self._unsent)
                 raise
             data, self._unsent = self._unsent, b""
@@ -92,7 +92,7 @@ class Secured:
         return True
 
     def encrypt(self, data: memoryview) -> Converted:
-        """No data is the end."""
+        """Encrypt data into TLS records. Empty data marks the end of the stream."""
         is_last = not data
         try:
             while data:
@@ -105,10 +105,14 @@ class Secured:
         return records, is_last
 
     def decrypt(self, data: memoryview) -> Converted:
-        """All complete records; OpenSSL keeps the part of one. The result is valid until the thread's next call."""
+        """Decrypt all complete records; OpenSSL buffers any partial record.
+
+        The result is valid until the next call in this thread.
+        """
         incoming, plain, filled, is_last = _BUFFERS.incoming, _BUFFERS.decrypted, 0, False
         tls = self._tls
-        read: Callable[..., Any] = ssl.SSLObject.read  # for each record; `handshake` has checked the peer
+        # Skip the peer check on each record, since `handshake` has already done it.
+        read: Callable[..., Any] = ssl.SSLObject.read
         try:
             incoming.write(data)
             while incoming.pending and not is_last:
@@ -127,9 +131,9 @@ class Secured:
 
 
 class _Direction:
-    """Reads only while all that was read has been sent, and until the socket would block.
+    """One direction of a relay. It reads until the socket would block, pausing whenever it has unsent data.
 
-    uvloop reports a socket that was reset only once, however much there is left to read.
+    Draining the socket is necessary because uvloop reports a reset socket only once, however much is left to read.
     """
 
     __slots__ = ("_convert", "_is_last", "_next_read", "_relay", "_sink", "_source", "_unsent")
@@ -187,7 +191,7 @@ class _Direction:
             self._relay.loop.add_reader(self._source.fileno(), self._readable)
 
     def _send(self, data: bytes | memoryview) -> int | None:
-        """How much was taken; None when this direction has ended."""
+        """Send data and return the number of bytes sent, or None if this direction has finished."""
         failure = None
         try:
             sent = self._sink.send(data) if data else 0
@@ -205,7 +209,7 @@ class _Direction:
 
 
 class Relay:
-    """Owns both sockets from `start` on, and tells `closed` of its end."""
+    """A two-way relay. It owns both sockets once started, and calls `closed` when it has closed them."""
 
     __slots__ = ("_closed", "_half_closed", "_linger", "_plain", "_secured", "loop")
 
@@ -218,14 +222,14 @@ class Relay:
         self._linger: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Begins with what has come together with the end of the handshake."""
+        """Start relaying, beginning with any data that arrived with the end of the handshake."""
         plain, secured = self._plain, self._secured
         unread, secured.unread = secured.unread, b""
         _Direction(self, plain, secured.sock, secured.encrypt)
         _Direction(self, secured.sock, plain, secured.decrypt).forward(memoryview(unread), is_last=False)
 
     def direction_ended(self, error: OSError | None) -> None:
-        """`error` is why its receiver takes no more."""
+        """Record that one direction has finished. `error` is the send failure that caused this, if any."""
         if self._half_closed:
             self.close(error)
         elif error is not None:
@@ -233,7 +237,7 @@ class Relay:
         self._half_closed = True
 
     def close(self, error: OSError | None = None) -> None:
-        """End both connections now."""
+        """Close both connections immediately."""
         if error is not None:
             (LOG.warning if isinstance(error, ssl.SSLError) else LOG.debug)("connection failed: %s", describe(error))
         if self._linger is not None:

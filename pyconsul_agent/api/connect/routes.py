@@ -37,7 +37,7 @@ class LocalService:
 
 @dataclass(frozen=True, slots=True)
 class Upstream:
-    """A service or a prepared query."""
+    """The destination of outbound connections: a service or a prepared query."""
 
     name: str
     datacenter: str = ""
@@ -46,14 +46,17 @@ class Upstream:
 
 
 class Inbound:
-    """The application is dialed only for a caller that has been authorized."""
+    """A route to the local application, which is dialed only after the client has been authorized."""
 
     def __init__(self, context: ServiceContext, local: LocalService) -> None:
         self._context = context
         self._local = local
 
     async def connect(self, accepted: socket.socket) -> tuple[socket.socket, Secured]:
-        """Both ends of a relay. Raises OSError and ConsulError."""
+        """Authorize the client, dial the application and return both ends of the relay.
+
+        Raises OSError or ConsulError.
+        """
         secured = Secured(accepted, self._context, None)
         async with timeout(self._local.handshake_timeout_s):
             await secured.handshake()
@@ -65,7 +68,7 @@ class Inbound:
 
 
 class Outbound:
-    """Tries passing instances in random order."""
+    """A route to an upstream that tries its passing instances in random order."""
 
     def __init__(self, context: ServiceContext, upstream: Upstream, caller: Caller, own: Identity) -> None:
         self._context = context
@@ -77,10 +80,11 @@ class Outbound:
         self._found: list[tuple[Address, Identity]] = []
         self._asked_at = -math.inf
         self._is_outdated = False
-        self._asking = asyncio.Lock()  # or a burst of connections would exceed the agent's limit for one client
+        # Serialize lookups so that a burst does not exceed the agent's per-client connection limit.
+        self._asking = asyncio.Lock()
 
     async def connect(self, accepted: socket.socket) -> tuple[socket.socket, Secured]:
-        """Both ends of a relay. Raises OSError and ConsulError."""
+        """Dial an upstream instance and return both ends of the relay. Raises OSError or ConsulError."""
         now, upstream = asyncio.get_running_loop().time, self._upstream
         began = now()
         async with timeout(upstream.connect_timeout_s), self._asking:
@@ -103,7 +107,11 @@ class Outbound:
         raise NetError(f"failed to dial {upstream.name}: {why}")
 
     async def _look_up(self) -> None:
-        """While servers do not answer, the last instances stay, with half of the time left to dial them."""
+        """Refresh the upstream's instances.
+
+        If the servers do not respond within half of the connect timeout, keep the last known instances and leave the
+        other half for dialing.
+        """
         now, upstream = asyncio.get_running_loop().time, self._upstream
         try:
             async with timeout(upstream.connect_timeout_s / 2 if self._found else None):

@@ -1,4 +1,4 @@
-"""`ServiceTLS`: what `Consul.tls` gives an application (docs/guides/python-client.md)."""
+"""`ServiceTLS`, the mutual TLS helper that `Consul.tls` returns (docs/guides/python-client.md)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from pyconsul_agent.wire.spiffe import Identity
 
 
 class ServiceTLS:
-    """`async with consul.tls("web") as tls`. After the block its contexts refuse every handshake."""
+    """Mutual TLS for a service. Use as `async with consul.tls("web") as tls`.
+
+    After the block exits, its SSL contexts reject every handshake.
+    """
 
     def __init__(self, caller: Caller, service: str, directory: Directory | None = None) -> None:
         self._caller, self._directory = caller, directory
@@ -51,11 +54,14 @@ class ServiceTLS:
         return self._credentials.leaf.value.identity
 
     def server_context(self) -> ssl.SSLContext:
-        """Lets in the services that intentions allow."""
+        """Return a server SSL context that accepts only the services that intentions allow."""
         return ServiceContext(self._credentials, server_side=True)
 
     def client_context(self, service: str = "", *, datacenter: str = "") -> ssl.SSLContext:
-        """Accepts only this service; without one, the service that the host names: `db.service.consul`."""
+        """Return a client SSL context that verifies that the server is `service`.
+
+        If `service` is omitted, it is taken from each connection's host name, such as `db.service.consul`.
+        """
         if datacenter and not service:
             raise ValueError("a datacenter needs a service")
         own = self.identity
@@ -63,20 +69,27 @@ class ServiceTLS:
         return ServiceContext(self._credentials, server_side=False, expected=expected)
 
     def connector(self) -> aiohttp.TCPConnector:
-        """For `aiohttp.ClientSession(connector=...)`: `https://db.service.consul/` goes to a passing instance."""
+        """Return a mutual TLS connector for `aiohttp.ClientSession(connector=...)`.
+
+        Requests to a URL such as `https://db.service.consul/` are sent to a passing instance of that service.
+        """
         resolver = ServiceResolver(self._caller, connect=True, directory=self._directory)
-        # Intentions are checked in the handshake, so no connection is kept.
+        # Intentions are checked during the handshake, so connections are not reused.
         return _MutualConnector(resolver, ssl=self.client_context(), force_close=True)
 
     @staticmethod
     def peer(connection: asyncio.BaseTransport | ssl.SSLSocket | None) -> Identity:
-        """Return the identity at the other end of a connection with one of these contexts. Raises ssl.SSLError."""
+        """Return the identity of the peer on a mutual TLS connection. Raises ssl.SSLError."""
         if isinstance(connection, ssl.SSLSocket):
             return identity_of(connection.getpeercert())
         return identity_of(connection and connection.get_extra_info("peercert"))
 
     async def inbound(self, host: str, port: int, *, alpn: Sequence[str] = ()) -> str:
-        """For servers that take no context, as gRPC: `unix:<path>`, to which allowed callers are relayed."""
+        """Accept mutual TLS connections on `host:port` and relay authorized ones to a Unix socket.
+
+        Use this for servers that do not accept an SSL context, such as gRPC. Returns the `unix:<path>` address that
+        your server should listen on.
+        """
         context = ServiceContext(self._credentials, server_side=True)
         context.set_alpn_protocols(alpn)
         path = self._private_path()
@@ -84,7 +97,10 @@ class ServiceTLS:
         return f"unix:{path}"
 
     async def outbound(self, service: str, *, datacenter: str = "", alpn: Sequence[str] = ()) -> str:
-        """For such clients: `unix:<path>`, whose connections are relayed to passing instances of a service."""
+        """Return a `unix:<path>` address that relays connections to passing instances of `service` over mutual TLS.
+
+        Use this for clients that do not accept an SSL context, such as gRPC.
+        """
         context = ServiceContext(self._credentials, server_side=False)
         context.set_alpn_protocols(alpn)
         path = self._private_path()

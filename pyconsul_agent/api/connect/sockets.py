@@ -23,17 +23,17 @@ BUSY_RETRY_S = 0.01
 
 
 def shown(address: Address) -> str:
-    """For the log."""
+    """Format an address for log messages."""
     return address if isinstance(address, str) else endpoint(*address[:2])
 
 
 def describe(error: Exception) -> str:
-    """For the log."""
+    """Format an error for log messages."""
     return "i/o timeout" if isinstance(error, TimeoutError) else tls_reason(error)
 
 
 async def dial(address: Address) -> socket.socket:
-    """Has no timeout of its own. Raises NetError."""
+    """Connect to an address. The caller must apply a timeout. Raises NetError."""
     if isinstance(address, str):
         return await _connected(address)
     *others, last = await _resolved(address[0])
@@ -41,7 +41,7 @@ async def dial(address: Address) -> socket.socket:
         try:
             return await _connected((host, address[1]))
         except NetError:
-            continue  # the error of the last address is told
+            continue  # only the last address's error is reported
     return await _connected((last, address[1]))
 
 
@@ -68,7 +68,10 @@ async def _connected(address: Address) -> socket.socket:
 
 
 async def listen(address: Address, mode: int | None = None) -> socket.socket:
-    """`mode` is for a Unix socket, which replaces one that nobody listens on. Raises NetError."""
+    """Return a listening socket. Raises NetError.
+
+    For a Unix socket, `mode` sets the file permissions, and a stale socket file is replaced.
+    """
     if isinstance(address, str):
         sock = socket.socket(socket.AF_UNIX)
     else:
@@ -89,7 +92,7 @@ async def listen(address: Address, mode: int | None = None) -> socket.socket:
 
 
 async def _resolved(host: str) -> list[str]:
-    """IPv4 first."""
+    """Resolve a host name to IP addresses, with IPv4 addresses first."""
     try:
         return [str(ipaddress.ip_address(host))]
     except ValueError:

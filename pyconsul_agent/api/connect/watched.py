@@ -1,4 +1,4 @@
-"""A value that blocking queries keep current, and that tells when it cannot be relied on."""
+"""A value that is kept up to date by blocking queries and reports when it is no longer reliable."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ T = TypeVar("T")
 PAUSE_S = 0.05
 PAUSE_S_MAX = 2.0
 MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
-"""What reading a document of another shape raises."""
+"""The exceptions raised when parsing a response with an unexpected structure."""
 
 
 class Watched(Generic[T]):
-    """`load` once, then `follow` in a task. Attributes may be read from any thread."""
+    """A watched value. Call `load` once, then run `follow` in a task. Attributes may be read from any thread."""
 
     value: T
 
@@ -36,11 +36,14 @@ class Watched(Generic[T]):
         self._read = read
         self._index = 0
         self.failure = "not started"
-        """Why `value` must not be used, else empty. An agent that only lacks its servers is no reason."""
+        """The reason `value` must not be used, or empty if it is usable.
+
+        The value remains usable if the agent responds but cannot reach the servers.
+        """
         self.answered_at = 0.0
 
     async def load(self) -> None:
-        """Ask once. Raises ConsulError."""
+        """Fetch the value once. Raises ConsulError."""
         known, self._index = self._index, 0
         reply = await self._caller.get(self._path, {**self._query, "index": known} if known else self._query)
         if reply.status == NOT_FOUND:
@@ -53,7 +56,7 @@ class Watched(Generic[T]):
         self.failure, self.answered_at = "", time.monotonic()
 
     async def follow(self) -> None:
-        """Ask until cancelled, through every outage."""
+        """Keep the value up to date until cancelled, retrying during outages."""
         failures, logged = 0, ""
         try:
             while True:

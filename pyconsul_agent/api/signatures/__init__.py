@@ -1,1 +1,1 @@
-"""The operations of the client as plain methods: generated stubs that editors read. Nothing of it runs."""
+"""Generated stubs that show the client's operations to editors as plain methods. They are not used at runtime."""

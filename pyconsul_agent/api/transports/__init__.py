@@ -1,1 +1,1 @@
-"""HTTP to a Consul: `aio` on aiohttp, `blocking` on http.client, and their shared rules in `lanes` and `delivery`."""
+"""HTTP transports: `aio` uses aiohttp, `blocking` uses http.client, and both share `lanes` and `delivery`."""

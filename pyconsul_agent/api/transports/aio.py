@@ -1,4 +1,4 @@
-"""The transport for asyncio, on aiohttp."""
+"""The asyncio transport, built on aiohttp."""
 
 from __future__ import annotations
 
@@ -29,15 +29,18 @@ REFUSAL_BYTES_MAX = 1024
 
 
 class _Attempt:
-    """One `request` of aiohttp, which asks its connector in the task of the caller."""
+    """The state of one aiohttp request. The connector can access it because it runs in the caller's task."""
 
     def __init__(self, delivery: Delivery) -> None:
         self.delivery = delivery
         self.socket: socket.socket | None = None
-        """A duplicate of a write's new connection."""
+        """A duplicate of the socket, if the request is a write on a new connection."""
 
     def unread_refusal(self) -> Reply | None:
-        """The 429 of a full agent, which closes at once. If sending fails for that, asyncio reads no more."""
+        """Return the unread 429 response from an agent that is at its connection limit, if there is one.
+
+        Such an agent closes the connection immediately. If that makes the send fail, asyncio never reads the response.
+        """
         if self.socket is not None:
             with suppress(OSError):
                 self.socket.setblocking(False)
@@ -51,10 +54,10 @@ _ATTEMPT: ContextVar[_Attempt] = ContextVar("attempt")
 
 
 class _Once(aiohttp.BaseConnector):
-    """Gives a write one connection only.
+    """A connector that allows each write only one connection, so that it is never sent twice.
 
-    aiohttp sends a PUT or DELETE again when its connection breaks, and has no public switch for that. Consul's are not
-    idempotent: a compare-and-set, a new session, an event.
+    aiohttp retries a PUT or DELETE when its connection breaks, and has no public option to disable this. In Consul
+    these requests are not always idempotent, for example when they check-and-set, create a session or fire an event.
     """
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
@@ -87,7 +90,10 @@ class _Unix(_Once, aiohttp.UnixConnector):
 
 
 def _duplicate(link: Link) -> socket.socket | None:
-    """Its socket, to be read beside asyncio. None if it is closed, or the process has no descriptor left."""
+    """Duplicate a connection's socket for reading outside asyncio.
+
+    Returns None if the socket is closed or the process is out of file descriptors.
+    """
     own = link.transport.get_extra_info("socket") if link.transport else None
     try:
         return None if own is None else socket.fromfd(own.fileno(), own.family, own.type)
@@ -96,7 +102,7 @@ def _duplicate(link: Link) -> socket.socket | None:
 
 
 def _is_open(link: Link) -> bool:
-    """Whether a kept connection is still good. A loop that was busy has not yet seen that the agent closed it."""
+    """Return whether a pooled connection is still open. A busy event loop may not have noticed it closing yet."""
     if (duplicate := _duplicate(link)) is None:
         return False
     with duplicate:
@@ -104,7 +110,7 @@ def _is_open(link: Link) -> bool:
 
 
 class AiohttpTransport:
-    """See `transport.Transport`. It belongs to the event loop in which it is made."""
+    """A `Transport` that uses aiohttp. It is bound to the event loop in which it was created."""
 
     def __init__(self, connection: Connection, limits: Limits | None = None) -> None:
         self._connection = connection
@@ -118,7 +124,7 @@ class AiohttpTransport:
     async def send(
         self, method: str, target: str, body: bytes, *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """`timeout` bounds the whole call. Raises NoAnswer."""
+        """Send a request and return the response. `timeout` includes queueing and retries. Raises NoAnswer."""
         if asyncio.get_running_loop() is not self._loop:
             raise ConsulError("this Consul is open in another event loop")
         delivery = Delivery(self._connection, self._lanes, method.upper(), sendable(target, body), timeout, token)
@@ -179,11 +185,11 @@ class AiohttpTransport:
         finally:
             if attempt.socket is not None:
                 attempt.socket.close()
-            with suppress(ValueError):  # the collector closes an abandoned coroutine in another context
+            with suppress(ValueError):  # garbage collection closes abandoned coroutines in another context
                 _ATTEMPT.reset(outer)
 
     def _session(self, lane: Lane) -> aiohttp.ClientSession:
-        """Each lane keeps its own connections, and bounds their number."""
+        """Return the aiohttp session for a lane. Each lane has its own connections and enforces its own limit."""
         if lane not in self._sessions:
             path = self._connection.unix_path
             options: dict[str, Any] = {"limit": 0, "keepalive_timeout": lane.idle_s}
@@ -196,7 +202,7 @@ class AiohttpTransport:
             raise ConsulError(CLOSED) from None
 
     async def close(self) -> None:
-        """Close every connection, also in a task that is cancelled meanwhile. Calls that wait raise ConsulError."""
+        """Close all connections, even if the task is cancelled while doing so. Pending calls raise ConsulError."""
         self._is_closed = True
         for turn in self._waiting:
             turn.set()

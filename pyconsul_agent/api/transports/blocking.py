@@ -1,6 +1,6 @@
-"""The blocking transport: http.client with a pool of keep-alive connections, safe in threads and across a fork.
+"""The blocking transport: http.client with a thread-safe and fork-safe pool of keep-alive connections.
 
-The command line imports this for every command, so it imports little.
+Every CLI command imports this module, so its own imports are kept to a minimum.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ from pyconsul_agent.env import boot_clock
 from pyconsul_agent.errors import ConsulError
 
 TIMEOUT_S_MAX = 2e6
-"""A socket counts milliseconds in 32 bits."""
+"""The maximum socket timeout, which must fit in 32 bits as milliseconds."""
 LOOK_S = 0.25
-"""How often a call that waits for its turn looks whether the client has been closed."""
+"""How often a queued call checks whether the client has been closed."""
 PIECE_BYTES = 64 * 1024
 FAILURES = (OSError, http.client.HTTPException)
 
 
 class Readable(Protocol):
-    """A body of any size."""
+    """A file-like request body, which can be of any size."""
 
     def read(self, size: int = -1) -> bytes: ...
 
 
 class _TimedReader(io.RawIOBase):
-    """A socket's bytes. Each read has only what is left of the time-out, so an answer that trickles ends in time."""
+    """A socket reader that limits each read to the remaining timeout, so a slow response cannot exceed the deadline."""
 
     def __init__(self, sock: socket.socket, limit_s: Callable[[], float | None]) -> None:
         self._sock, self._limit_s = sock, limit_s
@@ -64,7 +64,7 @@ class _TimedReader(io.RawIOBase):
         super().close()
 
     def makefile(self, _mode: str) -> io.BufferedReader:
-        """All that an HTTPResponse asks of its socket."""
+        """Return a buffered reader. This is the only socket method that HTTPResponse needs."""
         return io.BufferedReader(self)
 
 
@@ -76,11 +76,11 @@ class _Link(http.client.HTTPConnection):
         super().__init__("localhost" if connection.unix_path else urlsplit(connection.url).netloc)
         self._connection, self._tls = connection, tls
         self.delivery: Delivery | None = None
-        """The present request. None for one of a command, which waits without a time-out."""
+        """The current request, or None for a CLI request, which has no timeout."""
         self.idle_since = 0.0
 
     def _limit_s(self, most_s: float = TIMEOUT_S_MAX) -> float | None:
-        """For the next wait. Raises TimeoutError."""
+        """Return the timeout for the next socket operation. Raises TimeoutError if the deadline has passed."""
         if self.delivery is None:
             return None
         return min(self.delivery.left_s() or self.delivery.silence_s or most_s, most_s)
@@ -98,7 +98,7 @@ class _Link(http.client.HTTPConnection):
             self.sock = self._tls.wrap_socket(self.sock, server_hostname=self._connection.server_name or self.host)
 
     def send(self, data: Any) -> None:
-        """See http.client, which hands over bytes also for a body that is a file."""
+        """Send data in chunks, applying the timeout to each. http.client passes bytes even if the body is a file."""
         for start in range(0, len(data), PIECE_BYTES):
             self.sock.settimeout(self._limit_s())
             if self.delivery is not None:
@@ -110,7 +110,7 @@ class _Link(http.client.HTTPConnection):
         return http.client.HTTPResponse(cast("socket.socket", self._reader), *arguments, **named)
 
     def getresponse(self) -> http.client.HTTPResponse:
-        """See http.client, which takes headers that are cut off for a whole answer with an empty body."""
+        """Return the response, rejecting truncated headers that http.client would accept as a complete response."""
         answer = super().getresponse()
         if self._reader.has_ended:
             answer.close()
@@ -118,9 +118,9 @@ class _Link(http.client.HTTPConnection):
         return answer
 
     def interrupt(self) -> None:
-        """Wake the thread that waits on it."""
+        """Wake up the thread that is blocked on this connection."""
         if (sock := self.sock) is not None:
-            with suppress(OSError):  # that thread has closed it meanwhile
+            with suppress(OSError):  # the other thread has already closed the socket
                 socket.socket.shutdown(sock, socket.SHUT_RDWR)
 
 
@@ -138,7 +138,7 @@ def _close_all(idle: dict[Lane, deque[_Link]]) -> None:
 
 
 class _Turn:
-    """See `lanes.Turn`. Unlike `threading.Event` it holds no lock that an interrupt could leave taken."""
+    """A `lanes.Turn` for threads. Unlike `threading.Event`, it has no mutex that an interrupt could leave locked."""
 
     def __init__(self) -> None:
         self._signal = threading.Lock()
@@ -154,10 +154,10 @@ class _Turn:
 
 
 class HTTPTransport:
-    """See `transport.BlockingTransport`. Its requests share no lock, so a fork at any moment leaves it usable."""
+    """A `BlockingTransport` that uses http.client. Requests share no lock, so it is safe to fork at any time."""
 
     def __init__(self, connection: Connection, limits: Limits | None = None, *, idle_max: int = IDLE_MAX) -> None:
-        """With `idle_max=0` it keeps no connection."""
+        """Create a transport. Pass `idle_max=0` to disable connection reuse."""
         self._idle: dict[Lane, deque[_Link]] = {}
         # Not `__del__`: in a cycle the collector may come to a socket first, which then warns that it was left open.
         weakref.finalize(self, _close_all, self._idle)
@@ -173,7 +173,7 @@ class HTTPTransport:
     def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """`timeout` bounds the whole call. Raises NoAnswer."""
+        """Send a request and return the response. `timeout` includes queueing and retries. Raises NoAnswer."""
         self._forget_inherited()
         delivery = Delivery(self._connection, self._lanes, method, sendable(target, body), timeout, token)
         if pause_s := delivery.poll_if_crowded():
@@ -197,13 +197,13 @@ class HTTPTransport:
         finally:
             lane.turns.remove(turn)
             lane.wake()
-            self._give_back()  # only now, so that the last of several to leave counts none of the others
+            self._give_back()  # after leaving the lane, so that the last request to finish sees it empty
 
     @contextmanager
     def exchange(
         self, method: str, target: str, body: bytes | Readable | None = None, delivery: Delivery | None = None
     ) -> Iterator[http.client.HTTPResponse]:
-        """A request, and its answer with the body still to be read. Raises FAILURES."""
+        """Send a request and yield the response with its body unread. Raises one of the FAILURES exceptions."""
         self._check_open()
         lane = self._lanes.calls if delivery is None else delivery.lane
         link = self._kept(lane) or _Link(self._connection, self._connection.context())
@@ -216,7 +216,7 @@ class HTTPTransport:
             except ConnectionError:
                 if not was_open or method != "GET":  # a write may have been done
                     raise
-                link.close()  # Consul closed the kept connection just now
+                link.close()  # Consul has just closed the pooled connection
                 answer = self._ask(link, method, target, body)
             with answer:
                 yield answer
@@ -234,13 +234,16 @@ class HTTPTransport:
             link.connect()
         self._check_open()
         headers = self._connection.headers if link.delivery is None else link.delivery.headers
-        # A server that closes its side before it has the whole body has answered, if the answer is still there.
+        # A server may respond and close before it has read the whole body, so still try to read the response.
         with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
             link.request(method, self._prefix + target, body, {name: text.encode() for name, text in headers.items()})
         return link.getresponse()
 
     def _kept(self, lane: Lane) -> _Link | None:
-        """The connection that was used last, if it is still good. A proxy may have dropped an old one silently."""
+        """Return the most recently used connection that is still usable.
+
+        Old connections are discarded, because a proxy may have dropped them silently.
+        """
         while (link := _take(self._idle.get(lane, deque()))) is not None:
             if boot_clock.now() - link.idle_since < lane.idle_s and is_quiet(link.sock):
                 return link
@@ -248,7 +251,7 @@ class HTTPTransport:
         return None
 
     def _give_back(self) -> None:
-        """Close connections that have been idle for long, and those for which a lane that calms down has no use."""
+        """Close connections that have been idle for too long or are no longer needed after a burst."""
         now = boot_clock.now()
         for lane, links in list(self._idle.items()):
             wanted = min(lane.idle_max, self._idle_max) + len(lane.turns)
@@ -258,7 +261,10 @@ class HTTPTransport:
                     link.close()
 
     def _forget_inherited(self) -> None:
-        """After a fork the connections and the turns are the parent's. Closing our descriptors sends nothing."""
+        """Discard the connections and queues inherited across a fork.
+
+        Closing the child's descriptors sends nothing, so the parent is unaffected.
+        """
         if self._pid != os.getpid():
             _close_all(self._idle)
             self._idle.clear()
@@ -271,7 +277,7 @@ class HTTPTransport:
             raise ConsulError(CLOSED)
 
     def close(self) -> None:
-        """Close every connection. Requests that wait in other threads raise ConsulError."""
+        """Close all connections. Requests in progress in other threads raise ConsulError."""
         self.is_closed = True
         self._forget_inherited()
         _close_all(self._idle)

@@ -17,24 +17,24 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env import boot_clock
 
 TIMEOUT_S_MIN = 0.001
-"""A time-out of 0 is none to aiohttp, and makes a socket non-blocking."""
+"""The minimum timeout. A timeout of 0 would disable it in aiohttp, and would make a socket non-blocking."""
 TURN_S = SILENCE_S
-"""How long a call without a `timeout` waits for its turn."""
+"""How long a call without a `timeout` waits for a free connection."""
 LIMITED_S = 30.0
-"""How long a call without a `timeout` is repeated while the agent answers 429."""
+"""How long a call without a `timeout` is retried while the agent responds with 429."""
 PAUSE_S = 0.02
 PAUSE_S_MAX = 1.0
 LAST_ATTEMPT_S = 0.1
-"""What the last attempt after a 429 has of the time-out."""
+"""The part of the timeout that is reserved for the last attempt after a 429."""
 POLL_S = 1.0
-"""The pause of a blocking query that finds its lane full."""
+"""The polling interval for blocking queries that exceed the watch limit."""
 WARNING_S = 60.0
-"""Between warnings about that."""
+"""The minimum interval between warnings that the watch limit has been reached."""
 _HANDSHAKE_ENDED = (ConnectionResetError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
 
 class Delivery:
-    """One request, from the call to its answer."""
+    """Tracks one request's deadline and retries until it gets a response."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class Delivery:
         self.headers = connection.headers | self._own_headers
         self.lane = lanes.of(method, target)
         self.was_sent = False
-        """Whether the present attempt has a connection, so that the agent may have the request."""
+        """Whether the current attempt has connected, meaning that the agent may have received the request."""
         self._began = boot_clock.now()
         self._end = None if timeout is None else self._began + max(seconds_of(timeout), TIMEOUT_S_MIN)
         self.silence_s = silence_s(target) if timeout is None else None
@@ -59,7 +59,7 @@ class Delivery:
         self._handshakes_end = 0.0
 
     def left_s(self) -> float | None:
-        """What remains of the time-out, None without one. Raises TimeoutError."""
+        """Return the remaining time, or None if there is no timeout. Raises TimeoutError if it has expired."""
         if self._end is None:
             return None
         if (left_s := self._end - boot_clock.now()) <= 0:
@@ -67,7 +67,7 @@ class Delivery:
         return max(left_s, TIMEOUT_S_MIN)
 
     def turn_s(self) -> float:
-        """How much longer it may wait for its turn. Raises RequestTimeout."""
+        """Return how much longer the request may wait for a free connection. Raises RequestTimeout."""
         left_s = (self._end or self._began + TURN_S) - boot_clock.now()
         if left_s <= 0:
             busy = f"the {self.lane.size} connections for such requests were busy"
@@ -77,7 +77,7 @@ class Delivery:
         return left_s
 
     def poll_if_crowded(self) -> float:
-        """Turn a blocking query whose lane is full into a call that does not wait. Returns the pause before it."""
+        """Turn a blocking query into a poll if the watch limit is reached. Returns how long to pause before sending."""
         lanes = self._lanes
         if self.lane is not lanes.watches or len(self.lane.turns) < (most := lanes.watches_max(self._began)):
             return 0
@@ -96,7 +96,7 @@ class Delivery:
         return pause_s
 
     def pause_after(self, reply: Reply) -> float | None:
-        """How long to wait before it is sent again. None if this answer is the result."""
+        """Return how long to wait before retrying the request, or None if this response is final."""
         if _is_denied(reply) and (headers := self._connection.headers | self._own_headers) != self.headers:
             self.headers, self.was_sent = headers, False  # the token was replaced while the request was on its way
             return 0
@@ -107,9 +107,10 @@ class Delivery:
         return self._pause((self._end or self._began + LIMITED_S) - boot_clock.now())
 
     def pause_after_failure(self, cause: Exception) -> float:
-        """How long to wait before the next attempt. Raises NoAnswer if there is none.
+        """Return how long to wait before the next attempt. Raises NoAnswer if the request should not be retried.
 
-        On its TLS port an agent that is full cannot say 429: it closes the connection within the handshake.
+        An agent at its connection limit cannot send a 429 on its TLS port, so it closes the connection during the
+        handshake.
         """
         if not self.was_sent and isinstance(getattr(cause, "os_error", cause), _HANDSHAKE_ENDED):
             self._make_room()
@@ -120,7 +121,7 @@ class Delivery:
         raise no_answer(self._url, self.method, self.target, cause, was_sent=self.was_sent) from cause
 
     def _make_room(self) -> None:
-        """Several processes, each within its limits, can fill an agent with their watches, which never end."""
+        """Lower the watch limit. Long-lived watches from several processes can use up all of an agent's connections."""
         if self._lanes.halve_watches(now := boot_clock.now()):
             _warn(
                 "%s accepts no more connections from this host: for %d minutes this process keeps %d watches there",
@@ -138,20 +139,20 @@ class Delivery:
 
 
 def _warn(text: str, *values: object) -> None:
-    from pyconsul_agent.api.log import LOG  # commands do without `logging`
+    from pyconsul_agent.api.log import LOG  # keeps `logging` out of CLI startup
 
     LOG.warning(text, *values)
 
 
 def _is_denied(reply: Reply) -> bool:
-    """Return whether the token was refused, so that the request has changed nothing."""
+    """Return whether the token was rejected, in which case the request had no effect."""
     if reply.status == HTTPStatus.INTERNAL_SERVER_ERROR:
         return b"ACL not found" in reply.body
     return reply.status == HTTPStatus.FORBIDDEN
 
 
 def _is_limited(reply: Reply) -> bool:
-    """Whether a limit of Consul kept the request from being carried out. Reports of health use the status too."""
+    """Return whether Consul rejected the request because of a rate limit. Health endpoints also use status 429."""
     return (
         reply.status == HTTPStatus.TOO_MANY_REQUESTS
         and not reply.body.lstrip().startswith((b"{", b"["))

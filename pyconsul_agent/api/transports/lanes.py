@@ -1,4 +1,4 @@
-"""Connection limits by kind of request ("lanes"), so that a burst of one kind delays no other. No I/O."""
+"""Separate connection limits ("lanes") for each kind of request, so that a burst of one kind cannot delay others."""
 
 from __future__ import annotations
 
@@ -11,25 +11,28 @@ from weakref import WeakValueDictionary
 from pyconsul_agent.api.transport import is_blocking, parameter
 
 RESERVED = 4
-"""Connections for each of: renewals of sessions, releases, updates of checks."""
+"""The number of connections reserved for each of session renewals, releases and check updates."""
 IDLE_S = 5.0
 RESERVED_IDLE_S = 15.0
-"""Longer than the usual time between renewals, which then need no new connection from an agent that is full."""
+"""The idle timeout for reserved connections.
+
+It exceeds the usual renewal interval, so renewals need no new connection when the agent is at its limit.
+"""
 IDLE_MAX = 4
-"""Connections for calls that a quiet blocking client keeps. It has no timer that could close them later."""
+"""How many idle connections a blocking client keeps for ordinary calls. It has no timer to close them later."""
 WATCHES_MIN = 8
-"""So many blocking queries a process keeps also at an agent that is full."""
+"""How many blocking queries a process may keep open even if the agent is at its connection limit."""
 HALVING_S = 70.0
-"""Between two halvings of that limit. By then the blocking queries above the first have ended."""
+"""The minimum interval between halvings of the watch limit, long enough for the excess blocking queries to finish."""
 HALVED_S = 3600.0
-"""How long the lower limit holds."""
+"""How long a reduced watch limit remains in effect."""
 _RELEASES = ("/v1/session/destroy/", "/v1/agent/service/deregister/")
 _CHECK_UPDATES = tuple(f"/v1/agent/check/{verb}/" for verb in ("update", "pass", "warn", "fail"))
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """How many requests a process has open at one agent, which takes 200 connections from one address.
+    """Limits on a process's concurrent requests to one agent. By default, an agent accepts 200 connections per address.
 
     Excess `calls` are queued. Excess `watches` (blocking queries) poll once a second instead of blocking.
     """
@@ -44,17 +47,17 @@ class Limits:
 
 
 class Turn(Protocol):
-    """A request's place in a lane."""
+    """A request's place in a lane's queue."""
 
     def set(self) -> None:
-        """Wake the request, if it waits."""
+        """Wake up the request if it is waiting."""
 
 
 class Lane:
-    """Requests in the order of their arrival, of which the first `size` may use a connection.
+    """A FIFO queue of requests, of which the first `size` may use a connection.
 
-    A request appends itself to `turns`, and in a `finally` removes itself and calls `wake`. These are single operations
-    on a list, so neither threads nor signal handlers need a lock, and an exception at any point loses no place.
+    A request appends itself to `turns`, and then removes itself and calls `wake` in a `finally` block. These are atomic
+    list operations, so threads and signal handlers need no lock, and an exception can never leak a slot.
     """
 
     def __init__(self, size: int, idle_s: float, idle_max: int = 1) -> None:
@@ -62,33 +65,36 @@ class Lane:
         self.turns: list[Turn] = []
 
     def admits(self, turn: Turn) -> bool:
-        """Whether it is among the first."""
+        """Return whether the request is far enough ahead in the queue to use a connection."""
         return turn in self.turns[: self.size]
 
     def wake(self) -> None:
-        """Tell those who have moved up."""
+        """Wake up the requests that may now use a connection."""
         for turn in self.turns[: self.size]:
             turn.set()
 
 
 class Lanes:
-    """The lanes to one agent."""
+    """The request queues for one agent."""
 
     def __init__(self, limits: Limits) -> None:
         self.calls = Lane(limits.calls, IDLE_S, IDLE_MAX)
         self.watches = Lane(limits.watches, IDLE_S)
-        # Apart, because renewals and releases hang while there is no leader, and updates of checks do not.
+        # These are separate because renewals and releases hang while there is no leader, but check updates do not.
         self.renewals, self.releases, self.checks = (Lane(RESERVED, RESERVED_IDLE_S) for _ in range(3))
         self.warned_at: float | None = None
-        """When it was last logged that `watches` is full."""
+        """The time of the last warning that the `watches` lane is full."""
         self._halved_at, self._halved_to = -math.inf, limits.watches
 
     def watches_max(self, now: float) -> int:
-        """How many blocking queries may wait at the agent now."""
+        """Return the current limit on concurrent blocking queries."""
         return self._halved_to if now < self._halved_at + HALVED_S else self.watches.size
 
     def halve_watches(self, now: float) -> bool:
-        """Allow half of the present blocking queries, because the agent is full. False if that changes nothing."""
+        """Limit blocking queries to half their current number, because the agent is out of connections.
+
+        Returns False if the limit was not changed.
+        """
         present = min(len(self.watches.turns), self.watches_max(now))
         if present <= WATCHES_MIN or now < self._halved_at + HALVING_S:
             return False
@@ -96,7 +102,7 @@ class Lanes:
         return True
 
     def of(self, method: str, target: str) -> Lane:
-        """The lane of a request."""
+        """Return the lane that a request belongs to."""
         if method == "GET":
             return self.watches if is_blocking(target) else self.calls
         if target.startswith("/v1/session/renew/"):
@@ -110,8 +116,9 @@ _SHARED: WeakValueDictionary[Hashable, Lanes] = WeakValueDictionary()
 
 
 def shared_lanes(url: str, limits: Limits, owner: Hashable) -> Lanes:
-    """The lanes of all clients with this agent and owner: an event loop, or the process for blocking clients.
+    """Return the lanes shared by all clients with the same agent and owner.
 
-    A blocking call must not wait for requests of the event loop that it blocks, so the two share nothing.
+    The owner is an event loop or, for blocking clients, the process. The two never share lanes, because a blocking call
+    must not wait for requests on the event loop that it is blocking.
     """
     return _SHARED.setdefault((url, limits, owner), Lanes(limits))
