@@ -1,7 +1,5 @@
-"""Agents embedded in another program: the `Agent` and `Cluster` that the top-level package exports.
+"""Agents embedded in another program: the `Agent` and `Cluster` classes (docs/guides/embedded-agents.md).
 
-See docs/guides/embedded-agents.md.
-
-`instance` is one agent on the running loop; `agent` and `cluster` keep such instances in an event loop of their own, in
-a thread of its own, so that whatever the program does, blocking calls included, the agents go on.
+`instance` runs one agent on the current event loop. `agent` and `cluster` run such instances on a dedicated event loop
+in a separate thread, so the agents keep running even while the program blocks.
 """

@@ -1,4 +1,4 @@
-"""`Agent`: one agent embedded in a program, which stays free to use its own thread and event loop."""
+"""`Agent`, which embeds an agent in a program without occupying the program's thread or event loop."""
 
 from __future__ import annotations
 
@@ -33,15 +33,17 @@ T = TypeVar("T")
 
 
 class Agent(AgentProperties):
-    """A Consul agent in this process: `async with Agent() as consul`. By default, a single-server cluster.
+    """A Consul agent that runs inside this process. Use as `async with Agent() as consul`.
 
-    It runs in a thread of its own, so that neither a blocking call nor a closed event loop of the program stops it.
+    By default, the agent forms a single-server cluster. It runs in its own thread, so it keeps working even if your
+    program blocks or closes its event loop.
     """
 
     def __init__(self, *, seed: int | None = None, **config: Any) -> None:
-        """Takes configuration as keyword arguments, with the keys of a configuration file.
+        """Create an agent without starting it.
 
-        Nothing is read or started yet.
+        Keyword arguments are the same keys as in a configuration file, and are not loaded until the agent starts.
+        `seed` seeds the agent's random choices.
         """
         self._member = Member(config, Faults(seed))
         self._thread: LoopThread | None = None
@@ -53,12 +55,15 @@ class Agent(AgentProperties):
 
     @cached_property
     def client(self) -> Consul:
-        """A `Consul` with its own token, which reaches it without a socket: `agent.client.catalog.nodes()`."""
+        """A `Consul` client that calls this agent in-process, using the agent's `token`.
+
+        For example: `await agent.client.catalog.nodes()`.
+        """
         from pyconsul_agent.embed.client import EmbeddedConsul
 
         return EmbeddedConsul(self, self, self._caller)
 
-    # --- life ------------------------------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -78,7 +83,10 @@ class Agent(AgentProperties):
         __exit__ = __enter__
 
     async def start(self) -> None:
-        """Start it, and return when it is in the catalog of a leader. Raises ConsulError, with nothing left behind."""
+        """Start the agent and wait until a leader has added it to the catalog.
+
+        If startup fails, clean up and raise ConsulError.
+        """
         if self._thread is not None:
             raise ConsulError(f"{self.name} has already been started")
         check_descriptors(self.name)
@@ -90,7 +98,7 @@ class Agent(AgentProperties):
             raise
 
     async def stop(self) -> None:
-        """Stop the agent and release its resources. Idempotent. A forked child leaves it to its parent."""
+        """Stop the agent and release its resources. This is idempotent, and does nothing in a forked child."""
         if self._thread is None or self._thread.is_inherited:
             return
         try:
@@ -114,10 +122,10 @@ class Agent(AgentProperties):
         await self._there(self._begin())
 
     async def advance(self, time: Duration) -> None:
-        """Advance the agent's clock by "10m" or a number of seconds, and wait until all due timers have run.
+        """Advance the agent's clock by a duration such as "10m", and wait until all due timers have run.
 
-        TTL checks expire, sessions end, lock delays pass. The program's own clock is left alone. Agents of a cluster
-        have one clock.
+        Use this to expire TTL checks, sessions and lock delays. Your program's clock is not affected. All agents in a
+        cluster share one clock.
         """
         await self._there(self._member.advance(seconds_of(time)))
         SEEN_CHANGES.note_change()
@@ -133,14 +141,14 @@ class Agent(AgentProperties):
         SEEN_CHANGES.note_change()
 
     def _close(self) -> None:
-        """End the thread, and before it what is left of the agent."""
+        """Stop the agent if it is still running, and then stop its thread."""
         thread, self._thread = self._thread, None
         if thread is not None:
             thread.run(self._member.end("has been stopped"))
             thread.close()
 
     async def _there(self, work: Coroutine[Any, Any, T]) -> T:
-        """Do it on the agent's own loop."""
+        """Run a coroutine on the agent's event loop and return its result."""
         if self._thread is None or self._thread.loop.is_closed():
             work.close()
             self._member.running()
@@ -150,16 +158,19 @@ class Agent(AgentProperties):
     # --- faults ----------------------------------------------------------------------------------------------------
 
     async def hang(self) -> None:
-        """Make the agent accept connections but not respond, until `heal`. This object still reaches it."""
+        """Make the agent accept connections but not respond, until `heal`. Calls through this object still work."""
         await self._inject(f"hang {self.name}", self._member.machine.clients.cut)
 
     async def slow_down(self, delay: Duration) -> None:
-        """Delay every request from a program by this duration, until `heal`."""
+        """Delay every client request over the network by `delay`, until `heal` is called."""
         delay_s, link = seconds_of(delay), self._member.machine.clients
         await self._inject(f"slow down {self.name} by {delay_s:g} s", partial(setattr, link, "delay_s", delay_s / 2))
 
     async def fill_disk(self) -> None:
-        """Simulate a full disk: the server exits at its next write, as a real one does. `heal`, then `restart` it."""
+        """Simulate a full disk, which makes the server exit at its next write.
+
+        To recover, call `heal` and then `restart`.
+        """
         if self._member.config.get("server") is False:
             raise ConsulError(f"{self.name} is not a server: it has no raft log whose disk could be full")
         await self._inject(
@@ -167,13 +178,13 @@ class Agent(AgentProperties):
         )
 
     async def heal(self) -> None:
-        """End `hang`, `slow_down` and `fill_disk`. Requests that were held up arrive now."""
+        """Undo `hang`, `slow_down` and `fill_disk`. Any delayed requests are delivered immediately."""
         await self._inject(f"heal {self.name}", self._member.machine.heal)
 
     async def _inject(self, fault: str, change: Callable[[], None]) -> None:
         await self._there(self._member.inject(fault, change))
 
-    # --- what is in it ---------------------------------------------------------------------------------------------
+    # --- services and requests -------------------------------------------------------------------------------------
 
     async def service(
         self,
@@ -188,11 +199,11 @@ class Agent(AgentProperties):
         ttl: Duration = LASTING,
         check: Check | Mapping[str, Any] | None = None,
     ) -> Service:
-        """Register an instance of a service here. Returns when the catalog shows it.
+        """Register a service instance with this agent and wait until it appears in the catalog.
 
-        Its health is `status` until `Service.set_status` changes it or `ttl` has passed; with `check`, a definition
-        such as `{"HTTP": url, "Interval": "1s"}`, the agent determines it. Without `address` it is at 127.0.0.1, where
-        a test's servers listen, unless the agent was given an address.
+        The instance keeps the given `status` until `Service.set_status` changes it or `ttl` expires. To have the agent
+        determine its health, pass a `check` such as `{"HTTP": url, "Interval": "1s"}`. `address` defaults to the
+        agent's address if you configured one, and otherwise to 127.0.0.1, where test servers usually listen.
         """
         address = address or self._service_address()
         return await register(
@@ -214,7 +225,10 @@ class Agent(AgentProperties):
     async def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """Send any request to its HTTP API, without a socket: `target` is path and query. `timeout` is on its clock."""
+        """Send a raw request to the agent's HTTP API in-process, and return the response.
+
+        `target` is the path and query string. `timeout` is measured on the agent's clock.
+        """
         target, limit_s = sendable(target, body), None if timeout is None else seconds_of(timeout)
         instance, secret = self._member.running(), checked_token(token) or self.token
 

@@ -28,11 +28,11 @@ TwinT = TypeVar("TwinT")
 
 
 class _Of(Generic[TwinT]):
-    """Does everything by its twin with asyncio."""
+    """Base class for synchronous wrappers that delegate to an asyncio object."""
 
     def __init__(self, awaited: TwinT) -> None:
         self.awaited = awaited
-        """The same for code with asyncio."""
+        """The underlying object, for use from asyncio code."""
 
     def __repr__(self) -> str:
         return repr(self.awaited).replace("<", "<sync.", 1)
@@ -50,7 +50,7 @@ def _blocking(
 
 
 class _Forwarded(Generic[T]):
-    """An attribute of the twin."""
+    """A descriptor that reads the attribute of the same name from the wrapped asyncio object."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
@@ -62,7 +62,7 @@ class _Forwarded(Generic[T]):
 
 
 class Service(_Of[services.Service]):
-    """See `pyconsul_agent.api.services.Service`."""
+    """A service instance registered by a test. This is the synchronous version of `pyconsul_agent.Service`."""
 
     status = _blocking(services.Service.status)
     set_status = _blocking(services.Service.set_status)
@@ -75,18 +75,22 @@ class Service(_Of[services.Service]):
 
 
 class Agent(_Of[agent.Agent]):
-    """A Consul agent in this process: `with Agent() as consul`. See `pyconsul_agent.Agent`."""
+    """A Consul agent that runs inside this process. Use as `with Agent() as consul`.
+
+    This is the synchronous version of `pyconsul_agent.Agent`.
+    """
 
     def __init__(self, *, seed: int | None = None, **config: Any) -> None:
-        """Takes configuration as keyword arguments, with the keys of a configuration file.
+        """Create an agent without starting it.
 
-        Nothing is read or started yet.
+        Keyword arguments are the same keys as in a configuration file, and are not loaded until the agent starts.
+        `seed` seeds the agent's random choices.
         """
         self._stand_for(agent.Agent(seed=seed, **config))
 
     @classmethod
     def of(cls, twin: agent.Agent) -> Self:
-        """Return the same agent for synchronous code."""
+        """Wrap an existing asyncio agent for use from synchronous code."""
         self = cls.__new__(cls)
         self._stand_for(twin)
         return self
@@ -99,7 +103,10 @@ class Agent(_Of[agent.Agent]):
 
     @cached_property
     def client(self) -> Consul:
-        """A `sync.Consul` with its own token, which reaches it without a socket: `agent.client.catalog.nodes()`."""
+        """A `sync.Consul` client that calls this agent in-process, using the agent's `token`.
+
+        For example: `agent.client.catalog.nodes()`.
+        """
         from pyconsul_agent.embed.blocking_client import EmbeddedConsul
 
         return EmbeddedConsul(self.awaited, self._caller)
@@ -141,7 +148,7 @@ class Agent(_Of[agent.Agent]):
     def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """Send any request to its HTTP API. See `pyconsul_agent.Agent.send`."""
+        """Send a raw request to the agent's HTTP API. See `pyconsul_agent.Agent.send`."""
         return at_once(self.awaited.send(method, target, body, timeout=timeout, token=token))
 
     def service(
@@ -166,13 +173,16 @@ class Agent(_Of[agent.Agent]):
 
 
 class Cluster(_Of[cluster.Cluster]):
-    """Several agents in this process: `with Cluster(servers=3) as cluster`. See `pyconsul_agent.Cluster`."""
+    """A cluster of agents that run inside this process. Use as `with Cluster(servers=3) as cluster`.
+
+    This is the synchronous version of `pyconsul_agent.Cluster`.
+    """
 
     def __init__(self, servers: int = 3, clients: int = 0, *, seed: int | None = None, **config: Any) -> None:
-        """Takes configuration for all agents as keyword arguments. Nothing is read or started yet."""
+        """Create a cluster without starting it. Keyword arguments are configuration keys that apply to every agent."""
         super().__init__(cluster.Cluster(servers, clients, seed=seed, **config))
         self.agents: list[Agent] = []
-        """Servers first."""
+        """All agents in the cluster, with servers before clients."""
 
     def __enter__(self) -> Self:
         self.start()
@@ -189,7 +199,7 @@ class Cluster(_Of[cluster.Cluster]):
     seed = _Forwarded[int]()
 
     def partition(self, *agents: Agent) -> None:
-        """Cut these off from the other agents. See `pyconsul_agent.Cluster.partition`."""
+        """Disconnect the given agents from the rest of the cluster. See `pyconsul_agent.Cluster.partition`."""
         at_once(self.awaited.partition(*map(self._twin, agents)))
 
     def slow_link(self, one: Agent, other: Agent, delay: Duration, *, loss: float = 0.0) -> None:
@@ -197,27 +207,27 @@ class Cluster(_Of[cluster.Cluster]):
         at_once(self.awaited.slow_link(self._twin(one), self._twin(other), delay, loss=loss))
 
     def start(self) -> None:
-        """Start all, and return when each is in the leader's catalog. Raises ConsulError, with nothing left behind."""
+        """Start all agents and wait until they are in the catalog. If startup fails, clean up and raise ConsulError."""
         at_once(self.awaited.start())
         self.agents = [Agent.of(twin) for twin in self.awaited.agents]
 
     def until_leader(self) -> Agent:
-        """Return the leader, once there is one. See `pyconsul_agent.Cluster.until_leader`."""
+        """Wait until the cluster has a leader, and return it. See `pyconsul_agent.Cluster.until_leader`."""
         return self._same(at_once(self.awaited.until_leader()))
 
     @property
     def leader(self) -> Agent:
-        """The current leader. Raises ConsulError while there is none: see `until_leader`."""
+        """The current leader. Raises ConsulError if there is none; use `until_leader` to wait for one."""
         return self._same(self.awaited.leader)
 
     @property
     def servers(self) -> list[Agent]:
-        """Sorted by name, whether or not they are running."""
+        """The server agents in numerical order, including any that are stopped."""
         return [self._same(twin) for twin in self.awaited.servers]
 
     @property
     def clients(self) -> list[Agent]:
-        """Sorted by name, whether or not they are running."""
+        """The client agents in numerical order, including any that are stopped."""
         return [self._same(twin) for twin in self.awaited.clients]
 
     def _twin(self, one: Agent) -> agent.Agent:

@@ -1,4 +1,4 @@
-"""`sync.Agent.client`: a `sync.Consul` whose requests reach an agent of this process without a socket."""
+"""`sync.Agent.client`, a `sync.Consul` that calls an embedded agent directly instead of over a socket."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from pyconsul_agent.embed.properties import AgentProperties
 
 
 class EmbeddedConsul(Consul):
-    """It has no connection and no thread, so it need not be closed."""
+    """A synchronous client for an embedded agent.
+
+    It has no connections or threads, so it does not need to be closed.
+    """
 
     _directory: Directory  # type: ignore[assignment]  # it runs no watch, which could outlive the agent
 
@@ -29,26 +32,26 @@ class EmbeddedConsul(Consul):
         return f"<sync.Consul of {self._agent!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copy, or a pickle for another process, reaches the agent at its port."""
+        """Copy or pickle as a regular client that connects to the agent's HTTP port."""
         return Consul.of, (self._agent._connection(),)
 
     @property
     def url(self) -> str:
-        """See Consul."""
+        """The URL of the agent's HTTP API."""
         return self._agent.url
 
     def __enter__(self) -> Self:
         return self
 
     def close(self) -> None:
-        """It stays usable for as long as its agent runs."""
+        """Do nothing. The client remains usable for as long as its agent is running."""
 
     def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """See Consul."""
+        """Send a raw request directly to the embedded agent."""
         return self._direct.send(method, target, body, timeout=timeout, token=token)
 
     def tls(self, service: str) -> AbstractContextManager[ServiceTLS]:
-        """See Consul. Its thread reaches the agent at its port."""
+        """Set up mutual TLS with the identity of `service`. The renewal thread connects to the agent's HTTP port."""
         return Consul.of(self._agent._connection()).tls(service)

@@ -1,4 +1,4 @@
-"""`Agent.client`: a `Consul` whose requests reach an agent of this process without a socket."""
+"""`Agent.client`, a `Consul` that calls an embedded agent directly instead of over a socket."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from pyconsul_agent.embed.properties import AgentProperties
 
 
 class EmbeddedConsul(Consul):
-    """It has no connection and no task, so it belongs to no event loop and need not be closed."""
+    """An asyncio client for an embedded agent.
+
+    It has no connections or tasks, so it works in any event loop and does not need to be closed.
+    """
 
     _directory: Directory  # type: ignore[assignment]  # it runs no watch, which could outlive the agent
 
@@ -29,17 +32,17 @@ class EmbeddedConsul(Consul):
 
     @property
     def url(self) -> str:
-        """See Consul."""
+        """The URL of the agent's HTTP API."""
         return self._agent.url
 
     async def __aenter__(self) -> Self:
         return self
 
     async def aclose(self) -> None:
-        """It stays usable for as long as its agent runs."""
+        """Do nothing. The client remains usable for as long as its agent is running."""
 
     async def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
-        """See Consul."""
+        """Send a raw request directly to the embedded agent."""
         return await self._direct.send(method, target, body, timeout=timeout, token=token)

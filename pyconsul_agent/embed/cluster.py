@@ -1,4 +1,4 @@
-"""`Cluster`: servers and clients that know one another, in one thread with one clock."""
+"""`Cluster`, a group of embedded server and client agents that share one thread and one clock."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ T = TypeVar("T")
 
 LOOK_S = 0.01
 OWN_KEYS = {"server", "node_name", "node_id", "bind_addr", "advertise_addr", "bootstrap", "bootstrap_expect"}
-"""What a cluster decides for each of its agents."""
+"""Configuration keys that the cluster sets for each agent, and that users cannot override."""
 
 
 class ClusterAgent(Agent):
-    """An agent of a cluster, whose thread it shares."""
+    """An agent that belongs to a cluster and runs in the cluster's thread."""
 
     def __init__(self, member: Member, thread: LoopThread, can_be_led: Callable[[Member], bool]) -> None:
         super().__init__()
@@ -34,7 +34,7 @@ class ClusterAgent(Agent):
         self._can_be_led = can_be_led
 
     async def _begin(self) -> None:
-        """Without a quorum no leader is waited for: the servers come back one by one."""
+        """Launch the agent. Wait for a leader only if there is a quorum, so that servers can restart one at a time."""
         await self._member.launch()
         if self._can_be_led(self._member):
             await self._member.ready(self.token)
@@ -47,22 +47,25 @@ class ClusterAgent(Agent):
         __exit__ = __enter__
 
     async def start(self) -> None:
-        """Start it again after it has ended."""
+        """Start the agent again after it has stopped."""
         if self.is_running:
             raise ConsulError(f"{self.name} has already been started")
         await self.restart()
 
     async def stop(self) -> None:
-        """End it. The cluster's end is that of all."""
+        """Stop this agent only. Stopping the cluster stops all of its agents."""
         if self.is_running:
             await self._there(self._member.end("has been stopped"))
 
 
 class Cluster:
-    """Several agents in this process: `async with Cluster(servers=3, clients=1) as cluster`."""
+    """A cluster of agents that run inside this process.
+
+    Use as `async with Cluster(servers=3, clients=1) as cluster`.
+    """
 
     def __init__(self, servers: int = 3, clients: int = 0, *, seed: int | None = None, **config: Any) -> None:
-        """Takes configuration for all agents as keyword arguments. Nothing is read or started yet."""
+        """Create a cluster without starting it. Keyword arguments are configuration keys that apply to every agent."""
         if servers < 1 or clients < 0:
             raise ValueError(f"a cluster needs at least one server: servers={servers}, clients={clients}")
         if given := sorted(OWN_KEYS & config.keys()):
@@ -80,7 +83,7 @@ class Cluster:
         ]
         self._thread: LoopThread | None = None
         self.agents: list[Agent] = []
-        """Servers first."""
+        """All agents in the cluster, with servers before clients."""
 
     def __repr__(self) -> str:
         return f"<Cluster of {', '.join(agent.name for agent in self.agents) or 'no agents yet'}>"
@@ -103,7 +106,7 @@ class Cluster:
         __exit__ = __enter__
 
     async def start(self) -> None:
-        """Start all, and return when each is in the leader's catalog. Raises ConsulError, with nothing left behind."""
+        """Start all agents and wait until they are in the catalog. If startup fails, clean up and raise ConsulError."""
         if self._thread is not None:
             raise ConsulError("the cluster has already been started")
         check_descriptors("the cluster")
@@ -116,7 +119,7 @@ class Cluster:
             raise
 
     async def stop(self) -> None:
-        """Stop all agents at once. Idempotent. A forked child leaves them to its parent."""
+        """Stop all agents concurrently. This is idempotent, and does nothing in a forked child."""
         if self._thread is None or self._thread.is_inherited:
             return
         try:
@@ -126,17 +129,17 @@ class Cluster:
 
     @property
     def servers(self) -> list[Agent]:
-        """Sorted by name, whether or not they are running."""
+        """The server agents in numerical order, including any that are stopped."""
         return [agent for agent in self.agents if agent.name.startswith("server")]
 
     @property
     def clients(self) -> list[Agent]:
-        """Sorted by name, whether or not they are running."""
+        """The client agents in numerical order, including any that are stopped."""
         return [agent for agent in self.agents if agent.name.startswith("client")]
 
     @property
     def leader(self) -> Agent:
-        """The current leader. Raises ConsulError while there is none: see `until_leader`."""
+        """The current leader. Raises ConsulError if there is none; use `until_leader` to wait for one."""
         leader = None if self._thread is None else self._thread.run(self._leader())
         if leader is None:
             raise ConsulError("the cluster has no leader")
@@ -144,22 +147,28 @@ class Cluster:
 
     @property
     def seed(self) -> int:
-        """See `Agent.seed`."""
+        """The seed for the agents' random choices. See `Agent.seed`."""
         return self._faults.seed
 
     async def until_leader(self) -> Agent:
-        """Advance the clock until every agent that can reach the leader knows it. Raises ConsulError without one."""
+        """Advance the clock until there is a leader known to every agent that can reach it, and return the leader.
+
+        Raises ConsulError if no leader is elected.
+        """
         return await self._there(self._led())
 
     async def advance(self, time: Duration) -> None:
-        """Advance the clock of all agents by "10m" or a number of seconds. See `Agent.advance`."""
+        """Advance the clock of all agents by a duration such as "10m". See `Agent.advance`."""
         await self._there(self._members[0].advance(seconds_of(time)))
         SEEN_CHANGES.note_change()
 
     # --- faults ----------------------------------------------------------------------------------------------------
 
     async def partition(self, *agents: Agent) -> None:
-        """Cut these off from the other agents, until `heal`. They reach one another, and programs reach all."""
+        """Disconnect the given agents from the rest of the cluster, until `heal` is called.
+
+        They can still reach each other, and programs can still reach every agent.
+        """
         inside = self._names(agents)
         outside = [member.name for member in self._members if member.name not in inside]
         if not inside or not outside:
@@ -172,7 +181,10 @@ class Cluster:
         await self._inject(f"partition {', '.join(inside)} from {', '.join(outside)}", cut)
 
     async def slow_link(self, one: Agent, other: Agent, delay: Duration, *, loss: float = 0.0) -> None:
-        """Add `delay` to each round trip between two agents, and lose this share of their datagrams, until `heal`."""
+        """Add `delay` to each round trip between two agents, until `heal` is called.
+
+        `loss` is the fraction of their UDP datagrams to drop.
+        """
         names, delay_s = self._names((one, other)), seconds_of(delay)
         if one is other:
             raise ValueError(f"a link needs two different agents: both are {one.name}")
@@ -186,7 +198,7 @@ class Cluster:
         await self._inject(f"slow link {' to '.join(names)} by {delay_s:g} s, loss {loss:g}", slow)
 
     async def heal(self) -> None:
-        """End all faults of links and disks. An agent that has stopped still needs `restart`."""
+        """Undo all network and disk faults. Agents that have stopped must still be restarted with `restart`."""
 
         def heal() -> None:
             for link in list(self._faults.network.links.values()):
@@ -214,7 +226,7 @@ class Cluster:
             await member.launch()
         await self._led()
         for member in self._members:
-            member.running()  # raises for one that has ended meanwhile
+            member.running()  # raises if the agent has stopped in the meantime
 
     async def _led(self) -> Agent:
         try:
@@ -233,13 +245,16 @@ class Cluster:
             await sleep(LOOK_S)
 
     async def _leader(self) -> Agent | None:
-        """A server that was cut off or deposed believes for a moment that it still leads."""
+        """Return the leader with the highest term in the largest partition, or None.
+
+        A server that was cut off or deposed may briefly still consider itself the leader.
+        """
         terms = {await member.leading_term(): member for member in self._largest_side()}
         latest = max(terms, default=0)
         return self.agents[self._members.index(terms[latest])] if latest else None
 
     def _side(self, member: Member) -> list[Member]:
-        """The running agents that it reaches."""
+        """Return the running agents that `member` can reach."""
         link = self._faults.network.link
         return [other for other in self._members if other.instance and not link(member.name, other.name).is_cut]
 
@@ -273,7 +288,7 @@ class Cluster:
 
 
 def _own(config: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    """What no two agents may share."""
+    """Return the settings that must be unique to each agent."""
     data_dir = config.get("data_dir")
     return {"node_name": name, **({"data_dir": f"{data_dir}/{name}"} if data_dir else {})}
 

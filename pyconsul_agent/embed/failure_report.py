@@ -1,4 +1,4 @@
-"""A short summary of a Consul's nodes, services and keys, for the report of a failed test."""
+"""Summarizes a cluster's nodes, services and keys for the report of a failed test."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ PATIENCE_S = 5.0
 
 
 async def catalog(client: Client) -> list[str]:
-    """Nodes, instances of services with their health, keys; or why they are not known."""
-    options: ReadOptions = {"stale": True, "timeout": PATIENCE_S}  # without a leader an agent still says what it knows
+    """Return lines that list the nodes, service instances and keys, or the error that prevented reading them."""
+    options: ReadOptions = {"stale": True, "timeout": PATIENCE_S}  # stale reads work without a leader
     lines = []
     try:
         checks = [check for check in await client.health.checks(**options) if not check.service_id]

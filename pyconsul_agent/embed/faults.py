@@ -1,4 +1,4 @@
-"""Fault injection for embedded agents: the network that the agents of one thread share, and each one's machine."""
+"""Fault injection for embedded agents, covering their shared network and each agent's virtual host."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HISTORY_MAX = 100
 
 
 class Faults:
-    """The seed and the network of an agent or a cluster, and what was done to them."""
+    """The random seed, network and fault history of an agent or cluster."""
 
     def __init__(self, seed: int | None = None) -> None:
         if not isinstance(seed, int | None):
@@ -28,35 +28,35 @@ class Faults:
         self.history: deque[str] = deque(maxlen=HISTORY_MAX)
 
     def annotate(self, error: BaseException | None) -> None:
-        """Let the traceback of an error that follows faults show them, with the seed."""
+        """Add the seed and the injected faults, if any, to an exception's traceback."""
         if isinstance(error, Exception) and self.history:
             error.add_note(f"Consul ran with seed={self.seed}; faults: {'; '.join(self.history)}")
 
 
 class Machine:
-    """What an agent runs on: it outlives a restart, with its faults."""
+    """The virtual host that an agent runs on. Its state and faults persist across agent restarts."""
 
     def __init__(self, name: str, faults: Faults) -> None:
         self._name = name
         self._network = faults.network
         self._random = random.Random(f"{faults.seed} {name}")  # noqa: S311 - jitter; secrets come from `token_bytes`
         self.disk = RaftDisk()
-        """In the place of a data directory."""
+        """In-memory Raft storage, used when there is no data directory."""
         self.is_disk_full = False
         self.clients = Link()
-        """Between the agent and the programs that connect to it."""
+        """The network link between the agent and the programs that connect to it."""
 
     def env(self, real: Env) -> Env:
-        """`real` with this machine's randomness and links."""
+        """Return a copy of the real environment that uses this machine's random generator and network links."""
         net = PartyNet(real.net, self._network, self._name, self._random)
         return replace(real, random=self._random, net=net, user_net=BehindLink(real.user_net, self.clients))
 
     def storage(self, storage: RaftStorage) -> RaftStorage:
-        """`storage` on a disk that may be full."""
+        """Wrap Raft storage so that commits fail while this machine's disk is full."""
         return _Storage(storage, self)
 
     def heal(self) -> None:
-        """End its faults."""
+        """Clear this machine's disk and network faults."""
         self.is_disk_full = False
         self.clients.heal()
 

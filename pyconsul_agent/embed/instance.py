@@ -1,7 +1,7 @@
-"""One agent on the running loop: made of plain configuration keys, with its log in memory. Starts and stops.
+"""Starts and stops one agent on the current event loop, configured from a mapping and logging to memory.
 
-Without a data directory nothing of it touches the disk; what a stopped instance had made durable, the next one on the
-same `Machine` finds again.
+Without a data directory, the agent never touches the disk. Its durable state is kept by its `Machine`, where the next
+instance finds it after a restart.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ LOG_LINES_MAX = 2000
 RETRY_S = 0.01
 WAIT_S = 1.0
 SILENCE_S = 3.0
-"""After so long a server is asked anew: the last question may have gone to one that is cut off."""
+"""How long to wait for a server before retrying, in case the request went to a server that is cut off."""
 GOSSIP = {"gossip_interval": "1s", "probe_interval": "1s", "probe_timeout": "500ms"}
 DEFAULTS: Mapping[str, Any] = {
     "server": True,
@@ -56,18 +56,18 @@ DEFAULTS: Mapping[str, Any] = {
     "gossip_lan": GOSSIP,
     "gossip_wan": GOSSIP,
 }
-"""What differs from a fresh agent's defaults, `-dev` included.
+"""The settings in which an embedded agent differs from a standalone agent, including one started with `-dev`.
 
-All clients of an embedded agent have one address. The rarer its timers, the quicker its clock is turned. A server
-that a test has cut off or killed is expected back.
+The connection limit is higher because all clients share one address. Gossip timers fire less often so that the clock
+advances faster. Dead servers are not removed, because tests usually bring them back.
 """
 
 JOINING = {"retry_join", "start_join", "bootstrap_expect"}
-"""Keys of a server that does not make a cluster of its own."""
+"""Configuration keys that indicate that a server should not bootstrap its own cluster."""
 
 
 class Inline:
-    """`env.base.Blocking` that runs jobs at once: without a disk none of them takes long."""
+    """An `env.base.Blocking` that runs jobs inline, since no job takes long when there is no disk."""
 
     def __init__(self, threads: Blocking) -> None:
         self._threads = threads
@@ -79,12 +79,15 @@ class Inline:
         return self
 
     async def close(self) -> None:
-        """End the threads that resolve names."""
+        """Stop the threads that resolve host names."""
         await self._threads.close()
 
 
 class _Files(RealFiles):
-    """Keeps track of locks. An agent that fails while it is made counts on the end of its process to release them."""
+    """File access that tracks locks so that they can be released if agent construction fails.
+
+    A standalone agent relies on process exit for this.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -97,7 +100,7 @@ class _Files(RealFiles):
 
 
 def options_of(config: Mapping[str, Any], env: Env) -> Options:
-    """The options of an agent with these configuration keys. Raises ConfigError."""
+    """Build agent options from configuration keys. Raises ConfigError."""
     try:
         kept, warnings = check(config)
     except ConfigError as error:
@@ -111,34 +114,35 @@ def options_of(config: Mapping[str, Any], env: Env) -> Options:
 def _with_suggestion(key: re.Match[str]) -> str:
     from pyconsul_agent.config.keys import nearest
 
-    alike = [] if key[0].startswith(("service.", "check.")) else nearest(key[0])  # fields of definitions are no keys
+    # Service and check fields are not configuration keys.
+    alike = [] if key[0].startswith(("service.", "check.")) else nearest(key[0])
     return f"{key[0]}; did you mean {alike[0]}?" if alike else key[0]
 
 
 class Instance:
-    """One life of an agent."""
+    """One run of an embedded agent, from start to stop."""
 
     def __init__(
         self, config: Mapping[str, Any], loop: TurnableLoop, machine: Machine, trace: Trace, *, expect: int = 0
     ) -> None:
-        """`expect` is the number of servers in its `Cluster`, or 0. Raises ConsulError, with nothing left behind."""
+        """Create the agent, or clean up and raise ConsulError. `expect` is its `Cluster`'s server count, or 0."""
         files = _Files()
         env = waited_for(replace(machine.env(real_env()), clock=TurnableClock(loop), host=NoHost(), files=files), loop)
         self._env = env if config.get("data_dir") else replace(env, blocking=Inline(env.blocking))
-        if not config.get("data_dir") and config.get("bootstrap_expect") == 1:  # as in the files of a single server
+        if not config.get("data_dir") and config.get("bootstrap_expect") == 1:  # common in single-server configurations
             config = {key: value for key, value in config.items() if key != "bootstrap_expect"}
         self.options = options_of(config, self._env)
-        self.options = replace(  # the peers are in this process: what is compressed costs twice and saves nothing
+        self.options = replace(  # the peers are in this process, so compression would only waste CPU
             self.options,
             gossip_lan=replace(self.options.gossip_lan, compression=False),
             gossip_wan=replace(self.options.gossip_wan, compression=False),
         )
-        if expect > 1:  # no key: the configuration refuses it together with `-dev`
+        if expect > 1:  # set directly, because the configuration rejects this key with `-dev`
             self.options = replace(self.options, bootstrap_expect=expect, bootstrap=False, dev_mode=False)
         elif self.options.server and (expect or not JOINING & config.keys()):
             self.options = replace(self.options, bootstrap=True)
         elif self.options.server and (self.options.retry_join or self.options.start_join):
-            # In development mode it would first found a cluster of its own, whose log the other servers refuse.
+            # In dev mode the server would first bootstrap its own cluster, whose log the other servers would reject.
             self.options = replace(self.options, dev_mode=False)
         self._machine = machine
         self.log: deque[str] = deque(maxlen=LOG_LINES_MAX)
@@ -173,7 +177,7 @@ class Instance:
         )
 
     async def start(self) -> None:
-        """Start it; it may not know a leader yet. Raises ConsulError, with nothing left behind."""
+        """Start the agent without waiting for a leader. If startup fails, clean up and raise ConsulError."""
         try:
             await self._agent.start()
         except BaseException:
@@ -181,7 +185,10 @@ class Instance:
             raise
 
     async def stop(self) -> None:
-        """End it without leaving the cluster, as a crash would. Idempotent; goes on when the caller is cancelled."""
+        """Stop the agent without leaving the cluster, as a crash would.
+
+        This is idempotent, and continues even if the caller is cancelled.
+        """
         self._stopping = self._stopping or asyncio.get_running_loop().create_task(self._stop(), name="stop")
         await asyncio.shield(self._stopping)
 
@@ -194,15 +201,15 @@ class Instance:
             await self._env.blocking.close()
 
     async def leave(self) -> None:
-        """Leave the cluster in order."""
+        """Leave the cluster gracefully."""
         await self._agent.leave()
 
     async def finished(self) -> None:
-        """Return when it has ended by itself, or was told to leave by a request; `stop` follows."""
+        """Wait until the agent fails or is asked to leave through its API. The caller must then call `stop`."""
         await self._agent.finished.wait()
 
     async def ask(self, method: str, target: str, body: bytes, token: str) -> Answer:
-        """A request to its HTTP API, without a socket. Raises ConsulError when the agent ends meanwhile."""
+        """Send a request to the HTTP API in-process. Raises ConsulError if the agent stops before responding."""
         asked = asyncio.ensure_future(self._agent.ask(method, target, body=body, token=token))
         self._asked.add(asked)
         try:
@@ -217,24 +224,24 @@ class Instance:
 
     @property
     def node_id(self) -> str:
-        """To be configured for the next life of the same agent."""
+        """The agent's node ID, which must be reused when it is restarted."""
         return self._agent.node_id
 
     @property
     def leading_term(self) -> int:
-        """The term in which this server believes to lead, else 0."""
+        """The current Raft term if this server considers itself the leader, or 0 otherwise."""
         stats = self._agent.delegate.stats()
         return int(stats["raft"]["term"]) if stats["consul"].get("leader") == "true" else 0
 
     @property
     def failure(self) -> str:
-        """Why the agent ended by itself, "" while it has not."""
+        """The reason the agent failed, or "" if it has not failed."""
         return self._agent.failure
 
     async def registered(self, token: str) -> None:
-        """Return when there is a leader that has this agent in its catalog, alive; or when the agent has ended.
+        """Wait until the leader's catalog lists this agent as alive, or until the agent stops.
 
-        Where ACLs may hide the catalog from `token`, any answer of a leader has to do.
+        If ACLs may hide the catalog from `token`, any response from a leader is enough.
         """
         acl = self.options.acl
         may_be_hidden = acl.enabled and acl.default_policy == "deny" and token == acl.tokens.default

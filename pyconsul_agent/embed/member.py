@@ -1,4 +1,4 @@
-"""One embedded agent across restarts, which keeps its address and ports, its name and its disk."""
+"""An embedded agent whose name, address, ports and disk persist across restarts."""
 
 from __future__ import annotations
 
@@ -24,27 +24,30 @@ from pyconsul_agent.errors import ConsulError
 T = TypeVar("T")
 
 READY_S = 60.0
-"""Of the agents' clock, which is turned while they start unless others keep real time."""
+"""How long to wait for a leader, on the agents' clock.
+
+That clock is fast-forwarded during startup unless the agent joins external agents.
+"""
 PORTS = {"dns": 8600, "http": 8500, "server": 8300, "serf_lan": 8301, "serf_wan": 8302}
-"""Consul's own, taken where they are free."""
+"""Consul's default ports, which are used if they are free."""
 OUTSIDE = {"retry_join", "start_join", "retry_join_wan", "start_join_wan"}
-"""Keys of an agent that lives with others who keep real time: its clock cannot be turned."""
+"""Configuration keys that join external agents. Those agents run in real time, so the clock cannot be advanced."""
 NAME = "server-1"
 ROOM = TO_ACCEPT + 0.05
-"""The share of all descriptors that must be free for one more agent."""
+"""The fraction of file descriptors that must be free to start another agent."""
 
 
 def check_descriptors(name: str) -> None:
-    """Raises ConsulError when so few are left that an agent would refuse its clients."""
+    """Raise ConsulError if so few file descriptors are left that an agent would refuse connections."""
     if not has_room(ROOM):
         raise ConsulError(f"{name} cannot start: too many open files; stop other agents or raise `ulimit -n`")
 
 
 class Member:
-    """What is called here runs on the agents' loop, apart from reading attributes."""
+    """Manages one agent across restarts. Methods must run on the agents' loop, but any thread may read attributes."""
 
     def __init__(self, config: Mapping[str, Any], faults: Faults, *, expect: int = 0) -> None:
-        """`expect` is the number of servers if this is a server of a `Cluster`, and otherwise 0."""
+        """Store the configuration. `expect` is the number of servers for a server in a `Cluster`, and otherwise 0."""
         self.config = {"node_name": NAME, **plain(config)}
         self.faults = faults
         self.machine = Machine(self.name, faults)
@@ -52,7 +55,7 @@ class Member:
         self._options: Options | None = None
         self.place: Place | None = None
         self.mates: list[str] = []
-        """Gossip addresses of the cluster, its own among them."""
+        """The gossip addresses of all agents in the cluster, including this one."""
         self.log: deque[str] = deque()
         self.instance: Instance | None = None
         self._ending: Instance | None = None
@@ -62,11 +65,11 @@ class Member:
 
     @property
     def name(self) -> str:
-        """Of the node."""
+        """The agent's node name."""
         return str(self.config["node_name"])
 
     def settle(self) -> str:
-        """Find its place, if it has none yet; its gossip address. Raises ConfigError or OSError."""
+        """Choose an address and ports if needed, and return the gossip address. Raises ConfigError or OSError."""
         self.place = self.place or free_place(PORTS, os.environ)
         given = self.config.get("ports")
         ports = {**self.place.ports, **(given if isinstance(given, dict) else {})}
@@ -74,26 +77,29 @@ class Member:
 
     @property
     def options(self) -> Options:
-        """Of its present or last life. Raises ConsulError before the first."""
+        """The options of the current or most recent run. Raises ConsulError if the agent has never been started."""
         return self._options or self.running().options
 
     async def leading_term(self) -> int:
-        """The term in which it believes to lead, else 0."""
+        """Return the current Raft term if the agent considers itself the leader, or 0 otherwise."""
         return 0 if self.instance is None else self.instance.leading_term
 
     async def inject(self, fault: str, change: Callable[[], None]) -> None:
-        """Begin or end a fault, and keep that in the history."""
+        """Apply or remove a fault, and record it in the fault history."""
         self.faults.history.append(fault)
         change()
 
     def running(self) -> Instance:
-        """Its present life. Raises ConsulError that says how it ended."""
+        """Return the running instance, or raise a ConsulError that explains why the agent is not running."""
         if self.instance is None:
             raise ConsulError(f"{self.name} {self._why}")
         return self.instance
 
     async def launch(self) -> None:
-        """Start it where it was, with what was durable. It may not know a leader yet. Raises ConsulError or OSError."""
+        """Start the agent with its previous address and durable state, without waiting for a leader.
+
+        Raises ConsulError or OSError.
+        """
         check_descriptors(self.name)
         self.settle()
         assert self.place is not None, "settled"
@@ -107,12 +113,12 @@ class Member:
         self._guard = asyncio.get_running_loop().create_task(self._until_it_ends(instance), name="embedded agent")
 
     def _surroundings(self, place: Place) -> Mapping[str, Any]:
-        """Configuration that what the user gives may replace."""
+        """Return the default network settings, which the user's configuration can override."""
         where = {"bind_addr": place.address, "client_addr": place.address, "ports": place.ports}
         return {**where, "retry_join": self.mates} if self.mates else where
 
     async def ready(self, token: str) -> None:
-        """Return when a leader has it in its catalog. Raises ConsulError when none comes."""
+        """Wait until the agent is in the leader's catalog. Raises ConsulError if no leader is found."""
         instance = self.running()
         try:
             await self.quickly(instance.registered(token))
@@ -123,13 +129,13 @@ class Member:
         self.running()
 
     async def advance(self, time_s: float) -> None:
-        """Let so much time pass at once for all on this loop. Raises ConsulError."""
+        """Fast-forward the clock by `time_s` for all agents on this loop. Raises ConsulError."""
         if OUTSIDE & self.config.keys():
             raise ConsulError(f"the clock of {self.name} cannot be changed: it has joined agents outside this process")
         await _loop().turn(time_s)
 
     async def end(self, why: str) -> None:
-        """Stop it without a word to others. Idempotent. `why` is what later calls are told."""
+        """Stop the agent without notifying its peers. This is idempotent. `why` appears in later error messages."""
         guard, self._guard = self._guard, None
         instance, self.instance = self.instance, None
         if instance is not None:
@@ -137,25 +143,25 @@ class Member:
             assert guard is not None, "set together"
             guard.cancel()
             self._ending = instance
-        if self._ending is not None:  # also of an earlier call that was cancelled
+        if self._ending is not None:  # may be left over from an earlier call that was cancelled
             await self._ending.stop()
             self._ending = None
         self.machine.clients.reset()
 
     async def leave(self) -> None:
-        """Leave the cluster in order, and end."""
+        """Leave the cluster gracefully and stop."""
         await self.quickly(self.running().leave())
         await self.end("has left")
 
     async def quickly(self, work: Coroutine[Any, Any, T]) -> T:
-        """No timer is waited for, unless others keep real time. Raises TimeoutError."""
+        """Run `work` with the clock fast-forwarded, unless external agents require real time. Raises TimeoutError."""
         if OUTSIDE & self.config.keys():
             async with timeout(READY_S):
                 return await work
         return await _loop().hasten(work, READY_S)
 
     async def _until_it_ends(self, instance: Instance) -> None:
-        """Somebody may tell it to leave, or its disk may fail."""
+        """Clean up when the agent stops on its own, for example after a leave request or a disk failure."""
         await instance.finished()
         self._why = (
             f"stopped unexpectedly: {instance.failure}" if instance.failure else "was asked to leave, and has stopped"
@@ -171,7 +177,7 @@ def _loop() -> TurnableLoop:
 
 
 def plain(value: Any) -> Any:
-    """A copy of a configuration as JSON would give it: paths and durations as text, tuples as lists."""
+    """Copy a configuration using only JSON types: paths and durations become strings, and tuples become lists."""
     if isinstance(value, Mapping):
         return {key: plain(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):

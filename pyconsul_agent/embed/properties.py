@@ -1,4 +1,4 @@
-"""The addresses, token, log and status of an embedded agent, as properties that need no waiting."""
+"""Non-blocking properties for an embedded agent's addresses, token, log and status."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ UNIX = "unix://"
 
 
 class AgentProperties:
-    """What can be said of an agent without waiting."""
+    """The properties of an embedded agent that can be read without blocking."""
 
     _member: Member
 
     @property
     def name(self) -> str:
-        """Its name in the cluster."""
+        """The agent's node name."""
         return self._member.name
 
     @property
     def http(self) -> Address:
-        """Where its HTTP API listens."""
+        """The address of the agent's HTTP API."""
         options = self._member.options
         if self._is_https:
             return Address(reachable(options.resolved.https[0]), options.ports.https)
@@ -34,7 +34,7 @@ class AgentProperties:
 
     @property
     def url(self) -> str:
-        """Its HTTP API, `http://127.0.0.1:8500`."""
+        """The URL of the agent's HTTP API, such as `http://127.0.0.1:8500`."""
         if self.http.host.startswith(UNIX):
             return self.http.host
         return f"{'https' if self._is_https else 'http'}://{self.http}"
@@ -46,7 +46,7 @@ class AgentProperties:
 
     @property
     def dns(self) -> Address:
-        """Where its DNS listens, by UDP and TCP."""
+        """The address of the agent's DNS server, for both UDP and TCP."""
         options = self._member.options
         if options.ports.dns <= 0:
             raise ConsulError(f"{self.name} has no DNS: ports.dns is {options.ports.dns}")
@@ -54,17 +54,17 @@ class AgentProperties:
 
     @property
     def token(self) -> str:
-        """The token of its own requests: `acl.tokens.initial_management` of its configuration, else `default`."""
+        """The ACL token used by this object: `acl.tokens.initial_management` if set, or else `acl.tokens.default`."""
         tokens = self._member.running().options.acl.tokens
         return tokens.initial_management or tokens.default
 
     def _connection(self) -> Connection:
-        """For a client that needs a socket."""
+        """Return the settings for connecting to this agent over a socket."""
         return from_environment({}, self.url, self.token)
 
     @property
     def env(self) -> dict[str, str]:
-        """Environment variables by which other programs find it."""
+        """The environment variables that point other programs at this agent."""
         found = {"CONSUL_HTTP_ADDR": str(self.http)}
         if self._is_https:
             found["CONSUL_HTTP_SSL"] = "true"
@@ -74,22 +74,25 @@ class AgentProperties:
 
     @property
     def log(self) -> list[str]:
-        """The last lines of its log, even after it has stopped."""
+        """The most recent lines of the agent's log. They remain available after the agent has stopped."""
         return [line.rstrip() for line in self._member.log.copy()]  # another thread appends
 
     @property
     def is_running(self) -> bool:
-        """Whether it has been started and has not stopped since."""
+        """Whether the agent is currently running."""
         return self._member.instance is not None
 
     @property
     def requests(self) -> list[RecordedRequest]:
-        """The last HTTP requests that came over a connection: those of the tested program, not of this object."""
+        """The most recent HTTP requests received over the network. Calls made through this object are not included."""
         return list(self._member.trace.requests)
 
     @property
     def seed(self) -> int:
-        """The seed of its random choices: election timeouts, gossip peers, lost packets, the order of DNS records."""
+        """The seed for the agent's random choices.
+
+        It determines election timeouts, gossip peers, packet loss and the order of DNS records.
+        """
         return self._member.faults.seed
 
     @property

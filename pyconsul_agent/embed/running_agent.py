@@ -1,4 +1,4 @@
-"""`RunningAgent`: lets tests use a Consul that runs already, ours or another, in place of an embedded agent."""
+"""`RunningAgent`, which lets tests use an already running Consul or pyconsul agent instead of an embedded one."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ DNS_PORT = 8600
 
 
 class NotOurs(ConsulError):
-    """Only an agent of this process can do that."""
+    """The operation is only supported by embedded agents."""
 
 
 class RunningAgent(Agent):
-    """`Agent` for a Consul that runs already. Between `start` and `stop` it notes what is made, and removes it then."""
+    """An `Agent` backed by an external agent. Keys and services created through it are removed by `stop`."""
 
     def __init__(self, url: str, environ: Mapping[str, str]) -> None:
-        """Token and certificates are those that `environ` names. Raises ConfigError."""
+        """Configure the connection, taking the token and certificates from `environ`. Raises ConfigError."""
         super().__init__()
         connection = from_environment(environ, url)
         parts = urlsplit(connection.url)
@@ -47,10 +47,10 @@ class RunningAgent(Agent):
         self._name = self._http.host
         self._dns_port = DNS_PORT
         self._made: list[tuple[str, str]] = []
-        """Requests that take it away again."""
+        """The requests that delete the keys and services created so far."""
 
     async def start(self) -> None:
-        """Find out whether it answers. Raises ConsulError."""
+        """Check that the external agent responds. Raises ConsulError."""
         self._thread = LoopThread(f"requests to {self.url}")
         try:
             own = (await self._caller.get("/v1/agent/self")).json()
@@ -61,7 +61,10 @@ class RunningAgent(Agent):
         self._dns_port = own.get("DebugConfig", {}).get("DNSPort", DNS_PORT)
 
     async def stop(self) -> None:
-        """Remove what was made through this object. Idempotent. A forked child leaves that to its parent."""
+        """Remove the keys and services created through this object.
+
+        This is idempotent, and does nothing in a forked child.
+        """
         if self._thread is not None and self._thread.is_inherited:
             return
         try:
@@ -108,19 +111,19 @@ class RunningAgent(Agent):
         return ""
 
     async def kill(self) -> None:
-        """Not possible."""
+        """Raise NotOurs, because an external agent cannot be killed."""
         raise self._not_ours("killed")
 
     async def leave(self) -> None:
-        """Not possible."""
+        """Raise NotOurs, because tests must not make an external agent leave."""
         raise self._not_ours("told to leave")
 
     async def restart(self) -> None:
-        """Not possible."""
+        """Raise NotOurs, because an external agent cannot be restarted."""
         raise self._not_ours("restarted")
 
     async def advance(self, time: Duration) -> None:
-        """Not possible."""
+        """Raise NotOurs, because an external agent's clock cannot be advanced."""
         raise self._not_ours("given another time")
 
     async def _inject(self, fault: str, change: Callable[[], None]) -> None:
@@ -128,7 +131,7 @@ class RunningAgent(Agent):
 
     @property
     def requests(self) -> list[RecordedRequest]:
-        """Not possible."""
+        """Raise NotOurs, because requests to an external agent are not recorded."""
         raise self._not_ours("asked for its requests")
 
     def _not_ours(self, what: str) -> NotOurs:
@@ -156,12 +159,12 @@ class RunningAgent(Agent):
 
     @property
     def log(self) -> list[str]:
-        """None that we could see."""
+        """An empty list, because an external agent's log is not available."""
         return []
 
     @property
     def is_running(self) -> bool:
-        """As far as we know."""
+        """Always True, because the external agent is assumed to be running."""
         return True
 
     @property

@@ -15,8 +15,10 @@ BODY_BYTES_MAX = 4096
 
 @dataclass(slots=True)
 class RecordedRequest:
-    """`path` is decoded, `body` cut to 4 KiB. `status` is None without a response, as for a query that is still
-    blocking.
+    """An HTTP request received by an embedded agent.
+
+    `path` is URL-decoded, and `body` is truncated to 4 KiB. `status` is None if no response has been sent, for example
+    while a blocking query is still waiting.
     """
 
     method: str
@@ -31,13 +33,13 @@ class RecordedRequest:
 
 
 class Trace:
-    """The latest requests, in the order of their arrival."""
+    """The most recent requests, in the order they arrived."""
 
     def __init__(self) -> None:
         self.requests: deque[RecordedRequest] = deque(maxlen=REQUESTS_MAX)
 
     def record(self, request: Request) -> Callable[[int], None]:
-        """See `interfaces.http.server.connection.Recorder`."""
+        """Record a request, and return a callback that records its response status."""
         query = {name: "<hidden>" if name == "token" else value for name, value in request.query.pairs}
         recorded = RecordedRequest(request.method, request.path, query, request.body[:BODY_BYTES_MAX])
         self.requests.append(recorded)
