@@ -1,9 +1,10 @@
-"""The Consul agent, written anew in Python.
+"""A reimplementation of the Consul agent in Python.
+
+Programs and tests can run a real agent or cluster in their own process (docs/guides/embedded-agents.md):
 
     from pyconsul_agent import Agent, Cluster
 
-gives programs and tests a real Consul in their own process: docs/guides/embedded-agents.md. `Consul` is the client for
-applications: docs/guides/python-client.md.
+`Consul` is the API client for applications (docs/guides/python-client.md).
 """
 
 from __future__ import annotations
@@ -236,7 +237,7 @@ _NAMES = {
     "wire.spiffe": "Identity",
 }
 _HOMES = {name: module for module, names in _NAMES.items() for name in names.split()}
-"""Imported when first used: the command line and whoever only asks for the version start without them."""
+"""The module that defines each public name. Names are imported on first use, so that the CLI starts quickly."""
 
 
 def _imported(name: str) -> Any:

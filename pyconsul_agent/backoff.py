@@ -1,4 +1,4 @@
-"""Exponential back-off between attempts: the one place where delays double. Callers count failures and add jitter."""
+"""Exponential backoff, shared by all retry loops. Callers count the failures and add jitter."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from math import inf
 
 
 def backoff_s(failures: int, first_s: float, max_s: float = inf) -> float:
-    """`first_s`, doubled for each failure in a row, up to `max_s`.
+    """Return `first_s` doubled for each consecutive failure, up to `max_s`.
 
     >>> [backoff_s(failures, 0.5, 3.0) for failures in (0, 1, 2, 3, 5000)]
     [0.5, 1.0, 2.0, 3.0, 3.0]

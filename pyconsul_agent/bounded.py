@@ -1,4 +1,4 @@
-"""The one bounded cache: a dict that drops its oldest entry, or with `use` its least recently used one (LRU)."""
+"""A bounded cache that evicts its oldest entry or, if it is read through `use`, its least recently used entry."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ ValueT = TypeVar("ValueT")
 
 
 class BoundedCache(OrderedDict[KeyT, ValueT]):
-    """At most `entries_max` entries, added by `put`. `get` and `in` are the dict's own, and as fast."""
+    """A dict that `put` limits to `entries_max` entries. `get` and `in` are inherited, so they add no overhead."""
 
     def __init__(self, entries_max: int) -> None:
         super().__init__()
         self._entries_max = entries_max
 
     def put(self, key: KeyT, value: ValueT) -> ValueT:
-        """Keep `value` as the newest entry, and return it."""
+        """Store `value` as the newest entry, and return it."""
         self[key] = value
         self.move_to_end(key)
         if len(self) > self._entries_max:
@@ -25,7 +25,7 @@ class BoundedCache(OrderedDict[KeyT, ValueT]):
         return value
 
     def use(self, key: KeyT) -> ValueT | None:
-        """As `get`, and the entry becomes the newest."""
+        """Return the value for `key` and mark it as most recently used. Returns None if the key is missing."""
         found = self.get(key)
         if found is not None:
             self.move_to_end(key)

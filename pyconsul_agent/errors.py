@@ -1,14 +1,14 @@
-"""The tree of exceptions that the packages share. An error that concerns one module is defined in that module.
+"""The exception hierarchy shared by all packages. Errors specific to one module are defined in that module.
 
 ::
 
     ConsulError
-    ├── DecodeError             bytes of a peer or a file that do not fit their format
+    ├── DecodeError             malformed data from a peer or a file
     ├── ConfigError             an option, flag or configuration file that cannot be used
-    ├── RPCError                an answer to a caller; its text is part of the protocol
+    ├── RPCError                an error returned to an RPC caller; its text is part of the protocol
     │   ├── Unsent              the call never left this agent
     │   ├── Disconnected        the connection failed, not the call (outcome unknown)
-    │   ├── Retryable           nothing was done, and the cause may pass
+    │   ├── Retryable           nothing was done, and the cause may be temporary
     │   │   └── NoLeader        "No cluster leader"
     │   ├── NotLeader           "node is not the leader"
     │   ├── NoServers           "No known Consul servers"
@@ -26,9 +26,9 @@
     │   ├── RestoredWhileCommitting  "snapshot restored while committing log"
     │   └── EnqueueTimeout      "timed out enqueuing operation"
     ├── StorageError            the disk failed; the process must stop
-    └── NetError                a dial, reset or time-out, mapped from the operating system in `env`
+    └── NetError                a dial failure, reset or timeout, mapped from the operating system in `env`
         ├── DialError
-        │   └── DialRefused     nobody listens there (evidence of death)
+        │   └── DialRefused     nothing is listening (evidence that the peer is down)
         ├── ConnectionLost
         └── NetTimeout
 """
@@ -43,7 +43,7 @@ from typing import Any, Self
 
 @contextmanager
 def naming(path: str) -> Iterator[None]:
-    """Give an OSError the path that it lacks: who writes to an open file is told only the reason."""
+    """Add `path` to any OSError that has no file name, such as an error from writing to an open file."""
     try:
         yield
     except OSError as error:
@@ -52,26 +52,26 @@ def naming(path: str) -> Iterator[None]:
 
 
 def reason_of(error: OSError) -> str:
-    """What the system says of a file, as Go puts it."""
+    """Format an OSError in Go's style: the file name, if any, followed by the reason in lowercase."""
     text = (error.strerror or str(error)).lower()
     return f"{error.filename}: {text}" if error.filename else text
 
 
 TEXT_MAX = 8192
-"""Characters of an error text that a caller is sent."""
+"""The maximum length, in characters, of an error message sent to a caller."""
 
 
 def bounded(text: str) -> str:
-    """An error text for a caller. It may quote the request, once for each of its faults."""
+    """Truncate an error message for a caller. Messages can be huge if they quote the request once for each problem."""
     return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}... ({len(text) - TEXT_MAX} more characters)"
 
 
 class ConsulError(Exception):
-    """Base class of every error of this package."""
+    """The base class for this package's exceptions."""
 
 
 class DecodeError(ConsulError):
-    """Bytes that do not fit their format. `offset` is where, when the codec knows."""
+    """Data could not be decoded. `offset` is the position of the problem, if known."""
 
     def __init__(self, reason: str, *, offset: int | None = None) -> None:
         super().__init__(reason if offset is None else f"{reason} (offset {offset})")
@@ -80,14 +80,14 @@ class DecodeError(ConsulError):
 
 
 class ConfigError(ConsulError):
-    """A configuration that cannot be used; the text is one clear line for the operator."""
+    """The configuration is invalid. The message is a single line intended for the operator."""
 
 
 class RPCError(ConsulError):
-    """An error answered to an RPC caller. `str(error)` is the text on the wire; clients match on it.
+    """An error returned to an RPC caller. `str(error)` is sent on the wire, and clients match on it.
 
-    Only the text crosses an RPC. `RPCError(text)` gives it its class again, by `_class_of`, so that no caller has to
-    search it.
+    Only the message is transmitted. `RPCError(text)` uses `_class_of` to restore the appropriate subclass, so that
+    callers do not need to inspect the message.
     """
 
     def __new__(cls, *arguments: object, **named: object) -> Self:
@@ -96,7 +96,7 @@ class RPCError(ConsulError):
         return made
 
     def may_retry(self, *, is_read: bool) -> bool:
-        """Whether the same call may be made again: nothing can have been done, or doing it twice does no harm."""
+        """Return whether the call can be retried, because it either had no effect or is safe to repeat."""
         return isinstance(self, Retryable) or (is_read and isinstance(self, Disconnected))
 
 
@@ -105,7 +105,7 @@ class Unsent(RPCError):
 
 
 class Disconnected(RPCError):
-    """The connection failed, not the call: a write may or may not have been done."""
+    """The connection failed during the call, so a write may or may not have been applied."""
 
 
 class _DisconnectedAtOnce(Unsent, Disconnected):
@@ -113,11 +113,11 @@ class _DisconnectedAtOnce(Unsent, Disconnected):
 
 
 class Retryable(RPCError):
-    """Nothing was done, and the same call may succeed soon."""
+    """The call had no effect, and may succeed if it is retried shortly."""
 
 
 class Refused(RPCError):
-    """This agent or another has refused the token."""
+    """The token was rejected by this agent or a remote one."""
 
 
 class Forbidden(Refused):
@@ -129,19 +129,19 @@ class UnknownToken(Refused):
 
 
 class ACLsDisabled(RPCError):
-    """The server that was asked runs without ACLs."""
+    """ACLs are disabled on the server that received the call."""
 
 
 class UnknownMethod(RPCError):
-    """The server is of a version without this method."""
+    """The server's version does not support this RPC method."""
 
 
 class NotRegistered(RPCError):
-    """The catalog lacks the service or check that a write names."""
+    """A write refers to a service or check that is not in the catalog."""
 
 
 class UnknownMember(RPCError):
-    """No gossip pool of this agent has a member of that name."""
+    """None of this agent's gossip pools has a member with that name."""
 
 
 class UnknownQuery(RPCError):
@@ -149,7 +149,7 @@ class UnknownQuery(RPCError):
 
 
 class UnknownEntryKind(RPCError):
-    """The server does not have this kind of config entry."""
+    """The server does not support this kind of config entry."""
 
 
 class LegacyIDRefused(RPCError):
@@ -157,56 +157,56 @@ class LegacyIDRefused(RPCError):
 
 
 class BootstrapOver(RPCError):
-    """The first management token has been made already."""
+    """The ACL system has already been bootstrapped."""
 
 
 class TooManyCalls(RPCError):
-    """A rate limit of this agent or another."""
+    """A rate limit was exceeded on this agent or a remote one."""
 
 
 class LeaderBusy(RPCError):
-    """The leader's limit on writes; no other server would take the call."""
+    """The leader's write rate limit was exceeded. Retrying on another server will not help."""
 
 
 class SigningRateLimited(TooManyCalls):
-    """The CA signs no more certificates for now."""
+    """The CA's rate limit for signing certificates was exceeded."""
 
 
 RETRY_ELSEWHERE = "rate limit exceeded, try again with a different server"
 RETRY_LATER = "rate limit exceeded for operation that can only be performed by the leader, try again later"
-"""Refusals by a server's `limits.request_limits`."""
+"""The error messages returned when a server's `limits.request_limits` are exceeded."""
 
 
 class NoLeader(Retryable):
-    """No leader was known for as long as the hold time-out."""
+    """No leader was found within the RPC hold timeout."""
 
     def __init__(self, text: str = "No cluster leader") -> None:
         super().__init__(text)
 
 
 class NotLeader(RPCError):
-    """This server is not, or no longer, the leader; nothing was done."""
+    """This server is not the leader, so the call had no effect."""
 
     def __init__(self, text: str = "node is not the leader") -> None:
         super().__init__(text)
 
 
 class NoServers(RPCError):
-    """A client agent knows no server."""
+    """The client agent does not know of any servers."""
 
     def __init__(self, text: str = "No known Consul servers") -> None:
         super().__init__(text)
 
 
 class NoPathToDatacenter(RPCError):
-    """No server of that datacenter is known."""
+    """No server is known in the requested datacenter."""
 
     def __init__(self, text: str = "No path to datacenter") -> None:
         super().__init__(text)
 
 
 class PermissionDenied(Forbidden):
-    """The token does not allow it. `lacks` is the missing permission, as `key:write`, and `on` the name it is for."""
+    """The token lacks a permission. `lacks` is the permission, such as `key:write`, and `on` is the resource name."""
 
     def __init__(self, text: str = "Permission denied", *, lacks: str = "", on: str | bytes = "") -> None:
         super().__init__(text)
@@ -215,21 +215,24 @@ class PermissionDenied(Forbidden):
 
 
 class TokenNotFound(UnknownToken):
-    """The caller's secret belongs to no token, or to one whose time is over."""
+    """The caller's token does not exist or has expired."""
 
     def __init__(self, text: str = "ACL not found") -> None:
         super().__init__(text)
 
 
 class RPCRateExceeded(TooManyCalls):
-    """The client agent's own limit on calls per second."""
+    """The client agent's own RPC rate limit was exceeded."""
 
     def __init__(self, text: str = "RPC rate limit exceeded") -> None:
         super().__init__(text)
 
 
 UNSENT_PREFIX = "rpc error getting client: "
-"""Only at the beginning of a text: after a hop, the call has left this agent."""
+"""The message prefix for calls that were never sent.
+
+If it appears later in a message, the failure happened on a later hop, after the call had left this agent.
+"""
 
 _BY_PHRASE = (
     ("ACL not found", UnknownToken),
@@ -254,7 +257,7 @@ _BY_PHRASE = (
 
 
 def _class_of(text: str) -> type[RPCError]:
-    """The one place where the text of an RPC's error is searched. The first phrase that matches counts."""
+    """Return the exception class for an RPC error message, based on the first phrase that matches."""
     is_eof = text == "EOF" or text.endswith(": EOF") or "stream closed" in text or "session shutdown" in text
     if text.startswith(UNSENT_PREFIX):
         return _DisconnectedAtOnce if is_eof else Unsent
@@ -273,51 +276,51 @@ class LeadershipLost(RaftError):
 
 
 class NoSuccessor(RaftError):
-    """Those who could take leadership over are leaving themselves; the leader leads on."""
+    """Leadership was not transferred, because every possible successor is also leaving."""
 
 
 class LeadershipTransferInProgress(RaftError):
-    """The leader is handing over and takes no proposals; nothing was done."""
+    """The proposal was rejected because the leader is transferring leadership."""
 
     def __init__(self, text: str = "leadership transfer in progress") -> None:
         super().__init__(text)
 
 
 class RestoredWhileCommitting(RaftError):
-    """A user restore replaced the log under the entry."""
+    """A snapshot restore replaced the log while the entry was being committed."""
 
     def __init__(self, text: str = "snapshot restored while committing log") -> None:
         super().__init__(text)
 
 
 class CannotBeSpared(RaftError):
-    """A server is not removed: those that answer and would remain are no quorum. Nothing was done."""
+    """The server was not removed, because the remaining reachable servers would not form a quorum."""
 
     def __init__(self, text: str = "the remaining servers would have no quorum") -> None:
         super().__init__(text)
 
 
 class EnqueueTimeout(RaftError):
-    """The proposal queue stayed full."""
+    """The proposal timed out waiting for room in the queue."""
 
     def __init__(self, text: str = "timed out enqueuing operation") -> None:
         super().__init__(text)
 
 
 class StartAgain(ConsulError):
-    """An agent must be stopped and made anew, in the same process."""
+    """The agent must be stopped and recreated within the same process."""
 
 
 class Removed(ConsulError):
-    """This machine was removed from its cluster, or its restore was needless: no further start can succeed."""
+    """The agent can never start again, because this machine was removed from its cluster or restored unnecessarily."""
 
 
 class StorageError(ConsulError):
-    """Durable storage failed. Never retried: the process must stop."""
+    """Durable storage failed. The operation is never retried, and the process must stop."""
 
 
 class StorageDamaged(StorageError):
-    """The disk works, but what raft stored on it is corrupt or partly gone."""
+    """The disk works, but the Raft data on it is corrupt or incomplete."""
 
 
 class NetError(ConsulError):
@@ -325,7 +328,7 @@ class NetError(ConsulError):
 
 
 class IDTaken(NetError):
-    """A join was refused because another living node has our ID."""
+    """A join was refused because another live node has this node's ID."""
 
 
 class DialError(NetError):
@@ -333,19 +336,19 @@ class DialError(NetError):
 
 
 class DialRefused(DialError):
-    """The peer's host answered that nobody listens there."""
+    """The connection was refused because nothing is listening on the peer's port."""
 
 
 class ConnectionLost(NetError):
-    """The peer closed or reset the connection in the middle of something."""
+    """The peer closed or reset the connection during an operation."""
 
 
 class NetTimeout(NetError):
-    """The peer did not answer in time."""
+    """The peer did not respond in time."""
 
 
 def multi_error(problems: Sequence[str]) -> str:
-    """Problems as Consul lists them, empty if there are none."""
+    """Format a list of problems as Consul does, or return "" if there are none."""
     if not problems:
         return ""
     noun = "error" if len(problems) == 1 else "errors"
@@ -353,7 +356,7 @@ def multi_error(problems: Sequence[str]) -> str:
 
 
 def one_line(text: str) -> str:
-    """A list of errors ("2 errors occurred:" and a line each) as one line."""
+    """Collapse a multi-line error list ("2 errors occurred: ...") into a single line."""
     head, _, rest = text.partition("\n")
     if not rest:
         return text

@@ -1,4 +1,4 @@
-"""Regular expressions that are compiled at their first use. Compiling all of ours took a tenth of an agent's start."""
+"""Regular expressions that are compiled on first use. Compiling them eagerly took a tenth of the startup time."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ from typing import Any, AnyStr, cast
 
 
 def pattern(source: AnyStr, flags: int = 0) -> re.Pattern[AnyStr]:
-    """As `re.compile`, for constants of a module. Call its methods: the functions of `re` do not take it."""
+    """Return a lazily compiled pattern for use as a module constant.
+
+    Call its methods directly, because the functions in `re` do not accept it.
+    """
     return cast("re.Pattern[AnyStr]", _Pattern(source, flags))
 
 
@@ -16,7 +19,7 @@ class _Pattern:
         self.pattern, self._flags = source, flags
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # inspection, as by doctest
+        if name.startswith("_"):  # introspection, for example by doctest
             raise AttributeError(name)
         found = vars(self)[name] = getattr(re.compile(self.pattern, self._flags), name)
         return found

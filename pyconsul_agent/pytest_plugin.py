@@ -1,7 +1,8 @@
-"""Fixtures for pytest: a real Consul for each test, or one for all (docs/guides/pytest.md).
+"""pytest fixtures that provide a real agent for each test or for the whole session (docs/guides/pytest.md).
 
-pytest loads this wherever the package is installed, so it imports only its versions until a fixture is used, and its
-hooks have the form that old versions of pytest know too. A project's own fixture of the same name is left alone.
+pytest loads this plugin wherever the package is installed. It therefore imports only the version module until a fixture
+is used, and its hooks are compatible with old pytest versions. A project's own fixtures with the same names are not
+affected.
 """
 
 from __future__ import annotations
@@ -34,23 +35,26 @@ OPTIONS: dict[str, dict[str, Any]] = {
         "help": f"the version of Consul that the agents present: {', '.join(PRESENTABLE)}",
     },
 }
-"""Each is `--pyconsul-NAME`, and also `--consul-NAME` unless the project has an option of that name."""
+"""The plugin's options.
+
+Each is available as `--pyconsul-NAME`, and as `--consul-NAME` unless the project uses that name.
+"""
 URL = "pyconsul_url"
 SEED = "pyconsul_seed"
 VERSION = "pyconsul_version"
-"""Also a key of the ini file."""
+"""The name of the version option, which is also a key in pytest's ini file."""
 FIXTURES = ("consul", "consul_cluster", "consul_session")
 LOG_LINES = 40
 REQUESTS = 20
 _LENT: set[int] = set()
-"""Identities of the agents and clusters that our fixtures run now."""
+"""The `id()` of each agent and cluster that the fixtures are currently running."""
 
 
 # --- options ----------------------------------------------------------------------------------------------------------
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
-    """See pytest."""
+    """Register the plugin's command-line and ini options."""
     for name, details in OPTIONS.items():
         parser.getgroup("pyconsul").addoption(f"--pyconsul-{name}", dest=f"pyconsul_{name}", default=None, **details)
     if any(name.endswith("conftest.py") for name, _ in pluginmanager.list_name_plugin()):  # by `pytest_plugins`
@@ -60,9 +64,10 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
 
 def _keep_assertions(pluginmanager: pytest.PytestPluginManager) -> None:
-    """Keep pytest from rewriting every module of this package, as it does for a plugin: that takes seconds.
+    """Stop pytest from rewriting assertions in every module of this package, which takes seconds.
 
-    Its only public way out is a word in each module's docstring. Should this set go, tests only start slower.
+    The only public opt-out is a marker in each module's docstring, so this uses a private attribute. If pytest removes
+    that attribute, tests merely start more slowly.
     """
     getattr(pluginmanager.rewrite_hook, "_must_rewrite", set()).discard("pyconsul_agent")
 
@@ -71,10 +76,11 @@ def _keep_assertions(pluginmanager: pytest.PytestPluginManager) -> None:
 def pytest_load_initial_conftests(
     early_config: pytest.Config, parser: pytest.Parser, args: list[str]
 ) -> Iterator[None]:
-    """Add the short names after the project has added its options."""
+    """Add the `--consul-*` aliases after the project has added its own options."""
     paths = early_config.known_args_namespace.file_or_dir
     for word, value in pairwise(args):
-        if word in map("--consul-{}".format, OPTIONS) and value in paths:  # taken for a path while the name is unknown
+        # Pytest mistakes an unknown option's value for a path.
+        if word in map("--consul-{}".format, OPTIONS) and value in paths:
             paths.remove(value)
     yield
     _add_aliases(parser)
@@ -89,18 +95,18 @@ def _add_aliases(parser: pytest.Parser) -> None:
 
 
 def _aliases(config: pytest.Config) -> set[str]:
-    """The short names that are ours."""
+    """Return the `--consul-*` aliases that this plugin has registered."""
     names = {name for option in config._parser.getgroup("pyconsul").options for name in option.names()}
     return {name for name in names if name.startswith("--consul-")}
 
 
 def _spelled(config: pytest.Config, name: str) -> str:
-    """An option as it is typed in this project."""
+    """Return an option's flag in this project: `--consul-NAME` if available, or else `--pyconsul-NAME`."""
     return f"--consul-{name}" if f"--consul-{name}" in _aliases(config) else f"--pyconsul-{name}"
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """Free the short names for a conftest.py that is found during collection: pytest 9 would refuse its option."""
+    """Release the aliases, so that pytest 9 lets a conftest.py found during collection define the same options."""
     known = getattr(getattr(session.config._parser, "optparser", None), "_option_string_actions", {})
     for name in _aliases(session.config):
         known.pop(name, None)
@@ -114,7 +120,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """See pytest."""
+    """Register the markers and validate the plugin's options."""
     # Our extra installs pytest-asyncio, which warns about an option that a new project has had no reason to set.
     if config.inipath is None or not _configures_pytest(config.inipath):
         warnings.filterwarnings("ignore", 'The configuration option "asyncio_default_fixture_loop_scope" is unset')
@@ -130,12 +136,15 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _configures_pytest(path: Path) -> bool:
-    """Return whether the file has settings for pytest, which also takes a pyproject.toml without any as its own."""
+    """Return whether the file has pytest settings.
+
+    pytest may choose a pyproject.toml as its configuration file even if it has no such settings.
+    """
     return path.name != "pyproject.toml" or b"[tool.pytest" in path.read_bytes()
 
 
 def pytest_report_header(config: pytest.Config) -> str:
-    """Say which Consul the tests meet: they may pass with one version and fail with another."""
+    """Report which Consul version the tests run against, since results can differ between versions."""
     if config.getoption(URL):
         return f"pyconsul: the fixtures use the running Consul at {_spelled(config, 'url')}"
     if version := _version(config):
@@ -145,12 +154,12 @@ def pytest_report_header(config: pytest.Config) -> str:
 
 
 def _version(config: pytest.Config) -> str:
-    """What the agents are to present, empty for their default."""
+    """Return the Consul version that the agents should emulate, or "" for the default."""
     return str(config.getoption(VERSION) or config.getini(VERSION))
 
 
 def _defaults(config: pytest.Config) -> dict[str, Any]:
-    """The arguments of all agents and clusters of this run. Markers replace them."""
+    """Return the default arguments for all agents and clusters in this test run. Markers override them."""
     version = _version(config)
     return {"seed": config.getoption(SEED), **({"present_version": version} if version else {})}
 
@@ -160,19 +169,19 @@ def _defaults(config: pytest.Config) -> dict[str, Any]:
 
 @pytest.fixture
 def consul(request: pytest.FixtureRequest) -> Iterator[sync.Agent]:
-    """A fresh Consul for this test: `pyconsul_agent.Agent` for async functions, else that of `sync`."""
+    """Start a fresh agent for this test. Async tests get a `pyconsul_agent.Agent`, and others a `sync.Agent`."""
     yield from _agent(request.config, _marked(request, "consul"))
 
 
 @pytest.fixture(scope="session")
 def consul_session(pytestconfig: pytest.Config) -> Iterator[sync.Agent]:
-    """One Consul for all tests of this process."""
+    """Start one agent that is shared by all tests in this process."""
     yield from _agent(pytestconfig, {})
 
 
 @pytest.fixture
 def consul_cluster(request: pytest.FixtureRequest) -> Iterator[sync.Cluster]:
-    """A fresh cluster of three servers for this test."""
+    """Start a fresh cluster for this test, with three servers by default."""
     from pyconsul_agent.sync import Cluster
 
     if request.config.getoption(URL):
@@ -182,7 +191,7 @@ def consul_cluster(request: pytest.FixtureRequest) -> Iterator[sync.Cluster]:
 
 @pytest.fixture
 def consul_env(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The environment names the Consul of this test, and no other; no proxy stands before it."""
+    """Point the CONSUL_HTTP_* environment variables at this test's agent, bypassing proxies if it is embedded."""
     consul = _agent_of_the_test(request)
     if not request.config.getoption(URL):
         for name in [name for name in os.environ if name.startswith("CONSUL_HTTP_")]:
@@ -198,9 +207,9 @@ def consul_env(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 
 
 def _agent_of_the_test(request: pytest.FixtureRequest) -> Any:
-    """Of a cluster a client, else a follower: it outlives the leader that the test kills."""
+    """Return the test's agent. In a cluster, choose a client or else a follower, in case the test kills the leader."""
     name = next((name for name in FIXTURES if name in request.fixturenames), "consul")
-    started = request.node.funcargs[name] = request.getfixturevalue(name)  # there the report finds it
+    started = request.node.funcargs[name] = request.getfixturevalue(name)  # stored for the failure report
     if name == "consul":
         return started
     if not _ours({name: started}):  # the project's own fixture of that name
@@ -212,7 +221,7 @@ def _agent_of_the_test(request: pytest.FixtureRequest) -> Any:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Refuse a configuration that no agent of the test gets."""
+    """Fail a test whose `consul` marker would not apply to any of the fixtures it uses."""
     arguments = getattr(item, "funcargs", None) or {}
     ours = _ours(arguments)
     if ours and "consul" not in arguments and any(marker.kwargs for marker in item.iter_markers("consul")):
@@ -235,7 +244,7 @@ def _agent(config: pytest.Config, keys: dict[str, Any]) -> Iterator[sync.Agent]:
 
 
 def _lent(started: Any) -> Iterator[Any]:
-    """Run an agent or a cluster for the time of a fixture."""
+    """Run an agent or cluster for the lifetime of a fixture."""
     with started:
         lent = {id(each) for each in (started, *getattr(started, "agents", ()))}
         _LENT.update(lent)
@@ -246,7 +255,7 @@ def _lent(started: Any) -> Iterator[Any]:
 
 
 def _marked(request: pytest.FixtureRequest, name: str) -> dict[str, Any]:
-    """What the markers of a test say, the closest one last."""
+    """Merge the keyword arguments of a test's markers. The closest marker takes precedence."""
     found: dict[str, Any] = {}
     for marker in reversed(list(request.node.iter_markers(name))):
         if marker.args:
@@ -255,18 +264,21 @@ def _marked(request: pytest.FixtureRequest, name: str) -> dict[str, Any]:
     return found
 
 
-# --- the form that fits who asks --------------------------------------------------------------------------------------
+# --- async or blocking fixtures ---------------------------------------------------------------------------------------
 
 
 def _ours(arguments: dict[str, Any]) -> dict[str, Any]:
-    """The agents and clusters of our fixtures among these."""
+    """Return the arguments that are agents or clusters from this plugin's fixtures."""
     module = sys.modules.get("pyconsul_agent.embed.blocking")
     kinds = (module.Agent, module.Cluster) if module else ()
     return {name: arguments[name] for name in FIXTURES if isinstance(arguments.get(name), kinds)}
 
 
 def _awaited(arguments: dict[str, Any], function: Any) -> dict[str, Any]:
-    """The same for an async function, and those that a project's fixture has passed on if the function awaits them."""
+    """Return the async versions of the agents and clusters among an async function's arguments.
+
+    Objects passed on by a project's own fixtures are included only if the function awaits them.
+    """
     passed_on = {name: value for name, value in arguments.items() if id(value) in _LENT and name not in FIXTURES}
     if passed_on:
         passed_on = {name: passed_on[name] for name in passed_on.keys() & _names_awaited_in(function)}
@@ -274,9 +286,10 @@ def _awaited(arguments: dict[str, Any], function: Any) -> dict[str, Any]:
 
 
 def _names_awaited_in(function: Any) -> set[str]:
-    """The `x` of each `await x.a.b()`, `async with` and `async for` in its source, but not of `await x.awaited.b()`.
+    """Return the variables that a function uses in `await`, `async with` or `async for`.
 
-    A function without these was written for the blocking form, and would lose its calls with the other.
+    For example, `await x.a.b()` yields `x`, but `await x.awaited.b()` does not. A function that never awaits an agent
+    was written for the blocking API, and its calls would never run if it received the async version.
     """
     try:
         source = inspect.getsource(function)
@@ -301,7 +314,7 @@ def _names_awaited_in(function: Any) -> set[str]:
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest) -> Iterator[None]:
-    """Hand an async fixture what it can await."""
+    """Pass the async versions of agents and clusters to an async fixture."""
     function = fixturedef.func
     if not _is_async(function) or not set(FIXTURES).intersection([*fixturedef.argnames, *request.fixturenames]):
         yield
@@ -312,7 +325,7 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: pytest.Fix
 
 
 def _with_awaited(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The same function, of the same kind."""
+    """Wrap a fixture function so that it receives async agents. The wrapper is the same kind of function."""
     if inspect.ismethod(function):  # pytest binds it anew for each test
         return MethodType(_with_awaited(function.__func__), function.__self__)
     if inspect.isasyncgenfunction(function):
@@ -333,7 +346,7 @@ def _with_awaited(function: Callable[..., Any]) -> Callable[..., Any]:
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
-    """Hand an async test what it can await."""
+    """Pass the async versions of agents and clusters to an async test."""
     arguments = getattr(item, "funcargs", None) or {}
     function = getattr(item, "obj", None)
     awaited = _awaited(arguments, function) if _is_async(function) else {}
@@ -344,7 +357,7 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
 
 
 def _is_async(function: Any) -> bool:
-    """Whether it is a coroutine function or an async generator, also below hypothesis."""
+    """Return whether this is a coroutine function or async generator, even if Hypothesis wraps it."""
     inner = getattr(getattr(function, "hypothesis", None), "inner_test", function)
     return inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner)
 
@@ -354,7 +367,10 @@ def _is_async(function: Any) -> bool:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
-    """Add to a failed test what its agents know. One that asks too much of a running Consul is skipped."""
+    """Add the agents' logs and state to a failed test's report.
+
+    A test that failed because an external agent does not support an operation is marked as skipped instead.
+    """
     report = (yield).get_result()
     if not report.failed or report.when == "teardown":
         return

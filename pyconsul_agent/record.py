@@ -1,8 +1,8 @@
-"""`Record`, the base class of the package's data: a frozen `msgspec.Struct`.
+"""`Record`, the base class for the package's data types: a frozen `msgspec.Struct`.
 
-msgspec serves as a kind of class, not as a codec: it defines classes and makes, copies and compares instances in C.
-This module adds what it lacks, metadata on fields and secrets that stay out of `repr`. Classes that users of the Python
-API see, and those of modules that must load without other packages, are standard dataclasses.
+msgspec is used here not for serialization, but because it creates, copies and compares instances in C. This module
+adds field metadata and hides secrets from `repr`. The public Python API, and modules that must load without
+third-party packages, use standard dataclasses instead.
 
 >>> class Login(Record):
 ...     user: str
@@ -29,11 +29,14 @@ __all__ = ["Field", "MutableRecord", "Record", "asdict", "field", "fields", "fil
 SECRET_FIELDS = frozenset(
     {"token", "token_id", "secret_id", "bootstrap_secret", "bearer_token", "service_account_jwt", "signing_key"}
 )
-"""Names of fields whose values no `repr` shows. Other fields say so themselves, with `repr=False`."""
+"""Field names whose values are always hidden from `repr`. Other fields can be hidden with `repr=False`."""
 
 
 class Field(msgspec.Struct, frozen=True):
-    """The declaration of a field. `type` is its annotation as text; `default` is `msgspec.NODEFAULT` without one."""
+    """A field declaration.
+
+    `type` is its annotation as a string, and `default` is `msgspec.NODEFAULT` if it has none.
+    """
 
     default: Any
     default_factory: Callable[[], Any] | None = None
@@ -50,12 +53,12 @@ def field(
     repr: bool = True,
     metadata: Mapping[str, Any] | None = None,
 ) -> Any:
-    """Declare a field of a record. The arguments mean what they do in `dataclasses.field`."""
+    """Declare a record field. The arguments have the same meaning as in `dataclasses.field`."""
     return Field(default, default_factory, repr, metadata or {})
 
 
 class _RecordType(msgspec.StructMeta):
-    """Keeps the declarations of fields, gives msgspec their defaults, and lets subclasses inherit `kw_only`."""
+    """A metaclass that stores field declarations, passes their defaults to msgspec, and makes `kw_only` inheritable."""
 
     def __new__(cls, name: str, bases: tuple[type, ...], body: dict[str, Any], **options: Any) -> Any:
         declared: dict[str, Field] = {}
@@ -93,22 +96,22 @@ class Record(msgspec.Struct, metaclass=_RecordType, frozen=True):
 
 @dataclass_transform(field_specifiers=(field,))
 class MutableRecord(msgspec.Struct, metaclass=_RecordType):
-    """A record whose fields can be assigned to, for the state of one owner."""
+    """A record whose fields can be reassigned, intended for state that has a single owner."""
 
     __repr__ = _shown
 
 
 def fields(record: Any) -> tuple[Field, ...]:
-    """The fields of a record or of its class, inherited ones first."""
+    """Return the fields of a record or record class, starting with inherited fields."""
     return tuple(record._declared.values())
 
 
 def is_record(item: object) -> bool:
-    """Whether this is a record or the class of one."""
+    """Return whether `item` is a record or a record class."""
     return isinstance(item if isinstance(item, type) else type(item), _RecordType)
 
 
 def fill(new: Any, **values: Any) -> None:
-    """Set fields of a frozen record that was just made, and that nobody else has seen."""
+    """Set fields on a newly created frozen record that has not been shared yet."""
     for name, item in values.items():
         force_setattr(new, name, item)

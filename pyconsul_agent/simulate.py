@@ -1,4 +1,4 @@
-"""`python -m pyconsul_agent.simulate`: the simulator of `sim/__main__.py` under the name that it was released with."""
+"""`python -m pyconsul_agent.simulate`, the public entry point for the simulator in `sim/__main__.py`."""
 
 from __future__ import annotations
 

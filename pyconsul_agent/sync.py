@@ -1,11 +1,11 @@
-"""`Consul`, `Agent` and `Cluster` for programs without asyncio: the same names, and each call returns when it is done.
+"""Synchronous versions of `Consul`, `Agent` and `Cluster`, for programs that do not use asyncio.
 
     from pyconsul_agent.sync import Consul
 
     consul = Consul()
     consul.kv.put("app/color", "blue")
 
-They may also be used below a running event loop, which they block meanwhile.
+They also work inside a running event loop, but block it for the duration of each call.
 """
 
 from __future__ import annotations
@@ -48,7 +48,10 @@ _HOMES = {
     "Lock": ("api.locks", "BlockingLock"),
     "Registration": ("api.registration", "BlockingRegistration"),
 }
-"""Imported when first used: the client needs nothing of the agent, which does not run on Windows."""
+"""The module and internal name for each export.
+
+They are imported on first use, so that the client does not load the agent, which cannot run on Windows.
+"""
 
 
 def _imported(name: str) -> Any:
