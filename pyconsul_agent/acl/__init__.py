@@ -1,5 +1,5 @@
-"""Access control without I/O: the rule language, authorizers, required permissions and filters of replies.
+"""Access control logic without I/O: the rule language, authorizers, required permissions and reply filters.
 
-Begin with `rules` and `authorizer`. `methods` lists what each RPC requires, in the terms of `access`; `server.acl` and
-the gates of `interfaces` enforce it. `logins` has the auth methods.
+Start reading at `rules` and `authorizer`. `methods` lists the permissions that each RPC requires, using the
+declarations from `access`. They are enforced in `server.acl` and `interfaces`. `logins` implements the auth methods.
 """

@@ -2,15 +2,15 @@
 
 ::
 
-    ANYONE                                       the token is not even looked at
+    ANYONE                                       the token is not checked
     VALID                                        a token that exists, or none
     needs("operator:read")                       a permission without a name
-    needs("service:write", on="service.name")    the name comes out of the request
-    needs(...).filtered(visible)                 and of the reply only what the caller may read
+    needs("service:write", on="service.name")    the name is taken from the request
+    needs(...).filtered(visible)                 the reply is also filtered by the caller's permissions
     VALID.viewing(visible)                       the endpoint reads a view that has only what the caller may read
-    VALID.judged("service:write on what had its ID")     the endpoint must look something up first, and asks itself
+    VALID.judged("service:write on the old name")        the endpoint checks this itself, after a lookup
 
-`enforce` goes before the method, `Access.filter` over its reply.
+`enforce` runs before the method, and `Access.filter` is applied to its reply.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Access(Record, eq=False):
     """The permissions that a method or route requires of its caller."""
 
     says: str
-    """The permission in the words of Consul's documentation, for tests and lists."""
+    """The permission as described in Consul's documentation, for use in tests and reference tables."""
     looks_at_token: bool = True
     """Whether an unknown or expired token is refused."""
     allows: Callable[[Authorizer, Any], bool] | None = None
@@ -68,7 +68,10 @@ class Access(Record, eq=False):
     views: bool = False
     """Whether the endpoint reads the caller's view of the state."""
     large_for: tuple[str, ...] = ()
-    """Permissions for which a large request is decoded (`large_requests`), where they are not those named above."""
+    """The permissions that allow a large request to be decoded, if they differ from the method's own.
+
+    See `large_requests`.
+    """
     free_bytes: int = CALL_BYTES_FREE
     """The size up to which an RPC call is decoded for any caller."""
 
@@ -130,7 +133,7 @@ TXN_WRITES = ("key:write", "node:write", "service:write")
 TXN_READS = ("key:read", "node:read", "service:read")
 
 SNAPSHOT = needs("acl:write")
-"""For saving and restoring the state, which holds every token."""
+"""The permission required to save or restore a snapshot, which contains every token."""
 
 
 def is_allowed(access: Access, authorizer: Authorizer, request: Any) -> bool:
@@ -144,18 +147,18 @@ def enforce(access: Access, authorizer: Authorizer, request: Any) -> bool:
         return True
     if access.hides:
         return False
-    if not access.refusal.startswith(DENIED):  # compat: some texts are no `Permission denied`, and then no 403 either
+    if not access.refusal.startswith(DENIED):  # compat: other denial messages do not result in a 403
         raise RPCError(access.refusal)
     permission, name = missing(access.allows, authorizer, request)
     raise PermissionDenied(access.refusal, lacks=permission, on=name)
 
 
 def answer(authorizer: Authorizer, resource: str, access: str, segment: str) -> bool:
-    """Decide one access for `/v1/internal/acl/authorize`. Raises RPCError for an invalid resource or level."""
+    """Evaluate one permission for `/v1/internal/acl/authorize`. Raises RPCError for an invalid resource or level."""
     if resource not in ALLOWED_RESOURCES:
         raise RPCError(f'Invalid ACL resource requested: "{resource}"')
     if access == "read-prefix" and resource in ("key", "service", "intention"):
-        return _reads_all(authorizer, resource, segment)  # compat: Consul refuses this question
+        return _reads_all(authorizer, resource, segment)  # compat: Consul rejects this access level
     levels = ("read", "list", "write", "write-prefix") if resource == "key" else ("read", "write")
     if access not in levels:
         raise RPCError(f"Invalid access level for {resource} resource: {access}")

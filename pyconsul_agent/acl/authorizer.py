@@ -1,12 +1,12 @@
-"""The ACL authorizer: merges the rules of several policies and decides whether an access is allowed.
+"""The ACL authorizer, which merges the rules of several policies and decides whether access is allowed.
 
-For a name counts its exact rule, else the longest prefix rule that fits, else the default policy; that one level
-decides. Policies are merged before: rules of the same kind, form and name become one, in the order deny, write, list,
-read. The default policy is part of an authorizer, so every question has an answer.
+A name's access level comes from its exact rule, or else the longest matching prefix rule, or else the default policy.
+Policies are merged first: among rules with the same kind, match type and name, the order of precedence is deny, write,
+list, read. An authorizer includes the default policy, so it always reaches a decision.
 
-The state ignores the letter case of nodes, services and queries, so rules about them restrict every spelling.
+The state store ignores case in node, service and query names, so rules for them restrict every capitalization.
 
-A decision costs a look into a dict and a binary search among the prefixes, well under a microsecond.
+A decision takes one dict lookup and a binary search over the prefixes, well under a microsecond in total.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from pyconsul_agent.acl.rules import DENY, LEVELS, LIST, READ, WRITE, Rule, Rule
 NameT = TypeVar("NameT", str, bytes)
 
 ANY = "*"
-"""The name of an intention for all services."""
+"""The wildcard that matches all services in an intention."""
 
 _PRECEDENCE = {"deny": 4, "write": 3, "list": 2, "read": 1}
-"""Which of two rules stays. compat: only lower case counts here, see `merged`."""
+"""The precedence of levels when rules are merged. As in Consul, only lowercase levels are recognized; see `merged`."""
 
 
 class NameRules(Generic[NameT]):
-    """The levels of one kind: by exact name and by prefix, with the level of names that no rule covers."""
+    """The access levels for one resource kind: exact rules, prefix rules and a default for all other names."""
 
     __slots__ = ("_exact", "_prefix_levels", "_prefixes", "_shorter", "default", "highest", "lowest")
 
@@ -50,9 +50,9 @@ class NameRules(Generic[NameT]):
         return self.prefix_level(name) if found is None else found
 
     def prefix_level(self, name: NameT) -> int:
-        """The level of the longest prefix rule that fits.
+        """Return the level of the longest matching prefix rule, or the default level.
 
-        It is the rule that sorts last before the name, or one of the prefixes of that.
+        The matching rule is either the last one that sorts before the name, or a prefix of that rule.
         """
         prefixes = self._prefixes
         at = bisect_right(prefixes, name) - 1
@@ -75,7 +75,7 @@ class NameRules(Generic[NameT]):
         return list(self._exact) + self._prefixes
 
     def as_bytes(self: NameRules[str]) -> NameRules[bytes]:
-        """The levels of names as they are spelled, for names in UTF-8."""
+        """Return a case-sensitive copy of these rules that matches UTF-8 encoded names."""
         exact = {_key(name): level for name, level in self._exact.items()}
         return NameRules(exact, dict(zip(map(_key, self._prefixes), self._prefix_levels, strict=True)), self.default)
 
@@ -89,10 +89,10 @@ class NameRules(Generic[NameT]):
 
 
 class CaselessRules(NameRules[str]):
-    """The levels of a kind whose names the state compares without regard to letter case.
+    """The access levels for a resource kind whose names are case-insensitive in the state store.
 
-    A name gets the lower of two levels: that of its spelling, and that which it has when names and rules are folded.
-    So a rule restricts every spelling of its name, and grants only the one that it has.
+    A name gets the lower of its case-sensitive level and its case-folded level. A rule therefore restricts every
+    capitalization of its name, but grants access only to the exact spelling.
     """
 
     __slots__ = ("_folded",)
@@ -113,7 +113,7 @@ class CaselessRules(NameRules[str]):
 
 
 def _casefolded(levels: Mapping[str, int]) -> dict[str, int]:
-    """Rules that differ only in letter case become one, as those of two policies do."""
+    """Merge rules whose names differ only in case, in the same way as rules from different policies."""
     found: dict[str, int] = {}
     for name, level in levels.items():
         known = found.get(name.casefold(), level)
@@ -122,7 +122,7 @@ def _casefolded(levels: Mapping[str, int]) -> dict[str, int]:
 
 
 def _next_shorter(names: Sequence[NameT]) -> list[int]:
-    """For each of the sorted names the index of the longest other one that it begins with, or -1."""
+    """Return, for each of the sorted names, the index of its longest proper prefix in the list, or -1."""
     result: list[int] = []
     for name in names:
         at = len(result) - 1
@@ -133,9 +133,10 @@ def _next_shorter(names: Sequence[NameT]) -> list[int]:
 
 
 class Authorizer:
-    """What one set of policies allows. It never changes; `authorizer` makes it.
+    """The immutable permissions granted by a set of policies. Use `authorizer` to create one.
 
-    `agents`, `events`, `intentions`, ... answer with levels, for those who ask for many names; names of keys are bytes.
+    Attributes such as `agents`, `events` and `intentions` expose the access levels for callers that check many names.
+    KV key names are bytes.
     """
 
     __slots__ = (
@@ -156,10 +157,13 @@ class Authorizer:
     )
 
     def __init__(self, rules: Rules, *, default_allow: bool, acl_default: int = DENY) -> None:
-        """`rules` as `merged` returns them. The default policy never opens ACLs; `acl_default` is for `MANAGE`."""
+        """Compile rules returned by `merged`.
+
+        The default policy never grants `acl` access; only `MANAGE` overrides that, through `acl_default`.
+        """
         default = WRITE if default_allow else DENY
         self.default_allow = default_allow
-        """Also what holds between services without an intention."""
+        """Whether the default policy is allow. This also applies to connections that match no intention."""
         self.agents = _names(rules, "agent", default)
         self.events = _names(rules, "event", default)
         self.nodes = _names(rules, "node", default, CaselessRules)
@@ -318,10 +322,10 @@ def authorizer(policies: Iterable[Rules], *, default_allow: bool) -> Authorizer:
 
 
 def merged(policies: Iterable[Rules]) -> Rules:
-    """One rule for each kind and name.
+    """Merge policies into one rule for each kind and name.
 
-    compat: levels are compared as written and only lower case is known, so `operator = "WRITE"` grants nothing, and a
-    service's `policy = "Write"` no intentions (1.10.11, recorded).
+    compat: levels are compared as written, and only lowercase is recognized. `operator = "WRITE"` therefore grants
+    nothing, and a service's `policy = "Write"` grants no access to intentions (as recorded from Consul 1.10.11).
     """
     named: dict[str, dict[str, Rule]] = {}
     unnamed: dict[str, str] = {}
@@ -349,7 +353,7 @@ def _first(one: str, other: str) -> str:
 def _name_rules(
     exact: Mapping[NameT, int], prefixes: Mapping[NameT, int], default: int, form: type[NameRules[Any]] = NameRules
 ) -> NameRules[NameT]:
-    """Most kinds of most tokens have one level for all names: thousands of authorizers share those."""
+    """Build the rules for one resource kind. The common case of one level for all names uses a shared object."""
     if exact or any(prefixes):
         return form(exact, prefixes, default)
     return _UNIFORM[next(iter(prefixes.values()), default)]
@@ -372,7 +376,7 @@ def _level(text: str) -> int:
 
 
 def _intentions(rule: Rule) -> int:
-    """The level on intentions: as written, else read for those who may read the service."""
+    """Return a service rule's intentions level, which defaults to read if the service is readable."""
     if rule.intentions:
         return _level(rule.intentions)
     return READ if rule.policy in ("read", "write") else DENY

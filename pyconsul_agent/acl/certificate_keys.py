@@ -1,8 +1,8 @@
 """Decides who may read the private key of an `inline-certificate` entry.
 
-compat: Consul shows the key to every token with `mesh:read`. Here it also takes the right to replace the entry, to save
-a snapshot (which contains the key), or to act as a gateway that serves the certificate. Agents, Consul's included, read
-the entry with their gateway's token.
+compat: Consul shows the key to every token with `mesh:read`. pyconsul also requires permission to replace the entry, to
+save a snapshot (which contains the key), or to act as a gateway that serves the certificate. Both Consul and pyconsul
+agents read the entry with their gateway's token.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ def reads_private_key(authorizer: Authorizer, certificate: str, gateways: Iterab
 
 
 def _uses(gateway: ConfigEntry, certificate: str) -> bool:
-    """The binding counts too: an agent serves a certificate until the leader has removed it from there."""
+    """Return whether a gateway entry refers to the certificate.
+
+    Bound gateways are included, because an agent serves a certificate until the leader removes it from the binding.
+    """
     if isinstance(gateway, APIGatewayConfigEntry):
         used = [each for listener in gateway.listeners or () for each in listener.tls.certificates or ()]
     elif isinstance(gateway, BoundAPIGatewayConfigEntry):

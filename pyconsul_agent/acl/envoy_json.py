@@ -1,6 +1,6 @@
 """Requires `mesh:write` for raw Envoy JSON in registrations and config entries.
 
-Such JSON runs with the proxy's keys.
+Such configuration is sensitive because it runs with access to the proxy's private keys.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ KEY_SHOWN_MAX = 64
 
 
 def require_mesh_write(authorizer: Authorizer, service: NodeService, approved: Iterable[NodeService]) -> None:
-    """Raises PermissionDenied if a registration brings JSON that none of the `approved` services has."""
+    """Require `mesh:write` for Envoy JSON that none of the `approved` services has. Raises PermissionDenied."""
     if authorizer.mesh_write() or not (brought := json_of_proxy(service.proxy)):
         return
     if brought := brought.difference(*(json_of_proxy(each.proxy) for each in approved)):
@@ -26,13 +26,13 @@ def require_mesh_write(authorizer: Authorizer, service: NodeService, approved: I
 
 
 def require_mesh_write_for_entry(authorizer: Authorizer, entry: ConfigEntry, stored: ConfigEntry | None) -> None:
-    """Raises PermissionDenied if service-defaults bring JSON that the `stored` ones lack for that upstream."""
+    """Require `mesh:write` to add or change an upstream's Envoy JSON in service-defaults. Raises PermissionDenied."""
     if not authorizer.mesh_write() and (brought := _of_upstreams(entry) - _of_upstreams(stored)):
         raise PermissionDenied(Unsupported.ENVOY_JSON.refusal(min(brought)[0]))
 
 
 def require_mesh_write_for_extensions(authorizer: Authorizer, entry: ConfigEntry, stored: ConfigEntry | None) -> None:
-    """Raises PermissionDenied if service-defaults bring an Envoy extension, such as a script, that is not stored."""
+    """Require `mesh:write` to add or change an Envoy extension in service-defaults. Raises PermissionDenied."""
     known = stored.envoy_extensions if isinstance(stored, ServiceConfigEntry) else None
     brought = entry.envoy_extensions if isinstance(entry, ServiceConfigEntry) else None
     if not authorizer.mesh_write() and any(each not in (known or ()) for each in brought or ()):
@@ -40,7 +40,7 @@ def require_mesh_write_for_extensions(authorizer: Authorizer, entry: ConfigEntry
 
 
 def _of_upstreams(entry: ConfigEntry | None) -> set[tuple[str, str, str]]:
-    """Field, upstream and JSON. The defaults are those of the upstream `*`."""
+    """Return (field, upstream, JSON) for each raw Envoy setting. Upstream defaults are listed under the name `*`."""
     upstreams = entry.upstream_config if isinstance(entry, ServiceConfigEntry) else None
     if upstreams is None:
         return set()

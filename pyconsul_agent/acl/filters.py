@@ -1,10 +1,10 @@
-"""ACL filters of replies: they drop the rows that the caller may not read, and redact secrets.
+"""ACL filters for replies, which drop rows that the caller may not read and redact secrets.
 
-Reads leave hidden rows out at their source (`server/acl/view.py`); this is the last check of every reply, and the only
-one of what is computed from the whole state: results of writes, topologies, federation states.
+Reads already omit hidden rows at the source (`server/acl/view.py`). These filters are the final check on every reply,
+and the only check on data computed from the full state, such as write results, topologies and federation states.
 
-`visible` knows the filter of every kind of reply. The few methods that go by other rules name theirs in `methods`.
-Rows are never changed; a reply of which nothing vanishes is handed back as it is.
+`visible` selects the filter by reply type. The few methods that need a different filter specify it in `methods`. Rows
+are never modified in place, and a reply that needs no filtering is returned unchanged.
 """
 
 from __future__ import annotations
@@ -125,7 +125,10 @@ def _services(reply: IndexedServices, authorizer: Authorizer) -> tuple[IndexedSe
 
 
 def _node_services(reply: IndexedNodeServices, authorizer: Authorizer) -> tuple[IndexedNodeServices, bool]:
-    """compat: 1.10.11 judges these services by their ID, which shows a denied service under an ID that is allowed."""
+    """Filter a node's services by name.
+
+    compat: Consul 1.10.11 authorizes these services by ID, which reveals a denied service if its ID is allowed.
+    """
     found = reply.node_services
     if found is None:
         return reply, False
@@ -278,4 +281,4 @@ FILTERS: dict[type, Filter] = {
     TxnReadResponse: _rows("results", sees_result),
     TxnResponse: _rows("results", sees_result),
 }
-"""The filter of every kind of reply that has one."""
+"""The ACL filter for each reply type."""

@@ -17,9 +17,9 @@ ALLOWED_REWORDED = "Only lowercase alphanumeric characters, '-' and '_' are allo
 
 
 POLICY_NAME = patterns.pattern(r"(?=.{1,128}$)[A-Za-z0-9\-_]+(/[A-Za-z0-9\-_]+)?")
-"""What a policy may be called; the slash is later than 1.10."""
+"""The pattern for valid policy names. Slashes were not allowed in Consul 1.10."""
 ROLE_NAME = patterns.pattern(r"[A-Za-z0-9\-_]{1,256}")
-"""What a role may be called."""
+"""The pattern for valid role names."""
 
 
 def is_identity_name(name: str) -> bool:
@@ -35,10 +35,11 @@ def service_identities(
     narrowed: bool = False,
     reworded: bool = False,
 ) -> tuple[ACLServiceIdentity, ...] | None:
-    """Each service once, sorted, with all its datacenters; one without datacenters is valid in all of them.
+    """Validate, deduplicate and sort service identities, merging their datacenters. Raises RPCError.
 
-    With `narrowed` they keep their order, and a service is valid everywhere only if no mention names a datacenter.
-    `owner` is "token" or "role", and `local` says that it is a token of one datacenter. Raises RPCError.
+    An identity without datacenters is valid in all of them. With `narrowed`, the order is preserved, and a service is
+    valid everywhere only if none of its entries lists a datacenter. `owner` is "token" or "role", and `local` indicates
+    a local token.
     """
     found: dict[str, set[str] | None] = {}
     for each in given or ():

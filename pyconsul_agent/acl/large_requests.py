@@ -1,7 +1,7 @@
-"""Decides by a token's permissions whether a large HTTP body or RPC is decoded at all.
+"""Uses a token's permissions to decide whether to decode a large HTTP body or RPC at all.
 
-The names that a request is judged by are inside it, and decoding many small objects takes seconds. So a large request
-is decoded only for a token that holds, on any name at all, one of the permissions that its method or route asks for.
+The resource names needed to authorize a request are inside its body, but decoding many small objects can take seconds.
+A large request is therefore decoded only if the token has one of the required permissions on at least one name.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ JSON_BYTES_FREE = 64 * 1024
 JSON_VALUES_FREE = 1000
 """The limits up to which an HTTP body is decoded for any caller."""
 JSON_VALUES_READ = 4000
-"""The limit for a caller with a read permission. A write permission lifts it."""
+"""The maximum number of JSON values for a caller with read permission. Callers with write permission have no limit."""
 CALL_BYTES_READ = 256 * 1024
 """The size limit of an RPC for a caller with a read permission. `Access.free_bytes` are decoded for any caller."""
 
@@ -62,8 +62,9 @@ def _permissions(access: Access) -> Sequence[str]:
 
 @cache
 def _named(declared: str) -> Sequence[str]:
-    """Return the write permissions that a declaration names, or else its read permissions, or else all read
-    permissions.
+    """Extract the write permissions from a declaration, or its read permissions if it has none.
+
+    If it has neither, return all read permissions.
     """
     return re.findall(r"[a-z]+:write", declared) or re.findall(r"[a-z]+:read", declared) or _ANY_READ
 

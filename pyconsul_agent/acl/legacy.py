@@ -1,4 +1,4 @@
-"""Converts ACL rules to the wire struct for agents that resolve tokens as before Consul 1.4."""
+"""Converts ACL rules to the wire struct for agents that use the legacy ACL system from before Consul 1.4."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ FORMS: dict[str, tuple[str, Callable[[Rule], Any]]] = {
     "event": ("events", lambda rule: EventRule(event=rule.name, policy=rule.policy)),
     "query": ("prepared_queries", lambda rule: PreparedQueryRule(prefix=rule.name, policy=rule.policy)),
 }
-"""By kind: the field of its rules, and the form of one."""
+"""For each resource kind, the struct field that stores its rules and a function that converts one rule."""
 
 
 def parsed_policy(rules: Rules) -> ParsedPolicy:
-    """The same rules as a struct of the wire.
+    """Convert rules to the legacy wire struct.
 
-    compat: such agents know one form of rule, which means a prefix; exact rules go as that too.
+    compat: legacy agents support only prefix rules, so exact rules are also sent as prefix rules.
     """
     fields: dict[str, Any] = {kind: rules.unnamed.get(kind, "") for kind in ("acl", "keyring", "operator")}
     for kind, (field, form) in FORMS.items():

@@ -1,7 +1,7 @@
-"""The table of ACL permissions that each RPC method requires. A method that is not here cannot be offered.
+"""The ACL permissions that each RPC method requires. A method cannot be served unless it is listed here.
 
-Source: Consul 1.10.11, measured request by request. The HTTP routes that call them declare nothing of their own; those
-that an agent answers itself do, in the same words (`access`).
+The permissions were determined by testing each request against Consul 1.10.11. HTTP routes that call these methods
+declare no permissions of their own. Routes that the agent handles locally use the same declarations from `access`.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ _AUTOPILOT_WRITE = OPERATOR_WRITE.refusing("Permission denied: Missing operator:
 
 
 def may_get_key(authorizer: Authorizer, key: bytes) -> bool:
-    """The rule of `KVS.Get`, for the guard and for its shortcut."""
+    """Authorize `KVS.Get`. This check is shared by the regular path and the fast path."""
     return authorizer.key_read(key)
 
 
 def may_set_key(authorizer: Authorizer, key: bytes) -> bool:
-    """The rule of `KVS.Apply` on one key, for the guard and for its shortcut."""
+    """Authorize `KVS.Apply` on a single key. This check is shared by the regular path and the fast path."""
     return authorizer.key_write(key)
 
 
@@ -43,7 +43,7 @@ def _writes_key(authorizer: Authorizer, request: KVSRequest) -> bool:
 
 
 def _reads_asked_service(authorizer: Authorizer, request: ServiceSpecificRequest) -> bool:
-    """Who asks for proxies or gateways of a service must be allowed to know that one too."""
+    """Require read access to a service when the request asks for its proxies or gateways."""
     if request.peer_name:
         return True  # imported rows have a rule of their own, which the query applies
     return not (request.connect or request.ingress) or authorizer.service_read(request.service_name)
@@ -63,7 +63,7 @@ def _reads_config_entry(authorizer: Authorizer, request: Any) -> bool:
 
 
 def _writes_config_entry(authorizer: Authorizer, request: ConfigEntryRequest) -> bool:
-    """The service with what it leads to, its intentions, or the operator's permission for what is for everybody."""
+    """Require write access to a config entry and, for a service's entry, read access to the services it refers to."""
     entry = request.entry
     if entry is None:
         return True  # the endpoint refuses it
@@ -87,7 +87,7 @@ _SERVICE_READ = needs("service:read", on="service_name")
 _INSTANCES = needs_what("service:read on service_name, for connect and ingress", _reads_asked_service)
 _WHOLE_KEYS = "key:read on each key, before it is cut at the separator"
 _FLAT_BYTES, _NESTED_BYTES = 256 * 1024, 16 * 1024
-"""Of calls that take no permission and may be large: of plain texts, and of structs."""
+"""Size limits for large calls that need no permission: one for flat strings and one for nested structs."""
 _READ_FILTERED = VALID.viewing(visible)
 
 METHODS: Mapping[str, Access] = {
@@ -264,4 +264,4 @@ KEY_LIST_POLICY: Mapping[str, Access] = {
     "KVS.ListKeys": needs("key:list", on="prefix").judged(_WHOLE_KEYS),
     "KVS.Page": needs("key:list", on="prefix").judged(_WHOLE_KEYS),
 }
-"""What replaces the entries above with `acl.enable_key_list_policy`."""
+"""Overrides for `METHODS` that apply when `acl.enable_key_list_policy` is set."""

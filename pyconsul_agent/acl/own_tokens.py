@@ -2,12 +2,12 @@
 
 | name | used for |
 |---|---|
-| default | HTTP requests without a secret, DNS, registration of what has no token of its own |
-| agent | the node's own registration and reads; without it the default one |
-| recovery | known to this agent alone: all about this agent, nodes readable (`agent_master` before 1.11) |
-| replication | a secondary datacenter's copying from the primary |
-| dns | DNS; without it the default one |
-| registration | services of containers, definitions in files without a token; without it the default one |
+| default | HTTP requests and registrations that have no token, and DNS |
+| agent | the node's own registration and reads; falls back to default |
+| recovery | full access to this agent and read access to nodes; valid only locally (`agent_master` before 1.11) |
+| replication | replication from the primary to a secondary datacenter |
+| dns | DNS; falls back to default |
+| registration | container services, and file definitions that have no token; falls back to default |
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ NAMES: Mapping[str, str] = {
     "dns": "dns",
     "config_file_service_registration": "registration",
 }
-"""What `/v1/agent/token/` calls them, old names included."""
+"""Maps each name accepted by `/v1/agent/token/`, including legacy names, to its token kind."""
 
 KINDS = tuple(dict.fromkeys(NAMES.values()))
 
@@ -46,7 +46,7 @@ class OwnTokens:
         """The encoded recovery secrets, against which every request's secret is compared."""
         self._watchers: list[Callable[[], None]] = []
         self.default = self._secret("default")
-        """For requests without a secret; an attribute, since each of them reads it."""
+        """The secret for requests that have no token. It is a plain attribute because every such request reads it."""
 
     def __repr__(self) -> str:
         return f"OwnTokens({', '.join(kind for kind in KINDS if self._secret(kind))})"  # never the secrets

@@ -22,11 +22,11 @@ AUTHORIZERS_MAX = 2048
 """The size of the LRU cache of authorizers, which has one entry for each distinct set of policies."""
 
 MANAGEMENT = "management"
-"""The type of a token of before 1.4 that may do everything."""
+"""The type of legacy token, from before Consul 1.4, that has all permissions."""
 
 
 class PolicyText(NamedTuple):
-    """Rules as text. `legacy`: every kind means a prefix."""
+    """A policy's source text. If `legacy` is set, every rule is a prefix rule."""
 
     rules: str
     legacy: bool = False
@@ -45,7 +45,7 @@ class Authorizers:
         return whole(self.in_steps(policies))
 
     def in_steps(self, policies: Iterable[PolicyText]) -> Steps[Authorizer]:
-        """Like `of`, but work in slices."""
+        """Build the authorizer for these policies, yielding periodically so that other work can run."""
         texts = tuple(dict.fromkeys(policies))
         if (known := self._made.use(texts)) is not None:
             return known
@@ -57,7 +57,7 @@ class Authorizers:
         return self._made.put(texts, authorizer(parsed, default_allow=self.default_allow))
 
     def is_slow(self, policies: Sequence[PolicyText]) -> bool:
-        """Whether `of` would take more than one slice."""
+        """Return whether building the authorizer would take more than one step of `in_steps`."""
         return len(policies) > SLICE and tuple(dict.fromkeys(policies)) not in self._made
 
 
@@ -109,11 +109,11 @@ def recovery_authorizer(node: str) -> Authorizer:
 
 
 NEVER_NS = 2**63
-"""Later than any clock shows, in nanoseconds since 1970."""
+"""The expiration time, in Unix nanoseconds, of tokens that never expire."""
 
 
 def expires_ns(token: ACLToken) -> int:
-    """Return a token's expiration time in nanoseconds since 1970, from which on it is treated as unknown."""
+    """Return a token's expiration time in Unix nanoseconds. An expired token is treated as unknown."""
     ends = token.expiration_time
     if ends is None or ends.is_zero:
         return NEVER_NS

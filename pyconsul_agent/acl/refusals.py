@@ -1,4 +1,4 @@
-"""ACL refusals whose texts name the missing permission, as Consul's do since 1.12."""
+"""ACL denial messages that include the missing permission, as in Consul 1.12 and later."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def missing(allows: Callable[[Authorizer, Any], bool], authorizer: Authorizer, r
 
 
 class _DenialRecorder:
-    """An authorizer that remembers the last question to which it said no."""
+    """An authorizer wrapper that records the last permission it denied."""
 
     def __init__(self, authorizer: Authorizer) -> None:
         self._authorizer = authorizer

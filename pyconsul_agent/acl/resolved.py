@@ -9,30 +9,30 @@ from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.errors import Forbidden, RPCError
 from pyconsul_agent.record import Record
 
-if TYPE_CHECKING:  # an agent without ACLs has no use for its module
+if TYPE_CHECKING:  # agents without ACLs never import this module
     from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
 
 T = TypeVar("T")
 
 ANONYMOUS = "anonymous"
-"""The secret of requests that have none."""
+"""The secret used for requests that have no token."""
 
 ACLS_OFF = "ACL support disabled"
-"""What servers say to questions about ACLs while theirs are off."""
+"""The error that servers return for ACL requests while ACLs are disabled."""
 
 ROOT_SECRETS = frozenset({"allow", "deny", "manage"})
-"""Names of policies of before 1.4, which nobody may use as a secret."""
+"""The names of the root policies from before Consul 1.4, which cannot be used as secrets."""
 
 
 class Links(NamedTuple):
-    """Roles and policies of a token that were fetched from other servers, by ID."""
+    """A token's roles and policies as fetched from other servers, keyed by ID."""
 
     roles: Mapping[str, ACLRole]
     policies: Mapping[str, ACLPolicy]
 
 
 class ResolvedToken(Record, eq=False):
-    """What the caller may do. `token` is None while ACLs are off, and for secrets that only this agent knows."""
+    """A caller's token and permissions. `token` is None if ACLs are disabled or the secret is local to this agent."""
 
     authorizer: Authorizer
     token: ACLToken | None = None
@@ -63,18 +63,18 @@ UNRESTRICTED = ResolvedToken(MANAGE)
 
 
 Holds = Callable[[ResolvedToken], bool]
-"""Whether a token, as it is by now, still has the right that a wait or a stream needs."""
+"""A predicate that checks whether a token still has the permission that a blocking query or stream needs."""
 
 
 class RightEnded(Forbidden):
-    """A wait was ended because its token is gone or has other rights."""
+    """A blocking query or stream was aborted because its token no longer exists or its permissions changed."""
 
     def __init__(self) -> None:
         super().__init__("Permission denied: the token has expired or changed")
 
 
 class TokenResolver(Protocol):
-    """Turns secrets into rights."""
+    """Resolves token secrets to permissions."""
 
     def at_once(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without contacting a server, or return None if that is not possible. Raises RPCError."""
@@ -83,17 +83,20 @@ class TokenResolver(Protocol):
         """Resolve a secret. Raises TokenNotFound, or RPCError if the result cannot be determined."""
 
     async def promptly(self, secret: str) -> ResolvedToken:
-        """`resolve` for what must go on in an outage: servers that hang are waited for only if `down_policy` denies."""
+        """Resolve a secret for work that must continue during an outage.
+
+        This waits for unresponsive servers only if `down_policy` would deny the request.
+        """
 
     def while_holds(self, secret: str, holds: Holds, work: Awaitable[T]) -> Awaitable[T]:
         """Return the result of `work`. If `holds` stops being true first, cancel it and raise RightEnded."""
 
     def is_lasting(self, secret: str) -> bool:
-        """Whether what a secret allows changes with the tables of this server only, not with time."""
+        """Return whether a secret's permissions depend only on this server's tables, and not on the time."""
 
 
 class Unrestricted:
-    """The resolver of an agent whose ACLs are off."""
+    """The token resolver used when ACLs are disabled, which allows everything."""
 
     def at_once(self, secret: str) -> ResolvedToken | None:
         return UNRESTRICTED

@@ -1,6 +1,6 @@
-"""Lints an ACL policy: finds the rules that are refused in a new one, and those that mislead their author. Pure.
+"""Lints an ACL policy for rules that are misleading or not allowed in new policies. This module does no I/O.
 
-Stored policies are never judged by this: `rules.parse_rules` reads them as Consul 1.16 does.
+Linting never affects how stored policies are enforced: `rules.parse_rules` reads them as Consul 1.16 does.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ SHOWN_CHARACTERS_MAX = 100
 
 
 def review(text: str, *, legacy: bool = False, stored: bool = False) -> list[str]:
-    """The warnings about a policy's rules. Raises RPCError for rules that a policy may not be given.
+    """Return warnings about a policy's rules. Raises RPCError if the rules must be rejected.
 
-    `stored`: the policy has these rules already, so a rule with two levels is a warning too.
+    Set `stored` if the policy already has these rules. A rule that sets two levels is then only a warning.
     """
     odd = ParseWarnings()
     rules = parse_rules(text, legacy=legacy, odd=odd)
@@ -30,7 +30,7 @@ def review(text: str, *, legacy: bool = False, stored: bool = False) -> list[str
         for kind, name, field, first, last in odd.set_twice
     )
     if odd.set_twice and not stored:
-        # compat: Consul 1.16 takes the last, so that a `deny` in front of it is void.
+        # compat: Consul 1.16 uses the last level, which silently overrides an earlier `deny`.
         raise RPCError(f"Invalid ACL rules: {next(twice)}")
     found = (
         (f"{each}; the last counts" for each in twice),
@@ -52,7 +52,7 @@ def _ignored(odd: ParseWarnings) -> Iterator[str]:
 
 
 def _repeated(rules: Rules) -> Iterator[str]:
-    """Several blocks for one name count as rules of several policies do."""
+    """Yield warnings for conflicting blocks with the same name, which are merged like rules from separate policies."""
     for kind, winners in merged([rules]).named.items():
         by_name = {rule.name: rule for rule in winners}
         for rule in dict.fromkeys(rules.named[kind]):

@@ -1,15 +1,15 @@
-"""The parser of ACL policies: from HCL or JSON to the rules as written.
+"""Parses ACL policies from HCL or JSON into unmerged rules.
 
 ::
 
-    key_prefix "app/" { policy = "write" }      all keys that begin so
+    key_prefix "app/" { policy = "write" }      all keys with this prefix
     key "app/secret"  { policy = "deny" }       exactly this key
     service "web"     { policy = "read" intentions = "write" }
     operator = "read"                           a kind without names
 
-What Consul forgives is forgiven here: kinds and fields in any case, unknown ones, repeated ones. Error texts are
-Consul's, with Go's names of types. Several policies are merged in `authorizer`; `review` tells an author what was
-forgiven.
+The parser is as lenient as Consul's: kinds and fields are case-insensitive, and may be unknown or repeated. Error
+messages match Consul's, including Go's type names. `authorizer` merges policies, and `review` warns about the
+irregularities that the parser tolerated.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ LEVELS = {"deny": DENY, "read": READ, "list": LIST, "write": WRITE}
 """The access levels of rules. A higher level includes the lower ones."""
 
 NAMED = ("agent", "key", "node", "service", "session", "event", "query")
-"""Kinds whose rules name something, in the order in which they are checked. Each has a twin ending in `_prefix`."""
+"""The resource kinds whose rules take a name, in validation order. Each also has a `_prefix` variant."""
 
 UNNAMED = ("acl", "keyring", "operator", "mesh", "peering")
-"""Kinds with a single rule. `mesh` and `peering` are later than 1.10, which ignores them."""
+"""The resource kinds whose rules take no name. Consul 1.10 predates `mesh` and `peering`, and ignores them."""
 
 
 class Rule(Record, eq=False):
-    """A rule for one name or prefix, its levels as written; only services have `intentions`."""
+    """A rule for one name or prefix, with its levels as written. Only service rules have `intentions`."""
 
     name: str
     policy: str
@@ -47,7 +47,7 @@ class Rule(Record, eq=False):
 
 
 class Rules(Record, eq=False):
-    """The rules of one policy: those with names by kind (`key`, `key_prefix`, ...), and the level of those without."""
+    """A policy's rules. `named` groups rules by kind, such as `key_prefix`; `unnamed` maps other kinds to a level."""
 
     named: Mapping[str, Sequence[Rule]]
     unnamed: Mapping[str, str]
@@ -59,10 +59,10 @@ class ParseWarnings(MutableRecord):
     known_kinds: Sequence[str] = ()
     unknown_kinds: list[str] = field(default_factory=list)
     unknown_fields: list[tuple[str, str, str, Sequence[str]]] = field(default_factory=list)
-    """The rule, the field, and the fields that such a rule has."""
+    """Unknown fields, as (rule kind, rule name, field, valid fields)."""
     nameless: list[tuple[str, str]] = field(default_factory=list)
     set_twice: list[tuple[str, str | None, str, str, str]] = field(default_factory=list)
-    """The rule, the field, and two levels."""
+    """Fields that were set twice, as (rule kind, rule name, field, earlier level, later level)."""
 
 
 def parse_rules(text: str, *, legacy: bool = False, odd: ParseWarnings | None = None) -> Rules:
@@ -81,7 +81,7 @@ def parse_rules(text: str, *, legacy: bool = False, odd: ParseWarnings | None = 
 
 
 def _check(found: Rules, legacy: bool) -> None:
-    """Refuse levels that do not exist, in Consul's order."""
+    """Reject invalid access levels, checking them in the same order as Consul."""
     _check_level("acl", found)
     for base in NAMED:
         for kind in (base, f"{base}_prefix"):
@@ -114,7 +114,7 @@ _GO_STRUCTS = {
     "event": ("EventRule", "Event", False),
     "query": ("PreparedQueryRule", "Prefix", False),
 }
-"""How errors call a rule: its struct, the field with the name, and whether it ends with an `EnterpriseRule`."""
+"""How error messages print each kind of rule: its Go struct, its name field, and whether it has an `EnterpriseRule`."""
 
 
 def _shown(base: str, rule: Rule) -> str:
@@ -152,7 +152,7 @@ def _decoded(text: str, legacy: bool, odd: ParseWarnings) -> Rules:
 
 
 class _Reader:
-    """Makes rules of items. `source` is the HCL text, which errors point into; empty for JSON."""
+    """Converts parsed items to rules. `source` is the HCL text, used for error positions, or empty for JSON."""
 
     def __init__(self, source: str, odd: ParseWarnings) -> None:
         self.source = source
@@ -178,7 +178,7 @@ class _Reader:
 
     def rule(self, kind: str, path: str, item: Item) -> Rule:
         name = item.keys[0]
-        if len(item.keys) == 2:  # a block within the rule's block, as JSON could mean it too
+        if len(item.keys) == 2:  # a block nested in the rule's block, which JSON can also produce
             fields: Sequence[Item] = [Item(item.keys[1:], item.value, item.offset, item.value_offset)]
         elif isinstance(item.value, Block):
             fields = item.value.items
@@ -220,10 +220,10 @@ _TEXT_OR_SPARE_COMMA = patterns.pattern(r'("(?:[^"\\]|\\.)*")|,(?=\s*[}\]])')
 
 
 def items_of_json(text: str) -> Sequence[Item]:
-    """An object's members as the items that the same rules have in HCL.
+    """Convert a JSON policy to the equivalent HCL items. Raises DecodeError.
 
-    `{"key": {"a": {"policy": "read"}}}` is `key "a" { policy = "read" }`, and a list of objects is each of them. A
-    comma too many is forgiven. Raises DecodeError.
+    `{"key": {"a": {"policy": "read"}}}` becomes `key "a" { policy = "read" }`, and each object in a list is converted
+    separately. Trailing commas are allowed.
     """
     whole = _TEXT_OR_SPARE_COMMA.sub(lambda found: found[1] or "", text)
     try:

@@ -17,13 +17,13 @@ class ACLSettings(Record, kw_only=True):
     role_ttl_s: float = 30.0
     """How long tokens, policies and roles fetched from servers are cached."""
     key_list_policy: bool = False
-    """Whether listing keys takes a permission of its own."""
+    """Whether listing keys requires the separate `list` permission."""
     token_replication: bool = False
-    """Whether a secondary datacenter copies tokens, and so may have some of its own."""
+    """Whether a secondary datacenter replicates tokens, which also allows it to have local tokens."""
     initial_management: str = field(default="", repr=False)
-    """The secret of the first management token, if it is chosen (`acl.tokens.initial_management`, once `master`)."""
+    """The configured secret of the first management token (`acl.tokens.initial_management`, formerly `master`)."""
 
     @property
     def default_allow(self) -> bool:
-        """Whether everything is allowed that no rule forbids."""
+        """Whether access is allowed when no rule matches."""
         return self.default_policy == "allow"

@@ -1,6 +1,6 @@
-"""ACL rule templates: those of service and node identities, and the built-in templated policies.
+"""ACL rule templates for service identities, node identities and the built-in templated policies.
 
-A template says in Go's notation where the name goes, `{{.Name}}`, because clients see it so.
+The templates use Go's `{{.Name}}` placeholder syntax, because API clients can read their text.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ _NAME_SCHEMA = """{
 		}
 	}
 }"""
-"""The JSON schema of the variables of a template that needs a name."""
+"""The JSON schema for templates that require a `name` variable."""
 
 
 class Template(Record, eq=False):
-    """A templated policy, as in 1.17: a name, the JSON schema of its variables (empty: none), and its rules."""
+    """A templated policy, as introduced in Consul 1.17. `schema` is empty if the template has no variables."""
 
     name: str
     schema: str
@@ -90,7 +90,7 @@ TEMPLATES = {
 
 
 def render(template: Template, name: str) -> str:
-    """The rules of a template for a name. Raises RPCError if it needs one and there is none."""
+    """Render a template's rules for `name`. Raises RPCError if a required name is missing."""
     if not template.schema:
         return template.text
     if not name:
@@ -101,15 +101,15 @@ def render(template: Template, name: str) -> str:
 
 
 def service_identity(name: str) -> str:
-    """Rules for an instance of a service with its sidecar."""
+    """Return the rules of a service identity, which cover the service and its sidecar."""
     return render(_SERVICE, name)
 
 
 def node_identity(name: str) -> str:
-    """Rules for an agent."""
+    """Return the rules of a node identity."""
     return render(_NODE, name)
 
 
 def agent_recovery(node: str) -> str:
-    """Rules of the token that only this agent knows (`acl.tokens.agent_master`, later `agent_recovery`)."""
+    """Return the rules of the agent's recovery token (`acl.tokens.agent_recovery`, formerly `agent_master`)."""
     return f'agent {quote(node)} {{ policy = "write" }}' + _READ_ALL["node"]

@@ -1,4 +1,4 @@
-"""TTL and LRU cache of tokens, policies and roles. The driver says what time it is."""
+"""An LRU cache with a TTL for tokens, policies and roles. The caller supplies the current time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ENTRIES_MAX = 8192
 
 
 class RowCache(Generic[ValueT]):
-    """A cache of rows by key; the absence of a row is never cached. The least recently used go first."""
+    """An LRU cache of rows by key. Missing rows are never cached."""
 
     def __init__(self, ttl_s: float, entries_max: int = ENTRIES_MAX) -> None:
         self._ttl_s = ttl_s
@@ -43,5 +43,5 @@ class RowCache(Generic[ValueT]):
         self._entries.pop(key, None)
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Remove all rows from the cache."""
         self._entries.clear()

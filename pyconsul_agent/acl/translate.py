@@ -1,6 +1,7 @@
-"""Translates ACL rules of before 1.4 to today's syntax: every kind meant a prefix, so `key` becomes `key_prefix`.
+"""Translates legacy ACL rules from before Consul 1.4 to the current syntax.
 
-The result is laid out as Consul does it: a block a line, two spaces in, a blank line between blocks, comments kept.
+Legacy rules always matched by prefix, so `key` becomes `key_prefix`. The output is formatted as in Consul: each block
+starts on a new line, with two-space indentation and a blank line between blocks. Comments are preserved.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _TOKEN = patterns.pattern(
 
 
 class _Line(Record, eq=False):
-    """A comment, an assignment or a block, and where it was. `head` is all before `=` or the brace."""
+    """A comment, assignment or block, with its source lines. `head` is the text before the `=` or opening brace."""
 
     first: int
     last: int
@@ -33,11 +34,11 @@ class _Line(Record, eq=False):
     assigned: str = ""
     body: Sequence[_Line] | None = None
     after: str = ""
-    """A comment behind it."""
+    """The trailing comment, if any."""
 
 
 def translate(text: str) -> str:
-    """The rules with their kinds renamed. Raises DecodeError."""
+    """Return the rules with each named resource kind replaced by its `_prefix` variant. Raises DecodeError."""
     if len(text) > CHARACTERS_MAX:
         raise DecodeError(f"{len(text)} characters are too many, {CHARACTERS_MAX} are allowed")
     text = text.removeprefix("\ufeff")
@@ -57,7 +58,7 @@ def _renamed(line: _Line) -> _Line:
 
 
 def _hcl(item: Item) -> str:
-    """An item of the JSON form as HCL."""
+    """Format an item from a JSON policy as HCL."""
     head = " ".join([item.keys[0], *map(quote, item.keys[1:])])
     if isinstance(item.value, Block):
         return f"{head} {{\n" + "\n".join(map(_hcl, item.value.items)) + "\n}"
@@ -68,7 +69,7 @@ def _hcl(item: Item) -> str:
 
 
 def _tokens(text: str) -> Iterator[tuple[str, str, int, int]]:
-    """Kind, text, first and last line of each token."""
+    """Yield the kind, text, first line and last line of each lexical token."""
     line, at = 0, 0
     for found in _TOKEN.finditer(text):
         line += text.count("\n", at, found.start())
@@ -78,7 +79,7 @@ def _tokens(text: str) -> Iterator[tuple[str, str, int, int]]:
 
 
 def _lines(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Line]:
-    """What stands between two braces; the closing one is taken off."""
+    """Parse the contents of a block, consuming its closing brace."""
     found: list[_Line] = []
     head: list[str] = []
     first = 0
@@ -105,7 +106,7 @@ def _lines(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Line]:
 
 
 def _assigned(begin: str, last: int, tokens: Iterator[tuple[str, str, int, int]]) -> tuple[str, int]:
-    """A value and its last line: one token, or a list up to the bracket that closes it."""
+    """Parse an assigned value, which is a single token or a list, and return it with its last line number."""
     parts = begin
     depth = int(begin == "[")
     while depth:
@@ -140,7 +141,10 @@ def _laid_out(lines: Sequence[_Line], indent: str) -> str:
 
 
 def _belong_together(one: _Line, other: _Line, inside: bool) -> bool:
-    """Whether no blank line stands between: for a comment and what it is about, and for assignments in a block."""
+    """Return whether to omit the blank line between two items.
+
+    This applies to a comment and the item directly below it, and to adjacent assignments in a block.
+    """
     if other.first != one.last + 1:
         return False
     is_comment = one.body is None and not one.assigned
@@ -148,7 +152,7 @@ def _belong_together(one: _Line, other: _Line, inside: bool) -> bool:
 
 
 def _width(lines: Sequence[_Line], inside: bool) -> int:
-    """The width of the names of assignments that belong together."""
+    """Return the width of the longest name in a run of adjacent assignments."""
     width = len(lines[0].head) if lines[0].assigned else 0
     for one, other in pairwise(lines):
         if not _belong_together(one, other, inside):

@@ -1,4 +1,4 @@
-"""ACL visibility of single rows: of the catalog, config entries, queries and transaction results."""
+"""ACL visibility checks for individual catalog rows, config entries, queries and transaction results."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pyconsul_agent.structs.txn import TxnResult
 RowT = TypeVar("RowT")
 
 PUBLIC_KINDS = tuple(sorted(kind for kind, row in KINDS.items() if row.rights is Rights.PUBLIC))
-"""Config entries that every caller may read."""
+"""The config entry kinds that every caller may read."""
 
 
 def kept(
@@ -128,7 +128,7 @@ def sees_result(authorizer: Authorizer, result: TxnResult) -> bool:
 
 
 def writes_config_name(authorizer: Authorizer, kind: str, name: str) -> bool:
-    """Whether the entry of this kind and name may be replaced or deleted."""
+    """Return whether the config entry with this kind and name may be replaced or deleted."""
     rights = rights_of(kind)
     if rights is Rights.OF_INTENTIONS:
         return authorizer.intention_write(name)

@@ -1,4 +1,5 @@
-"""Auth methods and binding rules, which turn a credential of another system into an ACL token's rights.
+"""Auth methods and binding rules, which exchange an external credential for an ACL token's permissions.
 
-Begin with `identity`. `jwt` and `kubernetes` are the two types of auth method; `server.acl.validators` does their I/O.
+Start reading at `identity`. `jwt` and `kubernetes` implement the two auth method types, and `server.acl.validators`
+does their I/O.
 """

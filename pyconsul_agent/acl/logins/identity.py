@@ -1,4 +1,4 @@
-"""The identity that an auth method gives a login, and the binding rules that turn it into rights."""
+"""The identity that an auth method establishes at login, and the binding rules that map it to permissions."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 TEMPLATED = "templated-policy"
 KINDS = ("service", "node", "role", "policy", TEMPLATED)
-"""What a rule may bind to."""
+"""The valid bind types for a binding rule."""
 
 
 def is_name(kind: str, name: str) -> bool:
-    """Whether a thing of this kind may be called so."""
+    """Return whether `name` is valid for the given bind type."""
     if kind == TEMPLATED:
         return name in TEMPLATES
     if kind == "policy":
@@ -37,25 +37,25 @@ def is_name(kind: str, name: str) -> bool:
 
 
 class Identity(Record):
-    """`fields` is what selectors look at, `variables` what names of bindings may hold."""
+    """An authenticated identity. Selectors match against `fields`, and bind names can interpolate `variables`."""
 
     fields: Any
     variables: Mapping[str, str]
 
 
 class Bindings(Record):
-    """What a login is good for."""
+    """The identities, roles and policies granted to a login."""
 
     services: tuple[ACLServiceIdentity, ...]
     nodes: tuple[ACLNodeIdentity, ...]
     roles: tuple[str, ...]
     policies: tuple[str, ...]
-    """Both by name; they need not exist."""
+    """The names of the bound roles and policies, which do not have to exist."""
     templated: tuple[ACLTemplatedPolicy, ...]
 
 
 def check_rule(rule: ACLBindingRule, blank: Identity) -> None:
-    """Raises RPCError for a rule that could not work. `blank` has the names that the auth method gives."""
+    """Raise RPCError if a binding rule is invalid. `blank` is an empty identity with the auth method's fields."""
     if rule.selector:
         try:
             compile_filter(rule.selector, type(blank.fields))
@@ -83,14 +83,14 @@ def check_rule(rule: ACLBindingRule, blank: Identity) -> None:
 
 
 def _templated(rule: ACLBindingRule, name: str, variables: Mapping[str, str]) -> ACLTemplatedPolicy:
-    """Raises ValueError or RPCError."""
+    """Build the templated policy for a binding rule, interpolating its variables. Raises ValueError or RPCError."""
     variable = "" if rule.bind_vars is None else expanded(rule.bind_vars.name, variables)
     filled = ACLTemplatedPolicyVariables(name=variable) if checked_template(name, variable).schema else None
     return ACLTemplatedPolicy(template_name=name, template_variables=filled)
 
 
 def bound(rules: Iterable[ACLBindingRule], who: Identity, datacenter: str) -> Bindings:
-    """What the rules give to who logs in. Raises RPCError for a name that the foreign fields make invalid."""
+    """Apply binding rules to an identity. Raises RPCError if interpolation produces an invalid name."""
     found: dict[str, dict[str, None]] = {kind: {} for kind in KINDS}
     templated = []
     for rule in rules:
@@ -127,9 +127,9 @@ _WORD = patterns.pattern(r"\s*([A-Za-z_][\w.\-]*)\s*", re.ASCII)
 
 
 def expanded(text: str, variables: Mapping[str, str]) -> str:
-    """`text` with its `${name}` replaced by values in lower case; `$${` is a plain `${`.
+    """Replace each `${name}` in `text` with its value in lowercase. `$${` is a literal `${`.
 
-    Raises ValueError with the original's words. Of its language names of variables are all that is taken.
+    Only the variable references of Consul's template language are supported. Raises ValueError with Consul's messages.
     """
     out: list[str] = []
     at = 0

@@ -1,9 +1,9 @@
 """Parses signed tokens (JWS, RFC 7515) and public keys, and verifies signatures.
 
-Raises ValueError with go-jose's words.
+Errors are raised as ValueError with go-jose's messages.
 
-A key says itself which algorithms are its own, so a token cannot choose another use of it; `none` and shared secrets
-are no algorithms here.
+A key's type determines the algorithms it can verify, which prevents algorithm confusion attacks. `none` and
+shared-secret algorithms are not supported.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from pyconsul_agent.record import Record
 PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey | ed25519.Ed25519PublicKey
 
 BYTES_MAX = 64 * 1024
-"""Of a whole token."""
+"""The maximum size of a token."""
 RSA_BITS_MAX = 16_384
-"""A larger key would take too long."""
+"""The maximum RSA key size. Verifying with a larger key would take too long."""
 
 _HASHES: Mapping[str, Callable[[], hashes.HashAlgorithm]] = {
     "256": hashes.SHA256,
@@ -38,20 +38,20 @@ _HASHES: Mapping[str, Callable[[], hashes.HashAlgorithm]] = {
     "512": hashes.SHA512,
 }
 _HALF_BYTES = {"ES256": 32, "ES384": 48, "ES512": 66}
-"""Of each half of a signature."""
+"""The size of each half (r and s) of an ECDSA signature, by algorithm."""
 _CURVES = (ec.SECP224R1, ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
 _PEM = patterns.pattern(r"-----BEGIN ([^\n-]*)-----\s*(?:[^\n:]+:[^\n]*\n)*([^-:]*)-----END \1-----")
 
 
 class Key(Record):
-    """A public key; `id` is None for a key of the configuration, which any name in a token means."""
+    """A public key. `id` is None for a statically configured key, which matches any key ID in a token."""
 
     public: PublicKey
     id: str | None = None
 
 
 class SignedToken(Record):
-    """A token, taken apart. Nobody has vouched for it yet."""
+    """A parsed token whose signature has not been verified yet."""
 
     algorithm: str
     key_id: str
@@ -60,7 +60,7 @@ class SignedToken(Record):
     signature: bytes
 
     def is_signed_by(self, keys: Iterable[Key]) -> bool:
-        """Whether one of the keys has signed it. A token that names its key is held against that one."""
+        """Return whether one of the keys signed the token. If the token has a key ID, only matching keys are tried."""
         return any(self._is_signed_by(key.public) for key in keys if not self.key_id or key.id in (None, self.key_id))
 
     def _is_signed_by(self, key: PublicKey) -> bool:
@@ -96,7 +96,7 @@ class SignedToken(Record):
 
 
 def parse(text: str) -> SignedToken:
-    """A token of three parts, or as JSON with one signature. White space counts nowhere."""
+    """Parse a token in compact form, or in JSON form with one signature. All whitespace is ignored."""
     if len(text) > BYTES_MAX:
         raise ValueError(f"the token is longer than {BYTES_MAX} bytes")
     text = "".join(text.split())
@@ -116,7 +116,7 @@ def parse(text: str) -> SignedToken:
 
 
 def _parts_of_json(text: str) -> tuple[list[str], dict[str, Any]]:
-    """The three parts, and the header that is not signed."""
+    """Return the three parts of a JSON-serialized token, and its unprotected header."""
     whole = json_object(text.encode("utf-8", "replace"), unique=True) or {}
     match whole.get("signatures") or [whole]:
         case [dict(one)]:
@@ -127,7 +127,10 @@ def _parts_of_json(text: str) -> tuple[list[str], dict[str, Any]]:
 
 
 def json_object(data: bytes, *, unique: bool = False) -> dict[str, Any] | None:
-    """A JSON object as Go reads it: UTF-8, finite numbers, with `unique` no name twice. None for anything else."""
+    """Parse a JSON object as Go does, or return None if it is invalid.
+
+    The data is read as UTF-8, and numbers must be finite. With `unique`, duplicate keys are rejected.
+    """
     try:
         found = json.loads(
             data.decode("utf-8", "replace"),
@@ -172,7 +175,7 @@ def _decoded(text: str) -> bytes:
 
 
 def key_of_pem(text: str) -> Key:
-    """The public key or the certificate in the first block, whatever its label says."""
+    """Load the public key from the first PEM block, which may be a key or a certificate regardless of its label."""
     block = _PEM.search(text)
     for read in (load_der_public_key, lambda der: x509.load_der_x509_certificate(der).public_key()):
         try:
@@ -191,7 +194,7 @@ def _is_usable(key: PublicKey) -> bool:
 
 
 def keys_of_set(body: bytes) -> list[Key]:
-    """The keys of a JSON Web Key Set (RFC 7517) that can be used here; others are passed over, as it demands."""
+    """Return the usable keys in a JSON Web Key Set. Other keys are ignored, as RFC 7517 specifies."""
     rows = (json_object(body) or {}).get("keys")
     if not isinstance(rows, list):
         raise ValueError("the response is not a key set")

@@ -1,6 +1,6 @@
-"""Auth methods of type `jwt`: validates their configuration and a token's claims, and derives the identity. Pure.
+"""The `jwt` auth method: validates its configuration and a token's claims, and derives the identity.
 
-Texts and the order of questions are Consul's.
+The error messages and the order of checks match Consul's. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from pyconsul_agent.wire.go.mapstructure import decode
 
 ALGORITHMS = frozenset(f"{family}{size}" for family in ("RS", "ES", "PS") for size in (256, 384, 512))
 CLAIM_LEEWAY_S = 150
-"""What a token lasts, or was good before, that does not say it."""
+"""The default leeway used to derive a missing `exp` or `nbf` claim."""
 CLOCK_LEEWAY_S = 60
-"""How far clocks may differ."""
+"""The default allowance for clock skew."""
 GOOGLE = "https://accounts.google.com"
-"""The one provider whose tokens may name it without the scheme."""
+"""Google's issuer URL. It is the only provider whose tokens may omit the scheme from the issuer."""
 _NUMBER = patterns.pattern(r"-?(0|[1-9][0-9]{0,18})(\.[0-9]+)?")
 FAILED = "square/go-jose/jwt: validation failed"
 ONE_SOURCE = "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\""
 
 
 def config_of(form: type[Any], given: Mapping[str, Any] | None) -> Any:
-    """The `Config` of an auth method as a struct. Raises ValueError."""
+    """Decode an auth method's `Config` into a struct. Raises ValueError."""
     try:
         config, unused = decode(form, dict(given or {}))
         if unused:
@@ -41,7 +41,7 @@ def config_of(form: type[Any], given: Mapping[str, Any] | None) -> Any:
 
 
 def check(config: JWTConfig) -> None:
-    """Raises ValueError for what needs no keys to be known as wrong."""
+    """Validate the parts of the configuration that can be checked without loading keys. Raises ValueError."""
     sources = (config.oidc_discovery_url, config.jwt_validation_pub_keys, config.jwks_url)
     if sum(1 for source in sources if source) != 1:
         raise ValueError(ONE_SOURCE)
@@ -62,7 +62,7 @@ def check(config: JWTConfig) -> None:
 
 
 def claims_of(payload: bytes, *, unique: bool = False) -> dict[str, Any]:
-    """The claims of a token; with `unique` none may stand twice. Raises ValueError."""
+    """Parse a token's claims, rejecting duplicates if `unique` is set. Raises ValueError."""
     claims = json_object(payload, unique=unique)
     if claims is None:
         raise ValueError("failed to unmarshal claims: they are not a JSON object")
@@ -70,7 +70,7 @@ def claims_of(payload: bytes, *, unique: bool = False) -> dict[str, Any]:
 
 
 def check_claims(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> None:
-    """Raises ValueError for a token that is not good, or not for us, or not now."""
+    """Raise ValueError if the claims are malformed, have the wrong issuer or audience, or are not currently valid."""
     is_discovered = bool(config.oidc_discovery_url)
     for name in ("iss", "sub", "nonce", "at_hash") if is_discovered else ("iss", "sub", "jti"):
         if not isinstance(claims.get(name), str | None):
@@ -89,12 +89,15 @@ def check_claims(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> 
 def _is_of_issuer(config: JWTConfig, given: str | None) -> bool:
     if config.oidc_discovery_url == GOOGLE and given == GOOGLE.removeprefix("https://"):
         return config.bound_issuer in ("", GOOGLE, given)
-    # compat: with discovery Consul passes over BoundIssuer.
+    # compat: Consul ignores BoundIssuer when OIDC discovery is used.
     return all(issuer in ("", given) for issuer in (config.bound_issuer, config.oidc_discovery_url))
 
 
 def _time_problem(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> str | None:
-    """With static keys and JWKS: one time is enough, the leeways make the others."""
+    """Check the time claims for static keys and JWKS, and return an error message or None.
+
+    One time claim is enough, because the others are derived from the leeway settings.
+    """
     issued, begins, ends = (_instant(claims.get(name), name) for name in ("iat", "nbf", "exp"))
     if not (issued or begins or ends):
         raise ValueError("no issue time, notbefore, or expiration time encoded in token")
@@ -111,7 +114,10 @@ def _time_problem(config: JWTConfig, claims: Mapping[str, Any], now_s: float) ->
 
 
 def _id_token_time_problem(claims: Mapping[str, Any], now_s: float) -> str | None:
-    """With discovery: good until `exp` and never without it, whatever the leeways say. Times may be quoted."""
+    """Check the time claims for OIDC discovery, and return an error message or None.
+
+    `exp` is required, and the leeway settings are ignored. Times may be given as strings.
+    """
     times = {}
     for name in ("iat", "nbf", "exp"):
         value = claims.get(name, 0)
@@ -143,7 +149,7 @@ def _audience_problem(config: JWTConfig, audiences: list[str]) -> str | None:
 
 
 def _instant(value: Any, name: str) -> float:
-    """Seconds since 1970; 0 if it is not there."""
+    """Convert a time claim to Unix seconds, or 0 if it is absent."""
     if value is None:
         return 0.0
     if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) < 1 << 62:
@@ -152,22 +158,22 @@ def _instant(value: Any, name: str) -> float:
 
 
 def _leeway(given_ns: int, default_s: int) -> float:
-    """Nothing given is the default, less than nothing is none."""
+    """Convert a leeway setting to seconds. Zero selects the default, and a negative value disables the leeway."""
     return max(given_ns, 0) / NANOSECONDS_PER_SECOND if given_ns else default_s
 
 
-# --- who it is ----------------------------------------------------------------------------------------------------
+# --- identity -----------------------------------------------------------------------------------------------------
 
 
 def blank(config: JWTConfig) -> Identity:
-    """The names that are known of every token of this method."""
+    """Return an empty identity that has this auth method's variable names."""
     return identity(config, {})
 
 
 def identity(config: JWTConfig, claims: Mapping[str, Any]) -> Identity:
-    """Who a token with these claims is. Raises ValueError for a claim that is neither text, number nor boolean.
+    """Derive an identity from claims. Raises ValueError if a mapped claim is not a string, number or boolean.
 
-    For selectors a claim that the token lacks is absent, and so are empty items of lists; in names it is empty.
+    Selectors treat missing claims and empty list items as absent. In bind names, a missing claim is an empty string.
     """
     mappings = config.claim_mappings or {}
     values = {
@@ -185,7 +191,7 @@ def identity(config: JWTConfig, claims: Mapping[str, Any]) -> Identity:
 
 
 def _claim(claims: Mapping[str, Any], source: str) -> Any:
-    """A claim by name, or by JSON pointer (RFC 6901) if that begins with `/`; None if there is none."""
+    """Look up a claim by name, or by JSON pointer (RFC 6901) if `source` starts with `/`. Returns None if absent."""
     if not source.startswith("/"):
         return claims.get(source)
     found: Any = claims

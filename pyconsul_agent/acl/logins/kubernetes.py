@@ -1,6 +1,6 @@
-"""Auth methods of type `kubernetes`: the API server says whose service account a token is. Pure.
+"""The `kubernetes` auth method, which asks the API server which service account a token belongs to.
 
-Texts are Consul's.
+The error messages match Consul's. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from pyconsul_agent.structs.acl_logins import KubernetesConfig, KubernetesFields
 
 REVIEWS = "/apis/authentication.k8s.io/v1/tokenreviews"
 NAME_ANNOTATION = "consul.hashicorp.com/service-name"
-"""Says what a service account is called here, if not by its own name."""
+"""The annotation that overrides a service account's name in Consul."""
 
 
 def check(config: KubernetesConfig) -> None:
-    """Raises ValueError for what is missing or cannot be read."""
+    """Raise ValueError if a required setting is missing or cannot be parsed."""
     for value, name in (
         (config.host, "Host"),
         (config.ca_cert, "CACert"),
@@ -39,13 +39,13 @@ def check(config: KubernetesConfig) -> None:
 
 
 def review(credential: str) -> bytes:
-    """The body that asks for a token."""
+    """Return the body of a TokenReview request for the credential."""
     asked = {"kind": "TokenReview", "apiVersion": "authentication.k8s.io/v1", "spec": {"token": credential}}
     return json.dumps(asked).encode()
 
 
 def account_of(reply: bytes) -> ServiceAccount:
-    """Whose token it is. Raises ValueError."""
+    """Extract the service account from a TokenReview response. Raises ValueError."""
     status = _object(_object(json_of(reply)).get("status"))
     if status.get("error"):
         raise ValueError(f"lookup failed: {status['error']}")
@@ -61,25 +61,25 @@ def account_of(reply: bytes) -> ServiceAccount:
 
 
 def path_of(account: ServiceAccount) -> str:
-    """Where the API server has the account."""
+    """Return the Kubernetes API path of a service account."""
     return f"/api/v1/namespaces/{quote(account.namespace, safe='')}/serviceaccounts/{quote(account.name, safe='')}"
 
 
 def renamed(account: ServiceAccount, reply: bytes) -> ServiceAccount:
-    """The account as it is called here, by what the API server has of it. Raises ValueError."""
+    """Apply the name annotation, if any, from the API server's service account object. Raises ValueError."""
     annotations = _object(_object(_object(json_of(reply)).get("metadata")).get("annotations"))
     return replace(account, name=str(annotations.get(NAME_ANNOTATION, account.name)))
 
 
 def identity(account: ServiceAccount) -> Identity:
-    """Who the owner of the account is."""
+    """Return the login identity for a service account."""
     names = {"namespace": account.namespace, "name": account.name, "uid": account.uid}
     variables = {f"serviceaccount.{name}": value for name, value in names.items()}
     return Identity(KubernetesFields(service_account=account), variables)
 
 
 def json_of(body: bytes) -> Any:
-    """A reply's JSON. Raises ValueError."""
+    """Decode a JSON response body. Raises ValueError."""
     try:
         return json.loads(body)
     except (ValueError, RecursionError):

@@ -1,7 +1,8 @@
-"""Evaluates the selectors of ACL binding rules: filter expressions on a login's identity, with two safeguards.
+"""Evaluates binding rule selectors, which are filter expressions on a login's identity.
 
-Names are bound in lower case, so a comparison that excludes must exclude every spelling of a field that goes into the
-name. And a claim that a token lacks matches no regular expression; in Consul's filters it matches all.
+Two safeguards apply. First, bind names are lowercased, so a negated comparison on a field used in the name excludes
+every capitalization. Second, a missing claim matches no regular expression, whereas in Consul's filters it matches all
+of them.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _OPPOSITES = {"Not Equal": "Equal", "Not In": "In", "Not Matches": "Matches"}
 _CAPITAL_OR_SYNTAX = patterns.pattern(
     r"\\[pP](?:\{[^}]*\}|.)|\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^]\\])*\]|\(\?P?<\w+>|\(\?[a-zU-]+[:)]|(\w)"
 )
-"""In a regular expression: escapes, classes, names of groups and flags; else, as group 1, a letter that is meant."""
+"""Matches regex syntax (escapes, character classes, group names and flags), or captures a literal letter in group 1."""
 
 
 class _Text(GoStruct):
@@ -28,19 +29,19 @@ class _Text(GoStruct):
 
 
 class Subject(Record):
-    """Who a selector is asked about."""
+    """The identity that a selector is evaluated against."""
 
     fields: Any
     bound: Mapping[str, str]
     """The variables in the name that the rule binds, with their values."""
 
     def lacks(self, selector: tuple[str, ...]) -> bool:
-        """Whether a selector leads to a claim that is not there."""
+        """Return whether the selector path refers to a claim that the token does not have."""
         return isinstance(self.fields, JWTFields) and selector[-1] not in (self.fields.value or {})
 
 
 def selects(selector: str, who: Subject) -> bool:
-    """Whether the rule applies. A selector that no longer fits the fields of its auth method selects nobody."""
+    """Return whether a selector matches. It never matches if it is no longer valid for the auth method's fields."""
     if not selector:
         return True
     try:
@@ -51,7 +52,7 @@ def selects(selector: str, who: Subject) -> bool:
 
 
 def _holds(tree: Expression, who: Subject, *, excludes: bool) -> bool:
-    """`excludes`: the tree stands under an odd number of negations."""
+    """Evaluate an expression. `excludes` is True if it is nested in an odd number of negations."""
     if isinstance(tree, Not):
         return not _holds(tree.part, who, excludes=not excludes)
     if not isinstance(tree, Match):
@@ -70,7 +71,10 @@ def _holds(tree: Expression, who: Subject, *, excludes: bool) -> bool:
 
 
 def _with_small_letters(pattern: str) -> str:
-    """`^BANK$` as `^bank$`. Classes stay, so that `[A-Z]` does not come to exclude every name."""
+    """Lowercase the literal letters in a pattern, so that `^BANK$` becomes `^bank$`.
+
+    Character classes are unchanged, because otherwise `[A-Z]` would exclude every name.
+    """
     return _CAPITAL_OR_SYNTAX.sub(lambda found: found[0].lower() if found[1] else found[0], pattern)
 
 
