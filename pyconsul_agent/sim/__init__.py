@@ -1,6 +1,6 @@
-"""A whole cluster in one test process: virtual time, a seeded network, disks that lose what was not synced.
+"""Simulates a whole cluster in one process, with virtual time, a seeded network and disks that lose unsynced data.
 
-Start at `world.World`. Everything that happens follows from the seed; the same seed and the same code give the same
-`World.digest()`. This package may import every other. Only `simulate` imports it; the Docker image leaves it
-out, so that command does not work there.
+Start reading at `world.World`. A simulation is deterministic: the same seed and code produce the same `World.digest()`.
+This package may import any other, but only `simulate` imports it. It is not included in the Docker image, so that
+command does not work there.
 """

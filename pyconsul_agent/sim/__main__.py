@@ -1,7 +1,6 @@
-"""`python -m pyconsul_agent.simulate`: whole clusters in virtual time, one run a seed; `--profile raft`: raft alone.
+"""Simulate whole clusters in virtual time, with one run per seed. Use `--profile raft` to simulate only Raft.
 
-The same seed and the same code give the same digest in every process, on every machine with the same minor version of
-Python.
+The same seed and code produce the same digest on any machine with the same minor version of Python.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ RAFT = "raft"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The command; 0 when every seed passed."""
+    """Run the simulator and return its exit code, which is 0 if every seed passed."""
     parser = argparse.ArgumentParser(prog="python -m pyconsul_agent.simulate", description=__doc__)
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--seeds", type=int, default=1, help="how many, counted up from the first")
@@ -59,19 +58,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _close(count: int, failed: int, simulated_s: float, began: float) -> int:
-    """The closing line. The speed is that of one processor, however many share it."""
+    """Print the summary line and return the exit code.
+
+    The speed is based on CPU time, so other load does not skew it.
+    """
     speed = simulated_s / max(processor_s() - began, 1e-9)
     print(f"{count - failed} passed, {failed} failed: {simulated_s / 3600:.1f} simulated hours, {speed:.0f}x real time")
     return 1 if failed else 0
 
 
 def _raft_alone(first: int, seeds: int, hours: float) -> int:
-    """Seeds of the raft cores without agents around them; only failures are told."""
+    """Simulate Raft cores without agents, printing only failures and the summary."""
     began, simulated_s, failed, count = processor_s(), 0.0, 0, 0
     while count < seeds or simulated_s < hours * 3600:
         try:
             simulated_s += raft_harness.run_seed(first + count).elapsed_s
-        except AssertionError as error:  # the judge's, or one of the core's own
+        except AssertionError as error:  # from the invariant checker or from the Raft core itself
             failed += 1
             print(f"seed {first + count}: FAILED {type(error).__name__}: {error}", flush=True)
         count += 1
@@ -83,7 +85,7 @@ def _positions(text: str) -> tuple[int, ...]:
 
 
 def _shrunk(outcome: Outcome, profile: Profile) -> Outcome:
-    """The same seed with as few of its faults as still make it fail."""
+    """Rerun a failing seed with a minimal set of faults that still makes it fail."""
     positions = range(len(outcome.drawn.plan)) if outcome.drawn.only is None else outcome.drawn.only
     chosen = tuple(positions)
 

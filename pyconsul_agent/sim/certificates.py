@@ -1,4 +1,4 @@
-"""TLS for a simulated cluster: files on every machine, as an operator would put them there before the first start."""
+"""Sets up TLS for a simulated cluster by putting certificate files on every machine before its first start."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SETTINGS = {**NAMES, "verify_incoming": True, "verify_server_hostname": True}
 
 @functools.cache
 def _pairs() -> tuple[bytes, dict[str, Pair]]:
-    """The authority's certificate, and pairs by kind of agent."""
+    """Return the CA certificate, and a certificate and key for each kind of agent."""
     ca, ca_key = make_authority(days=3650, domain="consul")
     kinds = ("server", "client")
     return ca, {kind: sign(kind, ca, ca_key, days=3650, datacenter="dc1", domain="consul") for kind in kinds}

@@ -1,7 +1,7 @@
-"""Whole agents in one world: the example cluster (three servers, one client) or one like it.
+"""A simulated cluster of complete agents, such as the example cluster with three servers and one client.
 
-Each `Node` is a machine with a disk and one agent process, configured as an operator would, through `config.configure`.
-Probes are attached to every life of every agent: what raft elected, what the state machine applied, what was logged.
+Each `Node` is a machine with a disk and one agent process, configured through `config.configure` like a real agent.
+Every time an agent starts, probes are attached to observe its elections, applied entries and log output.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ LEAVE_TIMEOUT_S = 15.0
 
 
 class Unmet(AssertionError):
-    """Something that had to come about did not, within its time."""
+    """An expected condition did not become true in time."""
 
 
 class Probes(MutableRecord):
-    """Who wants to know what the agents do. Each is called at once, on the loop, and must not raise."""
+    """Callbacks that observe the agents. They are called synchronously on the event loop and must not raise."""
 
     elected: list[Callable[[Node, int], None]] = field(default_factory=list)
-    """(server, term)"""
+    """Called with the server and the term when a server becomes leader."""
     applied: list[Callable[[Node, LogEntry, object], None]] = field(default_factory=list)
-    """(server, entry, the state machine's answer)"""
+    """Called with the server, the entry and the state machine's result when a server applies an entry."""
 
 
 class Node:
@@ -57,26 +57,26 @@ class Node:
     def __init__(
         self, cluster: Cluster, name: str, ip: str, flags: Mapping[str, Any], host: SimHost | None = None
     ) -> None:
-        """With `host`, the agent shares that machine."""
+        """Create a node on a new machine, or on `host` if given."""
         self.cluster = cluster
         self.name = name
         self.ip = ip
         self.flags = dict(flags)
         self.agent: Agent | None = None
-        """Of the present life, once it is made."""
+        """The agent of the current run, or None until it has been created."""
         self.init = False
         self.join_token: str | None = None
-        """`-init` and `-join-token`, from the next start on."""
+        """The values of the `-init` and `-join-token` flags for subsequent starts."""
         self.init_flags: dict[str, Any] = {}
-        """The flags that go with `-init`, by their names in `Sources`."""
+        """Additional flags for `-init`, keyed by their field names in `Sources`."""
         self.left = False
         self.exit_codes: list[int] = []
         self.started = False
-        """Whether the agent's start of this life has ended well."""
+        """Whether the agent has started successfully in the current run."""
         self._stop, self._leave = asyncio.Event(), asyncio.Event()
         self.host: SimHost = host or cluster.world.network.add_host(ip, name=name)
         self.environ: dict[str, str] = {}
-        """Its environment variables, from the next start on."""
+        """The agent's environment variables. Changes take effect at the next start."""
         self.process: SimProcess = cluster.world.process(
             self.host, self._main, name=name, environ=self.environ, start=False
         )
@@ -102,7 +102,7 @@ class Node:
             return configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
 
         def storage(options: Options) -> SimRaftStorage:
-            # Raft's disk stands for this folder, which a restore moves or removes.
+            # The simulated Raft disk represents this directory, which a restore moves or removes.
             if options.enrolled is not None and not env.files.exists(f"{DATA_DIR}/raft"):
                 self.host.disk.store.pop("raft", None)
                 env.files.make_dirs(f"{DATA_DIR}/raft")
@@ -111,7 +111,7 @@ class Node:
 
         options = read()
         env.files.make_dirs(DATA_DIR)
-        env.files.sync_dir("/")  # the data directory itself is the operator's, long made
+        env.files.sync_dir("/")  # assume that the operator created the data directory long ago
         env.files.sync_dir("/consul")
         logs = self._logs(options, env)
         agent: Agent | None = None
@@ -139,7 +139,7 @@ class Node:
         return Sources(flags=self.flags, init=self.init, join_token=self.join_token, **self.init_flags)
 
     async def _leave_in_time(self, agent: Agent, stop: asyncio.Event) -> None:
-        """As `app.process` does it: the time limit or another signal cuts the leave short, an error ends it."""
+        """Leave the cluster as `app.process` does, giving up on a timeout, a second signal or an error."""
 
         async def leave() -> None:
             await agent.leave()
@@ -186,48 +186,48 @@ class Node:
 
         self.raft.on_leadership(leadership)
 
-    # --- looking inside ---------------------------------------------------------------------------------------------
+    # --- inspection -------------------------------------------------------------------------------------------------
 
     @property
     def is_server(self) -> bool:
-        """By its configuration."""
+        """Whether the node is configured as a server."""
         return bool(self.flags.get("server"))
 
     @property
     def running(self) -> bool:
-        """Whether the process runs (and is not stopped) and its agent has started."""
+        """Whether the process is running and not paused, and its agent has started."""
         return self.process.running and not self.process.paused and self.started
 
     @property
     def stays(self) -> bool:
-        """Whether it runs and has not been told to end."""
+        """Whether the agent is running and has not been asked to stop or leave."""
         return self.running and not (self._stop.is_set() or self._leave.is_set())
 
     @property
     def server(self) -> ServerNode:
-        """The server side of the present life."""
+        """The running agent's server component."""
         assert self.agent is not None and isinstance(self.agent.delegate, ServerNode)
         return self.agent.delegate
 
     @property
     def raft(self) -> RaftNode:
-        """The consensus driver of the present life."""
+        """The running agent's Raft node."""
         return self.server._raft
 
     @property
     def is_leader(self) -> bool:
-        """Whether it runs and believes that it leads."""
+        """Whether the node is running and considers itself the leader."""
         return self.is_server and self.running and self.raft.is_leader
 
     def statuses(self) -> dict[str, str]:
-        """What this agent believes of the LAN's members: name to status."""
+        """Return this agent's view of the LAN members, as a mapping from name to status."""
         assert self.agent is not None
         return {member.name: str(member.status.name.lower()) for member in self.agent.delegate.lan_members()}
 
-    # --- what can be done to it -------------------------------------------------------------------------------------
+    # --- starting and stopping --------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the agent on its disk; powers the machine on if need be."""
+        """Start the agent with its existing disk, powering on the machine if necessary."""
         if self.cluster.containers is not None:
             self.cluster.containers.attach(self)
         self.cluster.world.power_on(self.host)
@@ -237,7 +237,7 @@ class Node:
         self.process.start()
 
     def kill(self, *, power_loss: bool = False) -> None:
-        """As kill -9, or pull the machine's plug."""
+        """Kill the agent as SIGKILL would or, with `power_loss`, cut the machine's power."""
         self.started = False
         if power_loss:
             self.cluster.world.power_off(self.host)
@@ -246,7 +246,7 @@ class Node:
         self._ended()
 
     async def stop(self) -> None:
-        """As a signal that does not leave: stop in order and wait for the end."""
+        """Shut down the agent cleanly without leaving the cluster, and wait for it to exit."""
         if self.process.running:
             self.process.resume()
             self._stop.set()
@@ -255,7 +255,7 @@ class Node:
         self._ended()
 
     async def leave(self) -> bool:
-        """As SIGINT: leave the cluster, then stop. Whether it left: a fault, or the time limit, may cut it short."""
+        """Leave the cluster and stop, as on SIGINT. Returns False if a fault or timeout interrupted the leave."""
         self._leave.set()
         await self.process.wait()
         self.started = False
@@ -268,24 +268,24 @@ class Node:
 
 
 class Cluster:
-    """The nodes, and what befalls them together."""
+    """A set of simulated nodes, with operations that affect all of them."""
 
     def __init__(self, world: World, *, verbose: Callable[[str], None] | None = None) -> None:
         self.world = world
         self.nodes: dict[str, Node] = {}
         self.probes = Probes()
         self.complaints: list[str] = []
-        """Log lines that tell of a defect of ours."""
+        """Log lines that indicate a bug in the agent."""
         self.restored: list[float] = []
-        """When a server installed a snapshot."""
+        """The times at which any server installed a snapshot."""
         self.containers: ContainerNetwork | None = None
-        """Gives the nodes their addresses; None: they keep them."""
+        """The container network that assigns addresses at each start, or None if addresses are fixed."""
         self._verbose = verbose
 
-    # --- making -----------------------------------------------------------------------------------------------------
+    # --- setup ------------------------------------------------------------------------------------------------------
 
     def add(self, name: str, ip: str, **flags: Any) -> Node:
-        """A machine that is not started yet. `flags` are keys of the configuration."""
+        """Add a node without starting it. `flags` are configuration keys."""
         flags = {
             "node_name": name,
             "data_dir": DATA_DIR,
@@ -299,7 +299,7 @@ class Cluster:
         return node
 
     def add_example(self, *, servers: int = 3, join: str = "10.0.0.11", **flags: Any) -> None:
-        """The example cluster: server1 alone with bootstrap_expect, the others join it, and one client."""
+        """Add the example cluster's servers and one client. By default, they all join through server1."""
         joins = {"retry_join": [join], "retry_interval": "3s"}
         for number in range(1, servers + 1):
             name, ip = f"server{number}", f"10.0.0.{10 + number}"
@@ -307,14 +307,14 @@ class Cluster:
         self.add("client1", "10.0.0.21", **joins, **flags)
 
     def start(self, *, between_s: float = 1.0) -> None:
-        """Start all, one after the other, `between_s` apart."""
+        """Start all nodes in order, `between_s` seconds apart."""
         for number, node in enumerate(self.nodes.values()):
             self.world.loop.call_later(number * between_s, node.start)
 
-    # --- looking ----------------------------------------------------------------------------------------------------
+    # --- inspection -------------------------------------------------------------------------------------------------
 
     def log(self, node: Node, text: str) -> None:
-        """A line of an agent's log. What a dead process's clean-up code says is not heard."""
+        """Process a line of an agent's log, ignoring output from the cleanup code of dead processes."""
         if is_dead(OWNER.get()):
             return
         if "task failed" in text or "Connection failed" in text or "raft stopped" in text or "Traceback" in text:
@@ -326,17 +326,17 @@ class Cluster:
 
     @property
     def servers(self) -> list[Node]:
-        """Server machines, running or not."""
+        """All server nodes, including any that are stopped."""
         return [node for node in self.nodes.values() if node.is_server]
 
     @property
     def leader(self) -> Node | None:
-        """The running server that leads in the highest term."""
+        """The running leader with the highest term, or None."""
         leading = [node for node in self.servers if node.is_leader]
         return max(leading, key=lambda node: node.raft.term, default=None)
 
     async def until(self, what: str, holds: Callable[[], object], within_s: float) -> None:
-        """Wait until `holds()`. Raises Unmet."""
+        """Wait until `holds()` is true. Raises Unmet after `within_s` seconds."""
         loop = self.world.loop
         deadline = loop.time() + within_s
         while not holds():
@@ -345,7 +345,7 @@ class Cluster:
             await asyncio.sleep(POLL_S)
 
     async def ready(self, within_s: float = 60.0) -> Node:
-        """Wait until there is a leader ready for consistent reads; returns it. Raises Unmet."""
+        """Wait until a leader is ready to serve consistent reads, and return it. Raises Unmet."""
 
         def ready() -> bool:
             leader = self.leader
@@ -356,7 +356,7 @@ class Cluster:
         return self.leader
 
     def describe(self) -> str:
-        """One line for each node."""
+        """Return a status summary with one line per node."""
         return "\n".join(self._describe(node) for node in self.nodes.values())
 
     def _describe(self, node: Node) -> str:
@@ -376,18 +376,18 @@ class Cluster:
             )
         return text
 
-    # --- together ---------------------------------------------------------------------------------------------------
+    # --- cluster-wide actions ---------------------------------------------------------------------------------------
 
     def isolate(self, node: Node) -> None:
-        """Cut one machine from all others of the cluster."""
+        """Disconnect a node from all other nodes in the cluster."""
         for other in self.nodes.values():
             if other is not node:
                 self.world.network.cut(node.host, other.host)
 
     def readdress(self, places: Mapping[str, str]) -> None:
-        """Give stopped machines other addresses, as Docker does to containers that start in another order.
+        """Assign new addresses to stopped machines, as Docker does when containers start in a different order.
 
-        What the operator wrote (`retry_join`) stays as it is.
+        The configured `retry_join` addresses are not updated.
         """
         assert not any(self.nodes[name].process.running for name in places)
         self.world.network.move_hosts({self.nodes[name].host.name: [ip] for name, ip in places.items()})
@@ -396,7 +396,7 @@ class Cluster:
             self.nodes[name].flags.update(bind_addr=ip, client_addr=ip)
 
     def heal(self) -> None:
-        """Undo every fault of the network, let paused agents run and start those that are down (but not who left)."""
+        """Undo all network faults, resume paused agents, and restart stopped agents that have not left the cluster."""
         self.world.network.heal()
         for node in self.nodes.values():
             if node.process.paused:
@@ -405,6 +405,6 @@ class Cluster:
                 node.start()
 
     async def stop(self) -> None:
-        """Stop every agent in order."""
+        """Shut down every agent cleanly."""
         for node in reversed(self.nodes.values()):
             await node.stop()

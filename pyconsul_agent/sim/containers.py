@@ -1,4 +1,4 @@
-"""A simulated container network: as with Docker, a node gets an address and a name at its start and loses them."""
+"""A simulated container network. As in Docker, a node has an address and a DNS name only while it is running."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.world import World
 
 FIRST = 11
-"""10.0.0.11, as in the example cluster."""
+"""The host number of the first address, 10.0.0.11, which matches the example cluster."""
 USED, UNUSED = "10.0", "10.1"
 
 IMAGE: Mapping[str, Any] = {"rejoin_after_leave": True, "search_network": True, "leave_on_terminate": True}
-"""What the image is configured with, as far as it matters here."""
+"""The Docker image's settings that affect the simulation."""
 
 
 class Node(Protocol):
@@ -33,7 +33,11 @@ class Cluster(Protocol):
 
 
 class ContainerNetwork:
-    """`fresh`: nobody ever gets an address that was used before; else the lowest free one. `named`: names resolve."""
+    """Assigns addresses to containers.
+
+    Each gets the lowest free address or, with `fresh`, one that has never been used. With `named`, node names resolve
+    in DNS.
+    """
 
     def __init__(self, cluster: Cluster, *, fresh: bool = False, named: bool = True) -> None:
         self._network = cluster.world.network
@@ -43,7 +47,7 @@ class ContainerNetwork:
         self._taken: dict[int, Node] = {}
 
     def attach(self, node: Node) -> None:
-        """Before its start."""
+        """Assign an address and name to a node that is about to start."""
         self.detach(node)
         numbers = self._numbers if self._fresh else itertools.count(FIRST)
         number = next(number for number in numbers if number not in self._taken)
@@ -55,7 +59,7 @@ class ContainerNetwork:
             self._network.names[node.name] = [node.ip]
 
     def detach(self, node: Node) -> None:
-        """After its end: whoever dials it hears nothing."""
+        """Release a stopped node's address and name. Connection attempts to that address get no response."""
         self._taken = {number: other for number, other in self._taken.items() if other is not node}
         self._network.move_host(node.host)
         self._network.names.pop(node.name, None)

@@ -1,4 +1,4 @@
-"""A simulated UDP socket. Its receive buffer is the kernel's: it fills while the process is stopped, then drops."""
+"""A simulated UDP socket. Its kernel receive buffer fills up while the process is paused, and then drops packets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ DRAIN_MAX = 64
 
 
 class SimDatagrams:
-    """`env.base.Datagrams`."""
+    """A simulated UDP socket that implements `env.base.Datagrams`."""
 
     def __init__(
         self, network: Network, host: SimHost, local: Address, receive: Callable[[bytes, Address], None]
@@ -42,7 +42,7 @@ class SimDatagrams:
         self._network.send_datagram(self, bytes(data), to)
 
     def arrive(self, data: bytes, from_: Address) -> None:
-        """Called by the network."""
+        """Queue a datagram delivered by the network, or drop it if the receive buffer is full."""
         if len(self._inbox) >= RECEIVE_BUFFER_DATAGRAMS:
             self.dropped += 1
             return
@@ -71,7 +71,7 @@ class SimDatagrams:
             self.kill()
 
     def kill(self) -> None:
-        """Close, whoever asks: the process, or its operating system after its death."""
+        """Close the socket, even if its process has died."""
         if self._closed:
             return
         self._closed = True

@@ -1,8 +1,8 @@
 """A simulated disk with a page cache.
 
-A process's crash loses nothing that it wrote. A power failure (`SimDisk.crash`) keeps a random subset of the 512-byte
-sectors that were written but not synced, and a random prefix of the changes of names since the last `sync_dir` (the
-journal keeps their order). A failed sync drops the dirty pages and the next one "succeeds", as Linux does.
+A process crash loses no written data. A power failure (`SimDisk.crash`) keeps a random subset of the unsynced 512-byte
+sectors, and a random prefix of the directory changes made since the last `sync_dir`, because the file system journal
+preserves their order. As on Linux, a failed sync drops the dirty pages, and the next sync appears to succeed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ TEMPORARY_SUFFIX = ".tmp"
 
 
 class Inode(MutableRecord, eq=False):
-    """A file: what readers see, and what the platter has."""
+    """A file's contents, both as seen by readers and as stored durably."""
 
     data: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
@@ -33,7 +33,7 @@ class Inode(MutableRecord, eq=False):
             self.dirty[sector] = None
 
     def persist(self, sectors: list[int], length: int) -> None:
-        """Write these sectors through, the file being `length` bytes long afterwards; holes are zeros."""
+        """Make the given sectors durable and set the durable length to `length`. Holes are filled with zeros."""
         if len(self.durable) < length:
             self.durable.extend(bytes(length - len(self.durable)))
         del self.durable[length:]
@@ -55,7 +55,7 @@ class Inode(MutableRecord, eq=False):
 
 
 class Fault(MutableRecord):
-    """An error to raise at `operation`, one of write, fsync, read, rename, remove, mkdir; on paths with this prefix."""
+    """An error to inject on paths with a given prefix. `operation` is write, fsync, read, rename, remove or mkdir."""
 
     operation: str
     number: int
@@ -64,17 +64,17 @@ class Fault(MutableRecord):
 
 
 Change = Callable[[dict[str, Inode], dict[str, None]], object]
-"""What it does to names and directories."""
+"""A function that applies a change to the tables of file names and directories."""
 
 NameChange = tuple[str, Change]
-"""(directory, change)."""
+"""A file system journal entry: the affected directory and the change."""
 
 
 class SimDisk:
-    """Files of one host; outlives its processes.
+    """A host's file system, which persists across process restarts.
 
-    `store` and `on_crash` are for other durable stand-ins (the raft log): they keep their durable state in `store`, ask
-    `check` before an operation as files do, and are called back at a power failure.
+    Other simulated storage, such as the Raft log, can keep its durable state in `store`, call `check` before each
+    operation as files do, and register in `on_crash` to be notified of power failures.
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -82,11 +82,11 @@ class SimDisk:
         self.on_crash: list[Callable[[random.Random], None]] = []
         self.full = False
         self.free_bytes = DISK_BYTES // 2
-        """What it says it has left; writes do not change it."""
+        """The free space that the disk reports. Writes do not change it."""
         self.crashes = 0
         self.syncs = 0
         self.sync_delay_s = 0.0
-        """How long each sync keeps its thread. While it is infinite, the disk hangs."""
+        """How long each sync blocks its thread. Set it to infinity to simulate a hung disk."""
         self._random = rng
         self._names: dict[str, Inode] = {}
         self._dirs: dict[str, None] = {"/": None}
@@ -99,7 +99,7 @@ class SimDisk:
     # --- faults -------------------------------------------------------------------------------------------------------
 
     def fail(self, operation: str, number: int, *, prefix: str = "", count: int = 1) -> None:
-        """The next `count` such operations raise OSError(`number`)."""
+        """Make the next `count` matching operations raise an OSError with the error code `number`."""
         self._faults.append(Fault(operation, number, prefix, count))
 
     def clear_faults(self) -> None:
@@ -121,7 +121,7 @@ class SimDisk:
                 raise OSError(fault.number, os.strerror(fault.number), path)
 
     def crash(self) -> None:
-        """Power failure: forget what was not synced, or only a part of it."""
+        """Simulate a power failure, which loses a random part of the unsynced data."""
         self.crashes += 1
         for _, change in self._journal[: self._random.randint(0, len(self._journal))]:
             change(self._durable_names, self._durable_dirs)
@@ -134,7 +134,7 @@ class SimDisk:
             callback(self._random)
 
     def wipe(self) -> None:
-        """A new, empty disk."""
+        """Erase everything, as if the disk had been replaced."""
         self._names.clear()
         self._durable_names.clear()
         self._dirs = {"/": None}
@@ -144,7 +144,7 @@ class SimDisk:
         self.on_crash.clear()
 
     def lock(self, path: str, is_dead: Callable[[], bool]) -> Callable[[], None]:
-        """Lock `path` for a process that is over when `is_dead()`."""
+        """Lock `path` and return a function that unlocks it. The lock is also released once `is_dead()` is true."""
         self.check("lock", path)
         holder = self._locks.get(path)
         if holder is not None and not holder():
@@ -157,15 +157,15 @@ class SimDisk:
 
         return unlock
 
-    # --- operations, by normal path ---------------------------------------------------------------------------------
+    # --- operations, by normalized path -----------------------------------------------------------------------------
 
     def change_names(self, directory: str, change: Change) -> None:
-        """Do a change of names and remember it until its directory is synced."""
+        """Apply a directory change, and keep it in the journal until that directory is synced."""
         change(self._names, self._dirs)
         self._journal.append((directory, change))
 
     def sync_dir(self, path: str) -> None:
-        """Make all changes up to the last one of this directory durable, as a journal's commit does."""
+        """Commit the file system journal up to and including the last change to this directory."""
         self.check("fsync", path)
         last = max((n for n, (directory, _) in enumerate(self._journal) if directory == path), default=-1)
         for _, change in self._journal[: last + 1]:
@@ -189,7 +189,7 @@ class SimDisk:
         return inode
 
     def create(self, path: str) -> Inode:
-        """An empty file in place of whatever `path` named."""
+        """Create an empty file at `path`, replacing any existing file."""
         self.check("write", path)
         parent = posixpath.dirname(path)
         if parent not in self._dirs:
@@ -201,7 +201,7 @@ class SimDisk:
         return inode
 
     def make_dir(self, path: str) -> None:
-        """A directory in an existing one."""
+        """Create a directory whose parent already exists."""
         self.change_names(posixpath.dirname(path), lambda names, dirs: dirs.__setitem__(path, None))
 
     def has_file(self, path: str) -> bool:
@@ -211,7 +211,7 @@ class SimDisk:
         return path in self._dirs
 
     def children(self, path: str) -> list[str]:
-        """Names in a directory, sorted."""
+        """Return the sorted names of the entries in a directory."""
         if path not in self._dirs:
             number = errno.ENOTDIR if path in self._names else errno.ENOENT
             raise OSError(number, os.strerror(number), path)
@@ -222,7 +222,7 @@ class SimDisk:
 
 
 class SimFiles:
-    """`env.base.Files` on a simulated disk. When `is_dead()`, nothing has an effect and everything fails."""
+    """Implements `env.base.Files` on a simulated disk. Once `is_dead()` is true, all operations fail with no effect."""
 
     def __init__(self, disk: SimDisk, is_dead: Callable[[], bool] = lambda: False) -> None:
         self._disk = disk

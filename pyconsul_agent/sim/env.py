@@ -1,4 +1,4 @@
-"""An `Env` made of the simulated parts, for one process on one host."""
+"""Builds an `Env` from simulated components for one process on one host."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pyconsul_agent.sim.owner import OWNER, Owner, is_dead
 T = TypeVar("T")
 
 WALL_START_NS = 1_767_225_600 * 10**9
-"""2026-01-01 UTC, the wall clock of every host at the start."""
+"""The initial wall-clock time on every host: 2026-01-01 UTC."""
 
 BOOTTIME_AHEAD_S = 500.0
 SYNC_POLL_S = 0.25
@@ -29,7 +29,7 @@ SILENT_LOOKUP_S = 20.0
 
 
 class SimClock:
-    """`env.base.Clock`. The wall clock is wrong by `host.wall_offset_s`."""
+    """Implements `env.base.Clock` in virtual time. The wall clock is offset by `host.wall_offset_s`."""
 
     def __init__(self, loop: SimLoop, host: SimHost) -> None:
         self._loop = loop
@@ -49,10 +49,10 @@ class SimClock:
 
 
 class SimWorker:
-    """`env.base.Worker`: jobs one after the other, each done at one instant of virtual time.
+    """Implements `env.base.Worker` by running jobs sequentially, each at a single instant of virtual time.
 
-    The job's effect and its answer are two events, so a process can be killed between them. A job that syncs a slow
-    or hung `disk` keeps the thread between the two.
+    Running a job and delivering its result are separate events, so a process can be killed between them. A job that
+    syncs a slow or hung `disk` blocks the worker between those events.
     """
 
     def __init__(self, loop: SimLoop, queue_max: int, disk: SimDisk | None = None) -> None:
@@ -78,7 +78,7 @@ class SimWorker:
             syncs_before = disk.syncs if disk else 0
             try:
                 result = work()
-            except Exception as error:  # as a thread does: whatever the job raised belongs to its caller
+            except Exception as error:  # like a real thread, pass any exception to the caller
                 self._loop.call_later(self._loop.job_delay(), self._finish, future, None, error)
             else:
                 if disk and disk.sync_delay_s and disk.syncs > syncs_before:
@@ -118,7 +118,7 @@ class SimWorker:
 
 
 class SyncingWorker:
-    """`env.base.Worker` for a stand-in that has no files, such as the Raft log: each job counts as a sync of `disk`."""
+    """A worker that treats each job as a sync of `disk`, for simulated storage without files, such as the Raft log."""
 
     def __init__(self, worker: Worker, disk: SimDisk) -> None:
         self._worker = worker
@@ -136,7 +136,7 @@ class SyncingWorker:
 
 
 class SimBlocking:
-    """`env.base.Blocking`."""
+    """Implements `env.base.Blocking` with simulated worker threads."""
 
     def __init__(self, loop: SimLoop, disk: SimDisk | None = None) -> None:
         self._loop = loop
@@ -158,9 +158,9 @@ class SimBlocking:
 
 
 class SimChildren:
-    """`env.base.Process`: programs are functions registered in `host.commands`.
+    """Implements `env.base.Process` by calling the functions registered in `host.commands`.
 
-    The key is the whole command line joined by spaces, or its first word.
+    A command is looked up by its full, space-separated command line, and then by its first word.
     """
 
     def __init__(self, host: SimHost) -> None:
@@ -193,7 +193,7 @@ class SimChildren:
 
 
 class SimResolver:
-    """`env.base.Resolver`: what `SimNetwork.names` says."""
+    """Implements `env.base.Resolver` by looking up names in `SimNetwork.names`."""
 
     def __init__(self, network: SimNetwork) -> None:
         self._network = network
@@ -214,7 +214,7 @@ class SimResolver:
 
 
 class SimInterfaces:
-    """`env.base.Interfaces`: `lo`, and `eth0` and so on with the host's addresses."""
+    """Implements `env.base.Interfaces` with `lo` and one `ethN` interface for each of the host's addresses."""
 
     def __init__(self, host: SimHost) -> None:
         self._host = host
@@ -231,7 +231,7 @@ class SimInterfaces:
 
 
 class WorldView(Protocol):
-    """A `world.World` as its processes see it."""
+    """The part of a `world.World` that simulated processes use."""
 
     loop: SimLoop
     network: SimNetwork
@@ -243,10 +243,10 @@ class WorldView(Protocol):
 def make_env(
     world: WorldView, host: SimHost, *, rng: random.Random | None = None, environ: dict[str, str] | None = None
 ) -> Env:
-    """The world as the current owner sees it on `host`. Give each process its own: `SimProcess` does."""
+    """Create an environment on `host` for the current process. Each process needs its own; `SimProcess` creates one."""
     owner: Owner | None = OWNER.get()
     rng = rng or world.draw(f"env/{host.name}")
-    # Drawn from a generator of its own, so that one more node ID does not shift the protocol's choices.
+    # Use a separate generator, so that generating an extra ID does not change the protocol's random choices.
     entropy = random.Random(rng.getrandbits(64))  # noqa: S311 - a simulation
     return Env(
         clock=SimClock(world.loop, host),

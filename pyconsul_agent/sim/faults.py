@@ -1,4 +1,4 @@
-"""The schedule of faults in a simulation, drawn from the seed beforehand so that it can be printed."""
+"""A simulation's fault schedule, which is generated from the seed in advance so that it can be printed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WALL_JUMPS_S = (-86_400.0, -3_600.0, 3_600.0, 86_400.0)
 
 
 class Fault(Record, order=True):
-    """`kind` befalls `nodes` at `at` seconds after the faults' beginning, for `lasts_s`."""
+    """A fault that affects `nodes` for `lasts_s` seconds, starting `at` seconds into the fault phase."""
 
     at: float
     kind: str
@@ -63,13 +63,13 @@ CONTAINER_KINDS: dict[str, int] = {
     "all_kill": 1,
     "replace": 2,
 }
-"""What befalls containers; those of `all_` come back in another order."""
+"""The fault weights for containers. The `all_` faults stop every node and restart them in a different order."""
 LATE_S = 12.0
-"""The last one to stop may stay away for so much longer than all others."""
+"""How much longer than the other nodes the last server to stop may stay down."""
 
 
 class FaultOptions(Record, kw_only=True):
-    """How many and how long. `kinds` maps a fault to its weight."""
+    """The number and duration of faults. `kinds` pairs each kind of fault with its weight."""
 
     span_s: float = 30.0
     count: int = 6
@@ -80,7 +80,7 @@ class FaultOptions(Record, kw_only=True):
     def draw(
         cls, rng: random.Random, *, span_s: tuple[float, float], weights: Mapping[str, int] = KINDS
     ) -> FaultOptions:
-        """Another severity for another seed: some seeds know only a few kinds."""
+        """Choose random fault options. Some seeds use only a few kinds of fault."""
         names = sorted(rng.sample(sorted(weights), rng.randint(3, len(weights))))
         span = round(rng.uniform(*span_s), 1)
         return cls(
@@ -92,7 +92,7 @@ class FaultOptions(Record, kw_only=True):
 
 
 def schedule(options: FaultOptions, cluster: Cluster, rng: random.Random) -> list[Fault]:
-    """The faults in their order."""
+    """Generate a list of faults, sorted by start time."""
     kinds, weights = [name for name, _ in options.kinds], [weight for _, weight in options.kinds]
     servers = [node.name for node in cluster.servers]
     everyone = list(cluster.nodes)
@@ -123,17 +123,17 @@ def schedule(options: FaultOptions, cluster: Cluster, rng: random.Random) -> lis
 
 
 class FaultDriver:
-    """Performs a schedule."""
+    """Injects the faults in a schedule."""
 
     def __init__(self, cluster: Cluster, faults: list[Fault]) -> None:
         self._cluster = cluster
         self._faults = faults
         self._network = cluster.world.network
         self.may_exit: set[str] = set()
-        """Nodes that a fault gave a reason to end by themselves."""
+        """The nodes that are allowed to exit on their own because of an injected fault."""
 
     async def run(self) -> None:
-        """All of it; returns when the last fault is over."""
+        """Inject all faults, and return when the last one is over."""
         async with asyncio.TaskGroup() as group:
             for fault in self._faults:
                 group.create_task(self._one(fault))
@@ -185,7 +185,10 @@ class FaultDriver:
         await self._all(fault, kill)
 
     async def _all(self, fault: Fault, end: Callable[[Node], Awaitable[object]], *, at_once: bool = False) -> None:
-        """End everybody, in one order, and start them in another; the last one to end, with all data, may be late."""
+        """Stop all nodes and restart them in a different order.
+
+        The last server to stop, which has the newest data, may be restarted late.
+        """
         rng = random.Random(fault.strength)  # noqa: S311 - a simulation
         nodes = [node for node in self._cluster.nodes.values() if node.running]
         rng.shuffle(nodes)
@@ -205,13 +208,13 @@ class FaultDriver:
             await self._start_again(node, LATE_S)
 
     async def _replace(self, fault: Fault, node: Node) -> None:
-        """Another container of the same name, without the data of the one before."""
+        """Replace a container with a new one that has the same name but an empty disk."""
         node.kill()
         node.host.disk = SimDisk(random.Random(fault.strength))  # noqa: S311 - a simulation
         await self._start_again(node, fault.lasts_s)
 
     async def _leave_in_time(self, node: Node) -> None:
-        """As `docker stop` does it."""
+        """Ask a node to leave, and kill it after a timeout, as `docker stop` does."""
         with contextlib.suppress(TimeoutError):
             async with timeout(STOP_TIMEOUT_S):
                 await node.leave()

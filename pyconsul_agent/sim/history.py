@@ -1,6 +1,6 @@
 """The record of a simulation: the clients' operations with their results, and the entries of the replicated log.
 
-The checkers' only input.
+This is the only input to the history checkers.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from pyconsul_agent.wire.msgpack import decode
 
 
 class Violation(AssertionError):
-    """A promise does not hold. The text begins with the invariant's name."""
+    """An invariant was violated. The message starts with the invariant's name."""
 
 
 class Operation(MutableRecord, kw_only=True):
-    """One request of one client.
+    """A client request and its outcome.
 
-    `f`: put, cas, delete, get, acquire, release, session, destroy, renew, register, deregister.
-    `outcome`: ok, fail (the server said that it did not happen), info (nobody knows), open (no answer yet).
+    `f` is put, cas, delete, get, acquire, release, session, destroy, renew, register or deregister. `outcome` is ok,
+    fail (definitely not applied), info (unknown) or open (no response yet).
     """
 
     number: int
@@ -34,41 +34,41 @@ class Operation(MutableRecord, kw_only=True):
     value: str = ""
     guard: int | None = None
     mode: str = ""
-    """Of a read: default, consistent or stale."""
+    """A read's consistency mode: default, consistent or stale."""
     session: str = ""
     begin: float = 0.0
     end: float = 0.0
     outcome: str = "open"
     applied_before: int = 0
-    """The highest index that any server had applied when it began."""
+    """The highest index that any server had applied when the operation began."""
     applied_after: int = 0
-    """The same, when it ended."""
+    """The highest index that any server had applied when the operation ended."""
     read: str | None = None
-    """What a read found; None: no such key."""
+    """The value that a read returned, or None if the key did not exist."""
     index: int = 0
-    """ModifyIndex of what was read."""
+    """The ModifyIndex of the entry that was read."""
     lock_index: int = 0
     header: int = 0
-    """X-Consul-Index of a read."""
+    """The X-Consul-Index header in the response to a read."""
     detail: str = ""
 
 
 class History(MutableRecord):
-    """All operations in the order of their beginning."""
+    """All client operations, in the order they started."""
 
     operations: list[Operation] = field(default_factory=list)
 
     def lines(self) -> str:
-        """JSON lines."""
+        """Return the operations in JSON Lines format."""
         return "".join(json.dumps(asdict(operation), sort_keys=True) + "\n" for operation in self.operations)
 
     def count(self, outcome: str) -> int:
-        """How many ended so."""
+        """Return the number of operations with the given outcome."""
         return sum(operation.outcome == outcome for operation in self.operations)
 
 
 class Applied(Record):
-    """An entry as the first server that applied it saw it. `at` is virtual seconds."""
+    """A log entry and its result on the first server that applied it. `at` is the virtual time in seconds."""
 
     index: int
     at: float
@@ -78,13 +78,13 @@ class Applied(Record):
 
 
 class AppliedLog(MutableRecord):
-    """The applied log: the order that everything else is judged by."""
+    """The applied log entries, which the checkers use as the authoritative order of writes."""
 
     entries: dict[int, Applied] = field(default_factory=dict)
     highest: int = 0
 
     def add(self, entry: LogEntry, result: object, at: float) -> None:
-        """A server has applied `entry`; only the first one counts."""
+        """Record an applied entry, unless another server has already applied that index."""
         if entry.index in self.entries:
             return
         data = entry.data or b""
@@ -101,11 +101,11 @@ class AppliedLog(MutableRecord):
         self.highest = max(self.highest, entry.index)
 
     def key_writes(self) -> list[tuple[int, Applied, KVSRequest]]:
-        """Key-value writes in log order."""
+        """Return the KV writes in log order."""
         ordered = (self.entries[index] for index in sorted(self.entries))
         return [(each.index, each, each.request) for each in ordered if isinstance(each.request, KVSRequest)]
 
     def session_writes(self) -> list[tuple[int, Applied, SessionRequest]]:
-        """Session writes in log order."""
+        """Return the session writes in log order."""
         ordered = (self.entries[index] for index in sorted(self.entries))
         return [(each.index, each, each.request) for each in ordered if isinstance(each.request, SessionRequest)]

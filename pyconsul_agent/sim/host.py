@@ -16,16 +16,16 @@ WILDCARDS = ("0.0.0.0", "::", "")  # noqa: S104 - names of "any address", nothin
 LOOPBACK = "127.0.0.1"
 
 Command = Callable[[Sequence[str], bytes], Awaitable[tuple[int, bytes]]]
-"""A stand-in for a program: (arguments, stdin) -> (exit code, output)."""
+"""A simulated program: an async function that takes arguments and stdin, and returns an exit code and output."""
 
 
 def is_loopback(ip: str) -> bool:
-    """Whether packets to this address stay on their machine."""
+    """Return whether `ip` is a loopback address."""
     return ip.startswith("127.") or ip == "::1"
 
 
 class SimHost:
-    """What outlives processes: the network's view of a machine, its clocks and its disk."""
+    """A simulated machine's addresses, clock offset and disk, which persist across process restarts."""
 
     def __init__(self, name: str, ips: Sequence[str], disk: SimDisk) -> None:
         self.name = name
@@ -37,7 +37,7 @@ class SimHost:
         self.listeners: dict[Address, Any] = {}
         self.datagrams: dict[Address, Any] = {}
         self.unix: dict[str, Any] = {}
-        """Bound sockets, which know their host: `SimListener` and `SimDatagrams`."""
+        """The `SimListener` and `SimDatagrams` sockets bound on this host, keyed by address or path."""
         self._next_port = EPHEMERAL_PORTS[0]
 
     def __repr__(self) -> str:
@@ -47,7 +47,7 @@ class SimHost:
         return ip in self.ips or is_loopback(ip)
 
     def source_ip(self, to_ip: str) -> str:
-        """The address from which a packet to `to_ip` leaves."""
+        """Return the source address for packets sent to `to_ip`."""
         return LOOPBACK if is_loopback(to_ip) else self.ips[0]
 
     def ephemeral_port(self) -> int:
@@ -57,7 +57,7 @@ class SimHost:
         return port
 
     def take_port(self, taken: Sequence[Address], network: str, ip: str, port: int) -> Address:
-        """The address to bind, port 0 replaced by a free one. Raises NetError in the words of Go's `net`."""
+        """Return the address to bind, choosing a free port for port 0. Raises NetError with Go's wording."""
         if ip not in WILDCARDS and not self.owns(ip):
             raise listen_failure(network, endpoint(ip, port), OSError(errno.EADDRNOTAVAIL, ""))
         if port == 0:

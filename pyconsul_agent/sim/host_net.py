@@ -1,4 +1,4 @@
-"""`env.base.Net` of one simulated host. Errors speak as Go's `net` does, like those of `env.real`."""
+"""Implements `env.base.Net` for one simulated host. As in `env.real`, error messages match Go's `net` package."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from pyconsul_agent.sim.stream import SimTransport
 ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)
 
 UNIX_PORT = -1
-"""Stands in the port's place of a Unix socket's address."""
+"""The placeholder port number in a Unix socket's address."""
 
 
 class SimNet:
-    """The network as processes of one host see it."""
+    """The network as seen by the processes on one host."""
 
     def __init__(self, network: Network, host: SimHost) -> None:
         self._network = network
@@ -70,7 +70,7 @@ class SimNet:
                 return await start_tls(self._network, client, factory(), tls, server_name or host)
         except ssl.SSLError as error:
             raise DialError(f"dial tcp {where}: {tls_reason(error)}") from error
-        except OSError as error:  # TimeoutError is one
+        except OSError as error:  # includes TimeoutError
             raise dial_failure("tcp", where, error) from error
         finally:
             outcome.cancel()
@@ -87,7 +87,7 @@ class SimNet:
     ) -> Datagrams:
         refuse_the_dead()
         local = self._host.take_port(list(self._host.datagrams), "udp", host, port)
-        if connected is not None:  # nothing refuses a datagram here: a peer that is not there is silent
+        if connected is not None:  # datagrams are never refused here; a missing peer is just silent
             receive = only_from(connected[0], receive)
         socket = SimDatagrams(self._network, self._host, local, receive)
         self._host.datagrams[local] = socket
@@ -137,7 +137,7 @@ class SimNet:
 
 
 def only_from(peer: Address, receive: Callable[[bytes, Address], None]) -> Callable[[bytes, Address], None]:
-    """What a connected socket hears."""
+    """Wrap a receive callback so that it accepts only datagrams from `peer`, like a connected UDP socket."""
 
     def receive_peer(data: bytes, from_: Address) -> None:
         if from_ == peer:
@@ -147,7 +147,7 @@ def only_from(peer: Address, receive: Callable[[bytes, Address], None]) -> Calla
 
 
 def refuse_the_dead() -> None:
-    """A dead process's clean-up code opens nothing."""
+    """Raise NetError if the current process is dead, so that its cleanup code cannot open sockets."""
     if is_dead(OWNER.get()):
         raise NetError("the process is dead")
 
@@ -161,7 +161,7 @@ def introduce(client: SimTransport, protocol: ProtocolT) -> ProtocolT:
 async def start_tls(
     network: Network, client: SimTransport, protocol: ProtocolT, context: ssl.SSLContext, server_name: str
 ) -> tuple[asyncio.Transport, ProtocolT]:
-    """Real TLS over the simulated stream. Its bytes are OpenSSL's, not the seed's: digests differ from run to run."""
+    """Run real TLS over a simulated stream. OpenSSL's randomness is not seeded, so digests differ between runs."""
     waiter: asyncio.Future[None] = network.loop.create_future()
     layer = sslproto.SSLProtocol(network.loop, protocol, context, waiter, server_hostname=server_name)
     client.attach(layer)

@@ -1,4 +1,4 @@
-"""A plain HTTP client of the simulated network: one request a connection, no retries, no clever parts."""
+"""A minimal HTTP client for the simulated network, with one request per connection and no retries."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ RESPONSE_BYTES_MAX = 4 * 1024 * 1024
 
 
 class NoAnswer(Exception):
-    """Nobody can know what became of the request. `sent` is false when it surely never left."""
+    """No response was received. `sent` is False if the request was definitely never sent."""
 
     def __init__(self, reason: str, *, sent: bool) -> None:
         super().__init__(reason)
@@ -22,7 +22,7 @@ class NoAnswer(Exception):
 
 
 class Answer(Record):
-    """Header names are lower case."""
+    """An HTTP response, with header names in lowercase."""
 
     status: int
     headers: dict[str, str]
@@ -40,7 +40,7 @@ async def request(
     token: str = "",
     keep_alive: bool = False,
 ) -> Answer:
-    """Ask, and read the answer. Raises NoAnswer."""
+    """Send a request and return the response. Raises NoAnswer."""
     message = encode(address[0], method, path, body, token=token, keep_alive=keep_alive)
     sent = False
     writer: asyncio.StreamWriter | None = None
@@ -58,7 +58,7 @@ async def request(
 
 
 def encode(host: str, method: str, path: str, body: bytes = b"", *, token: str = "", keep_alive: bool = False) -> bytes:
-    """A request. Agents take their fast path only with `keep_alive`."""
+    """Encode an HTTP request. Agents use their fast path only for `keep_alive` requests."""
     head = f"{method} {path} HTTP/1.1\r\nHost: {host}\r\n"
     head += "" if keep_alive else "Connection: close\r\n"
     head += "" if keep_alive and method == "GET" and not body else f"Content-Length: {len(body)}\r\n"
@@ -67,11 +67,11 @@ def encode(host: str, method: str, path: str, body: bytes = b"", *, token: str =
 
 
 async def read_answer(reader: asyncio.StreamReader) -> Answer:
-    """The only response that is due, up to the end of the connection if it says so. Raises ValueError, as `parse`."""
+    """Read one response, continuing to EOF if it has `Connection: close`. Raises ValueError if it is truncated."""
     data = b""
     while part := await reader.read(RESPONSE_BYTES_MAX):
         data += part
-        with contextlib.suppress(ValueError):  # not whole yet
+        with contextlib.suppress(ValueError):  # the response is still incomplete
             answer = parse(data)
             if answer.headers.get("connection") != "close":
                 return answer
@@ -79,7 +79,7 @@ async def read_answer(reader: asyncio.StreamReader) -> Answer:
 
 
 def parse(data: bytes) -> Answer:
-    """A whole response, with Content-Length or in chunks. Raises ValueError when it was cut off."""
+    """Parse a complete response that uses Content-Length or chunked encoding. Raises ValueError if it is truncated."""
     head, separator, body = data.partition(b"\r\n\r\n")
     if not separator:
         raise ValueError("response cut off in its head")

@@ -16,13 +16,13 @@ from pyconsul_agent.sim.protocols import Network
 from pyconsul_agent.sim.stream import SimTransport
 
 BACKLOG_MAX = 128
-"""Connections that the operating system accepts for a process that does not take them (it is stopped)."""
+"""How many connections the operating system queues for a process that is not accepting them."""
 
 Factory = Callable[[], asyncio.BaseProtocol]
 
 
 class SimListener:
-    """`env.base.Listener`."""
+    """A simulated listening socket that implements `env.base.Listener`."""
 
     def __init__(
         self, network: Network, host: SimHost, local: Address, factory: Factory, tls: ssl.SSLContext | None
@@ -42,7 +42,7 @@ class SimListener:
         return self._local
 
     def open_end(self, local: Address, peer: Address, kind: str) -> SimTransport:
-        """The server's end of a new connection; `accept` gives it its protocol."""
+        """Create the server side of a new connection. `accept` later attaches its protocol."""
         return self._context.copy().run(SimTransport, self._network, self.host, local, peer, kind=kind)
 
     def accept(self, transport: SimTransport) -> None:
@@ -69,6 +69,6 @@ class SimListener:
             self._network.forget_listener(self)
 
     def kill(self) -> None:
-        """The process died."""
+        """Close the socket because its process has died."""
         self._closed = True
         self._network.forget_listener(self)

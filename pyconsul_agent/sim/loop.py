@@ -1,12 +1,12 @@
-"""An asyncio event loop in virtual time: no selector, no thread, no socket. Time jumps to the next timer.
+"""An asyncio event loop that runs in virtual time, jumping to the next timer, with no selector, threads or sockets.
 
-Order is a function of the seed. Callbacks run first in, first out, as asyncio promises *within* a process; with
-`shuffle` the queues of different simulated processes are interleaved at random, and timers due at the same instant fire
-in random order, because nothing promises an order there. With `postponed_steps`, a task that is ready may have to wait
-for other callbacks, or for a moment as on a slow machine: whatever can happen during an `await` then does.
+The seed determines the execution order. Callbacks run in FIFO order *within* a process, as asyncio guarantees. With
+`shuffle`, callbacks from different simulated processes are interleaved randomly, and timers that are due at the same
+instant fire in random order, since neither order is guaranteed. With `postponed_steps`, a ready task may be delayed
+behind other callbacks, or briefly as if on a slow machine. This exposes races around each `await`.
 
-The cyclic garbage collector may call finalizers, and these may schedule callbacks; so it runs at fixed step numbers
-only (see `GC_STEPS`).
+The cyclic garbage collector can call finalizers that schedule callbacks, so it runs only at fixed step counts (see
+`GC_STEPS`).
 """
 
 from __future__ import annotations
@@ -28,31 +28,31 @@ from pyconsul_agent.sim.owner import OWNER, Owner, State, is_dead
 T = TypeVar("T")
 
 START_S = 1000.0
-"""Virtual time at the start. Not zero, so that `if last_contact:` mistakes show."""
+"""The initial virtual time. It is nonzero in order to expose mistakes such as `if last_contact:`."""
 
 STEPS_MAX = 50_000_000
 TIME_MAX_S = 30 * 24 * 3600.0
 GC_STEPS = 200_000
 CANCELLED_TIMERS_MIN = 256
 JOB_DELAY_S = (0.00002, 0.002)
-"""Bounds of how long a job of a simulated thread takes to start, and its answer to come back."""
+"""The range of delays before a job starts on a simulated thread, and before its result is delivered."""
 POSTPONED_S_MAX = 0.004
 
 
 class SimError(Exception):
-    """The simulation itself cannot go on."""
+    """The simulation cannot continue."""
 
 
 class Deadlock(SimError):
-    """Nothing is scheduled and the awaited result is not there."""
+    """The awaited result is not ready, and no callbacks or timers are scheduled."""
 
 
 class LimitExceeded(SimError):
-    """More steps or more virtual time than allowed: a livelock, or a forgotten end."""
+    """The step or virtual time limit was exceeded, which suggests a livelock or a scenario that never finishes."""
 
 
 class SimFuture(asyncio.Future[T]):
-    """A future whose place in a set does not depend on its address in memory."""
+    """A future with a deterministic hash, so that set order does not depend on memory addresses."""
 
     def __init__(self, *, loop: SimLoop) -> None:
         super().__init__(loop=loop)
@@ -66,7 +66,7 @@ class SimFuture(asyncio.Future[T]):
 
 
 class SimTask(asyncio.Task[T]):
-    """A task whose place in a set does not depend on its address: `TaskGroup` cancels its tasks in set order."""
+    """A task with a deterministic hash. This matters because `TaskGroup` cancels its tasks in set order."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class SimTask(asyncio.Task[T]):
         name: str | None = None,
         context: contextvars.Context | None = None,
     ) -> None:
-        self._number = loop.next_number()  # first: asyncio puts the task into a set while it is made
+        self._number = loop.next_number()  # set this first, because asyncio hashes the task during construction
         super().__init__(coro, loop=loop, name=name, context=context)
 
     def __hash__(self) -> int:
@@ -87,7 +87,7 @@ class SimTask(asyncio.Task[T]):
 
 
 class SimLoop(asyncio.BaseEventLoop):
-    """The loop. `random` decides orders and job delays; `digest` receives every timer that fires."""
+    """The virtual-time event loop. `rng` determines ordering and job delays, and `digest` hashes each fired timer."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class SimLoop(asyncio.BaseEventLoop):
         super().__init__()
         self.steps = 0
         self.postponed_steps = 0.0
-        """The share of tasks' steps that are put off. Other callbacks keep their order."""
+        """The fraction of task steps that are postponed. Other callbacks keep their order."""
         self.digest = hashlib.sha256()
         self._random = rng
         self._shuffle = shuffle
@@ -131,7 +131,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_in_order(
         self, when: float, callback: Callable[..., object], *args: Any, context: contextvars.Context
     ) -> asyncio.TimerHandle:
-        """As `call_at`, but calls for the same instant are never shuffled: a link without jitter keeps its order."""
+        """Schedule a callback like `call_at`, but never shuffle ties, so that a link without jitter stays in order."""
         return self._add_timer(when, 0.0, callback, args, context)
 
     def _add_timer(
@@ -154,14 +154,14 @@ class SimLoop(asyncio.BaseEventLoop):
             return
         self._cancelled_count += 1
         if self._cancelled_count > CANCELLED_TIMERS_MIN and 2 * self._cancelled_count > len(self._timers):
-            # The handle in our hands is marked as cancelled only after this call.
+            # This handle is not marked as cancelled until after this call.
             self._timers = [entry for entry in self._timers if not entry[3].cancelled() and entry[3] is not handle]
             heapq.heapify(self._timers)
             handle._scheduled = False  # type: ignore[attr-defined]
             self._cancelled_count = 0
 
     def pending_timers(self) -> list[asyncio.TimerHandle]:
-        """Timers that would still fire, in order."""
+        """Return the timers that have not fired or been cancelled, in firing order."""
         return [entry[3] for entry in sorted(self._timers) if not entry[3].cancelled()]
 
     # --- one turn ---------------------------------------------------------------------------------------------------
@@ -192,7 +192,7 @@ class SimLoop(asyncio.BaseEventLoop):
             gc.collect()
 
     def _postpone(self, handle: asyncio.Handle) -> bool:
-        """Put the step of a task off, by a turn or by some time, if that is drawn."""
+        """Randomly postpone a task step by one loop iteration or a short delay. Returns whether it was postponed."""
         task = getattr(handle._callback, "__self__", None)  # type: ignore[attr-defined]
         if not isinstance(task, asyncio.Task | Job) or self._random.random() >= self.postponed_steps:
             return False
@@ -225,7 +225,7 @@ class SimLoop(asyncio.BaseEventLoop):
             self._ready.append(handle)
 
     def _interleave(self) -> None:
-        """Merge the queues of the processes at random, each in its own order."""
+        """Randomly interleave the ready callbacks of different processes, preserving the order within each process."""
         queues: dict[Owner | None, collections.deque[asyncio.Handle]] = {}
         for handle in self._ready:
             owner = handle._context.get(OWNER)  # type: ignore[attr-defined]
@@ -241,7 +241,7 @@ class SimLoop(asyncio.BaseEventLoop):
                 del waiting[position]
 
     def release(self, owner: Owner) -> None:
-        """Queue what was held while `owner` was paused."""
+        """Schedule the callbacks that were held back while `owner` was paused."""
         self._ready.extend(owner.held)
         owner.held.clear()
 
@@ -256,7 +256,7 @@ class SimLoop(asyncio.BaseEventLoop):
         return task
 
     def adopt(self, task: asyncio.Task[Any], context: contextvars.Context | None) -> None:
-        """Give a new task, or a job of `env.inline`, to its process."""
+        """Assign a new task or `env.inline` job to the process that created it."""
         owner = OWNER.get() if context is None else context.get(OWNER)
         if is_dead(owner):
             discard_task(task)
@@ -267,7 +267,7 @@ class SimLoop(asyncio.BaseEventLoop):
         return SimFuture(loop=self)
 
     def next_number(self) -> int:
-        """Numbers tasks and futures."""
+        """Return the next sequence number for a task or future."""
         self._object_count += 1
         return self._object_count
 
@@ -277,7 +277,7 @@ class SimLoop(asyncio.BaseEventLoop):
         super()._asyncgen_firstiter_hook(agen)  # type: ignore[misc]
 
     def _asyncgen_finalizer_hook(self, agen: Any) -> None:
-        """Close an abandoned generator, unless its process is dead. The collector can find it in any process's turn."""
+        """Close an abandoned generator unless its process is dead. It may be collected while any process is running."""
         if is_dead(self._generator_owners.pop(id(agen), None)) or is_dead(OWNER.get()):
             return
         super()._asyncgen_finalizer_hook(agen)  # type: ignore[misc]
@@ -285,11 +285,11 @@ class SimLoop(asyncio.BaseEventLoop):
     # --- threads and sockets that do not exist ------------------------------------------------------------------------
 
     def job_delay(self) -> float:
-        """Seconds that a hand-over to or from a simulated thread takes."""
+        """Return a random delay, in seconds, for passing work to or from a simulated thread."""
         return self._random.uniform(*JOB_DELAY_S)
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
-        """Run `func` on the loop after a drawn delay; the answer arrives after another one."""
+        """Run `func` on the loop after a random delay, and deliver its result after another delay."""
         future: asyncio.Future[T] = self.create_future()
 
         def begin() -> None:
@@ -297,7 +297,7 @@ class SimLoop(asyncio.BaseEventLoop):
                 return
             try:
                 result = func(*args)
-            except Exception as error:  # as a thread pool does: whatever the job raised belongs to its caller
+            except Exception as error:  # like a real thread pool, pass any exception to the caller
                 self.call_later(self.job_delay(), settle, future, None, error)
             else:
                 self.call_later(self.job_delay(), settle, future, result, None)
@@ -306,13 +306,13 @@ class SimLoop(asyncio.BaseEventLoop):
         return future
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        """Nothing to shut down."""
+        """Do nothing, because this loop has no executor threads."""
 
     def _write_to_self(self) -> None:
-        """Nothing sleeps in a selector."""
+        """Do nothing, because there is no selector to wake up."""
 
     def _process_events(self, event_list: Any) -> None:
-        """No selector, no events."""
+        """Do nothing, because there is no selector to produce events."""
 
     async def getaddrinfo(self, *args: Any, **options: Any) -> Any:
         raise SimError("simulated code must resolve names by env.resolver")
@@ -341,10 +341,10 @@ CLOSE_ATTEMPTS_MAX = 100
 
 
 def discard_task(task: asyncio.Task[Any]) -> None:
-    """Throw a dead process's task away: its coroutine is closed, never stepped again.
+    """Discard a dead process's task by closing its coroutine without resuming it.
 
-    Closing runs `finally` blocks. Their effects are void, because the doors of a dead process are shut (`is_dead`), and
-    a block that awaits is simply closed again.
+    Closing runs `finally` blocks, but they have no effect because all I/O is disabled for a dead process (`is_dead`).
+    If such a block awaits, the coroutine is closed again.
     """
     task._log_destroy_pending = False  # type: ignore[attr-defined]
     asyncio.tasks._unregister_task(task)
@@ -352,7 +352,7 @@ def discard_task(task: asyncio.Task[Any]) -> None:
     for _ in range(CLOSE_ATTEMPTS_MAX):
         try:
             coroutine.close()
-        except Exception:  # noqa: S112 - the dead have nobody to tell; RuntimeError says that it awaited again
+        except Exception:  # noqa: S112 - a dead process cannot report errors; RuntimeError means it awaited
             continue
         return
     raise SimError(f"coroutine {coroutine!r} cannot be closed")

@@ -1,7 +1,7 @@
-"""The simulated network between hosts: links with latency, loss and cuts; and each host's `Net`.
+"""The simulated network between hosts, whose links can have latency and packet loss or be cut entirely.
 
-Cuts are directed: `cut("10.0.0.1", "10.0.0.2", one_way=True)` loses what the first sends to the second. Datagrams
-across a cut are lost, dials hang until their time-out, connections stall and go on after `heal()`.
+Cuts are directional: `cut("10.0.0.1", "10.0.0.2", one_way=True)` drops traffic from the first host to the second.
+Across a cut, datagrams are lost, dials hang until they time out, and connections stall until `heal()`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ DATAGRAM_BYTES_MAX = 65507
 
 
 class LinkOptions(Record):
-    """One direction between two hosts. Latencies in seconds; the others are probabilities unless their name says so."""
+    """Settings for one direction of a link. Latencies are in seconds, and fault rates are probabilities."""
 
     latency_s: float = 0.0005  # median of a log-normal distribution
     latency_sigma: float = 0.3
@@ -43,7 +43,7 @@ class LinkOptions(Record):
     reorder: float = 0.0
     mtu_bytes: int = DATAGRAM_BYTES_MAX  # larger datagrams are dropped
     segment_bytes_max: int = SEGMENT_BYTES_MAX  # streams: largest piece delivered at once; 1 is byte by byte
-    dead_after_s: float = 150.0  # streams: a cut that lasts as long ends the connection (keep-alive)
+    dead_after_s: float = 150.0  # streams: keep-alive closes the connection after a cut of this length
 
 
 class SimNetwork:
@@ -64,18 +64,18 @@ class SimNetwork:
         self.crash_reset_probability = 0.5
         """How often a killed process's connections end by RST rather than FIN."""
         self.names: dict[str, list[str]] = {}
-        """What `Resolver.resolve` answers."""
+        """The DNS records that `Resolver.resolve` returns, keyed by host name."""
         self.silent_names: set[str] = set()
-        """Those whose DNS server says nothing."""
+        """Host names whose DNS lookups time out."""
         self.hosts: dict[str, SimHost] = {}
         self._by_ip: dict[str, SimHost] = {}
         self.groups: dict[Address, list[SimDatagrams]] = {}
-        """Who hears what is sent to a multicast group; all hosts are in one network."""
+        """The sockets subscribed to each multicast group. All hosts are on the same network segment."""
         self._links: dict[tuple[str, str], LinkOptions] = {}
         self._cuts: dict[tuple[str, str], None] = {}
         self._blocked_ports: dict[tuple[str, str, int], None] = {}
         self._group: dict[str, int] = {}
-        self._transports: dict[SimTransport, float | None] = {}  # value: since when its path is broken
+        self._transports: dict[SimTransport, float | None] = {}  # maps to the time when the path broke, if it has
         self._context = contextvars.Context()
         self._digest = hashlib.sha256()
         self.deliveries = 0
@@ -83,7 +83,7 @@ class SimNetwork:
     # --- hosts and faults -------------------------------------------------------------------------------------------
 
     def add_host(self, ip: str, *more_ips: str, name: str | None = None, disk: SimDisk | None = None) -> SimHost:
-        """A new machine, reachable by each of its addresses."""
+        """Add a machine that is reachable at each of the given addresses."""
         name = name or ip
         ips = (ip, *more_ips)
         if name in self.hosts or any(each in self._by_ip for each in ips):
@@ -95,18 +95,18 @@ class SimNetwork:
         return host
 
     def find(self, host: str | SimHost) -> SimHost:
-        """By name or address; made when it does not exist."""
+        """Return the host with this name or address, creating it if necessary."""
         if isinstance(host, SimHost):
             return host
         found = self.hosts.get(host) or self._by_ip.get(host)
         return found if found is not None else self.add_host(host)
 
     def host(self, ip: str | SimHost) -> SimNet:
-        """The `Net` of the host with this address."""
+        """Return the `Net` for the host with this address."""
         return SimNet(self, self.find(ip))
 
     def move_host(self, host: str | SimHost, *ips: str) -> None:
-        """Give a machine other addresses. Its connections stay bound to the old ones; kill its processes first."""
+        """Change a machine's addresses. Kill its processes first, because open connections keep the old addresses."""
         machine = self.find(host)
         for ip in ips:
             if self._by_ip.get(ip, machine) is not machine:
@@ -114,7 +114,7 @@ class SimNetwork:
         self.move_hosts({machine.name: ips})
 
     def move_hosts(self, places: Mapping[str, Sequence[str]]) -> None:
-        """Give several machines, by name, other addresses at once: they may exchange them."""
+        """Change the addresses of several machines atomically, which allows them to swap addresses."""
         machines = {self.find(name): ips for name, ips in places.items()}
         for machine in machines:
             for ip in machine.ips:
@@ -133,7 +133,7 @@ class SimNetwork:
             self._links[pair] = replace(self._links.get(pair, self.link), **changes)
 
     def cut(self, a: str | SimHost, b: str | SimHost, *, one_way: bool = False) -> None:
-        """Lose what `a` sends to `b`, and unless `one_way` the other direction too."""
+        """Drop all traffic from `a` to `b`, and also from `b` to `a` unless `one_way` is set."""
         a, b = self.find(a).name, self.find(b).name
         self._cuts[a, b] = None
         if not one_way:
@@ -141,16 +141,16 @@ class SimNetwork:
         self.changed()
 
     def uncut(self, a: str | SimHost, b: str | SimHost) -> None:
-        """Undo `cut`, both directions."""
+        """Undo `cut` in both directions."""
         a, b = self.find(a).name, self.find(b).name
         self._cuts.pop((a, b), None)
         self._cuts.pop((b, a), None)
         self.changed()
 
     def block_port(self, a: str | SimHost, b: str | SimHost, port: int, *, established: bool = True) -> None:
-        """Drop new TCP connections from `a` to this port of `b`, as a firewall does.
+        """Drop new TCP connections from `a` to a port on `b`, as a firewall would.
 
-        With `established`, those that are open fail too.
+        With `established`, existing connections are also reset.
         """
         source, target = self.find(a), self.find(b)
         self._blocked_ports[source.name, target.name, port] = None
@@ -161,7 +161,7 @@ class SimNetwork:
                     self.later(0.0, end.receive, RST)
 
     def partition(self, groups: Iterable[Iterable[str | SimHost]]) -> None:
-        """Only hosts of the same group reach each other; hosts of no group form one of their own."""
+        """Partition the network so that hosts can reach only their own group. Unlisted hosts form one more group."""
         self._group = {self.find(host).name: n for n, group in enumerate(groups) for host in group}
         self.changed()
 
@@ -178,7 +178,7 @@ class SimNetwork:
         self.changed()
 
     def reaches(self, a: SimHost, b: SimHost) -> bool:
-        """Whether a packet from `a` arrives at `b` now."""
+        """Return whether a packet from `a` can currently reach `b`."""
         if a is b:
             return a.up
         if not (a.up and b.up) or (a.name, b.name) in self._cuts:
@@ -186,14 +186,14 @@ class SimNetwork:
         return not self._group or self._group.get(a.name, -1) == self._group.get(b.name, -1)
 
     def changed(self) -> None:
-        """The topology has changed: stalled bytes may move, connections may begin to die."""
+        """Handle a topology change by resuming stalled connections and starting timeouts for newly broken ones."""
         now = self.loop.time()
         for transport, broken_since in list(self._transports.items()):
             other = transport.pipe.receiver
             path_ok = self.reaches(transport.host, other.host) and self.reaches(other.host, transport.host)
             if path_ok:
                 self._transports[transport] = None
-                if other.pipe.abandoned:  # keep-alive finds nobody there
+                if other.pipe.abandoned:  # a keep-alive probe discovers that the peer is gone
                     self.later(self.latency(transport.host, other.host), self._answer_for_dead, transport)
             elif broken_since is None:
                 self._transports[transport] = now
@@ -217,7 +217,7 @@ class SimNetwork:
         return self._links.get((a.name, b.name), self.link)
 
     def latency(self, a: SimHost, b: SimHost) -> float:
-        """Seconds that the next packet from `a` to `b` takes."""
+        """Return a random latency, in seconds, for the next packet from `a` to `b`."""
         if a is b:
             return LOOPBACK_LATENCY_S * (1 + self.random.random())
         link = self.options(a, b)
@@ -226,12 +226,12 @@ class SimNetwork:
         return min(link.latency_s * self.random.lognormvariate(0, link.latency_sigma), link.latency_s_max)
 
     def segment_bytes(self, a: SimHost, b: SimHost) -> int:
-        """Length of the next piece of a stream."""
+        """Return the size of the next TCP segment from `a` to `b`."""
         largest = SEGMENT_BYTES_MAX if a is b else self.options(a, b).segment_bytes_max
         return largest if largest >= SEGMENT_BYTES_MAX else self.random.randint(1, largest)
 
     def later(self, delay: float, callback: Callable[..., object], *args: Any) -> None:
-        """Schedule work of the network itself: it belongs to no process."""
+        """Schedule a network event that does not belong to any process."""
         self.loop.call_in_order(self.loop.time() + delay, callback, *args, context=self._context)
 
     def record(self, kind: str, source: Address, target: Address, data: bytes) -> None:
@@ -241,7 +241,7 @@ class SimNetwork:
         self._digest.update(line.encode() + struct.pack("<d", self.loop.time()) + data)
 
     def digest(self) -> bytes:
-        """SHA-256 over all deliveries so far."""
+        """Return the SHA-256 digest of all deliveries so far."""
         return self._digest.digest()
 
     # --- datagrams ----------------------------------------------------------------------------------------------------
@@ -290,7 +290,7 @@ class SimNetwork:
     # --- streams ------------------------------------------------------------------------------------------------------
 
     def dial(self, client: SimTransport, outcome: asyncio.Future[None], attempt: int = 0) -> None:
-        """Send a SYN for `client`, now and again until `outcome` is done."""
+        """Send a SYN for `client`, retransmitting it until `outcome` is done."""
         if outcome.done() or client.joined or attempt >= len(SYN_RETRY_S) or is_dead(client.owner):
             return
         target = self._target(client.host, client.peer[0])
@@ -317,7 +317,7 @@ class SimNetwork:
         self.later(self.latency(target, source), self._on_syn_answer, client, outcome)
 
     def establish(self, client: SimTransport, listener: SimListener) -> None:
-        """Make the server's end and queue it for the listening process."""
+        """Create the server side of a connection and queue it for the listening process."""
         server = listener.open_end(client.peer, client.local, client.kind)
         join(self, client, server)
         self._transports[client] = None
@@ -325,7 +325,7 @@ class SimNetwork:
         listener.accept(server)
 
     def _on_syn_answer(self, client: SimTransport, outcome: asyncio.Future[None]) -> None:
-        if outcome.done():  # whoever gave up has reset the connection
+        if outcome.done():  # the dialer gave up and has already reset the connection
             return
         if client.joined:
             outcome.set_result(None)
@@ -338,7 +338,7 @@ class SimNetwork:
         self._transports.pop(transport, None)
 
     def sockets_of(self, owner: Owner | None) -> list[SimTransport | SimListener | SimDatagrams]:
-        """What a process has open; of None, what the scenario itself has open."""
+        """Return a process's open sockets, or the scenario's own sockets if `owner` is None."""
         found: list[SimTransport | SimListener | SimDatagrams] = []
         for host in self.hosts.values():
             found += [*host.listeners.values(), *host.unix.values(), *host.datagrams.values()]
@@ -359,7 +359,7 @@ class SimNetwork:
             socket.host.datagrams.pop(socket.local, None)
 
     def kill_owner(self, owner: Owner, *, power_loss: bool = False) -> None:
-        """Close what a dead process had open, as its operating system does; nothing is sent when power is lost."""
+        """Close a dead process's sockets, as its operating system would. After a power loss, peers are not notified."""
         for socket in self.sockets_of(owner):
             if isinstance(socket, SimTransport):
                 reset = None if power_loss else self.random.random() < self.crash_reset_probability

@@ -1,8 +1,8 @@
 """Tracks the simulated process that owns each callback.
 
-asyncio copies the current `contextvars` context into every task and every callback handle. The root task of a simulated
-process starts in a context in which `OWNER` is set, so everything that grows out of it carries the mark, and the loop
-can hold the callbacks of a stopped process and drop those of a dead one.
+asyncio copies the current `contextvars` context into every task and callback handle. A simulated process's root task
+starts in a context in which `OWNER` is set, so everything it spawns inherits that value. This lets the loop hold back
+the callbacks of a paused process and drop those of a dead one.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ PRUNE_TASKS_MIN = 64
 
 
 class State(enum.Enum):
-    """What the loop does with an owner's callbacks."""
+    """A process state, which determines whether the loop runs, holds back or drops the process's callbacks."""
 
     RUNNING = "running"
     PAUSED = "paused"  # held until it runs again
@@ -24,7 +24,7 @@ class State(enum.Enum):
 
 
 class Owner:
-    """One life of a simulated process: from its start to its end. A restarted process is a new owner."""
+    """One run of a simulated process, from start to exit. A restarted process gets a new owner."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -38,18 +38,18 @@ class Owner:
         return self.state is State.DEAD
 
     def adopt(self, task: asyncio.Task[Any]) -> None:
-        """Remember a task, to be thrown away with the process."""
+        """Track a task so that it can be discarded when the process dies."""
         self._tasks[task] = None
         if len(self._tasks) >= self._prune_at:
             self._tasks = {task: None for task in self._tasks if not task.done()}
             self._prune_at = max(PRUNE_TASKS_MIN, 2 * len(self._tasks))
 
     def pending_tasks(self) -> list[asyncio.Task[Any]]:
-        """Tasks that have not ended, oldest first."""
+        """Return the unfinished tasks, oldest first."""
         return [task for task in self._tasks if not task.done()]
 
     def forget_tasks(self) -> None:
-        """Drop the references after the tasks were thrown away."""
+        """Drop the references to the tasks after they have been discarded."""
         self._tasks.clear()
 
 
@@ -57,5 +57,5 @@ OWNER: contextvars.ContextVar[Owner | None] = contextvars.ContextVar("sim_owner"
 
 
 def is_dead(owner: Owner | None) -> bool:
-    """Whether code of this owner must no longer have effects."""
+    """Return whether the owner has died, in which case its code must have no further effects."""
     return owner is not None and owner.dead

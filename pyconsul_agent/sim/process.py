@@ -1,4 +1,4 @@
-"""A simulated process: tasks that can be stopped, continued, killed and started again on the same disk."""
+"""A simulated process: a group of tasks that can be paused, resumed, killed and restarted with the same disk."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ Main = Callable[[Env], Coroutine[Any, Any, object]]
 
 
 class ProcessKilled(Exception):
-    """The process ended before the answer."""
+    """The process exited before the call returned."""
 
 
 class SimProcess:
-    """Runs `main(env)` on a host. Each start is a new life (`Owner`) with a new `Env`."""
+    """Runs `main(env)` on a host. Each start creates a new `Owner` and a new `Env`."""
 
     def __init__(
         self, world: WorldView, host: SimHost, main: Main, *, name: str, environ: dict[str, str] | None = None
@@ -32,7 +32,7 @@ class SimProcess:
         self.host = host
         self.lives = 0
         self.leftovers: list[str] = []
-        """Tasks and sockets that `main` had not closed when it returned (of all lives)."""
+        """The tasks and sockets that were still open when `main` returned, across all runs."""
         self.env: Env
         self._world = world
         self._main = main
@@ -46,12 +46,12 @@ class SimProcess:
         self._well: list[Owner] = []
 
     def ended_well(self, life: Owner) -> bool:
-        """Whether this life of the process ended by itself, so that it had time to clean up."""
+        """Return whether the given run exited without being killed, and so had a chance to clean up."""
         return life in self._well
 
     @property
     def running(self) -> bool:
-        """Started and not ended; a stopped process still runs."""
+        """Whether the process has started and not yet exited. This is also True while it is paused."""
         return self._owner is not None and not self._owner.dead
 
     @property
@@ -59,11 +59,11 @@ class SimProcess:
         return self._owner is not None and self._owner.state is State.PAUSED
 
     def pending_tasks(self) -> list[asyncio.Task[Any]]:
-        """Tasks of the present life that have not ended."""
+        """Return the unfinished tasks of the current run."""
         return self._owner.pending_tasks() if self._owner is not None else []
 
     def start(self) -> None:
-        """Begin a new life. The previous one must have ended, and the host must have power."""
+        """Start the process. It must not be running already, and its host must be powered on."""
         assert not self.running, f"{self.name} runs already"
         self.lives += 1
         self._error = None
@@ -91,9 +91,9 @@ class SimProcess:
         self._end(power_loss=False)
 
     def kill(self, *, power_loss: bool = False) -> None:
-        """As kill -9: no clean-up code has an effect, the operating system closes the sockets.
+        """Kill the process as SIGKILL would. Its cleanup code has no effect, and its sockets are closed.
 
-        With `power_loss` it closes nothing either; see `World.power_off`.
+        With `power_loss`, peers are not notified that the sockets closed; see `World.power_off`.
         """
         if self.running:
             assert OWNER.get() is not self._owner, "a process cannot kill itself"
@@ -116,18 +116,18 @@ class SimProcess:
             self._ended.set_result(None)
 
     def pause(self) -> None:
-        """As SIGSTOP: nothing of it runs; its operating system goes on receiving, until buffers are full."""
+        """Pause the process as SIGSTOP would. Its sockets keep receiving data until their buffers are full."""
         assert self._owner is not None and not self._owner.dead
         self._owner.state = State.PAUSED
 
     def resume(self) -> None:
-        """As SIGCONT. Timers that were due meanwhile fire now."""
+        """Resume the process as SIGCONT would. Timers that became due during the pause fire immediately."""
         if self._owner is not None and self._owner.state is State.PAUSED:
             self._owner.state = State.RUNNING
             self._world.loop.release(self._owner)
 
     def stall(self, seconds: float) -> None:
-        """The event loop stands still for so long, as under long computation: a pause that ends by itself."""
+        """Pause the process for the given time, as if a long computation were blocking its event loop."""
         life = self._owner
         self.pause()
 
@@ -138,18 +138,18 @@ class SimProcess:
         self._world.loop.call_later(seconds, wake)
 
     def restart(self) -> None:
-        """Kill if needed, and start again on the same disk."""
+        """Kill the process if it is running, and start it again with the same disk."""
         self.kill()
         self.start()
 
     async def wait(self) -> None:
-        """Until this life ends. Raises what `main` raised; returns after a kill."""
+        """Wait until the process exits or is killed. Re-raises any exception from `main`."""
         await asyncio.shield(self._ended)
         if self._error is not None:
             raise self._error
 
     async def call(self, function: Callable[[], Awaitable[T]]) -> T:
-        """Run `function()` inside the process and hand its result out. Raises ProcessKilled when the process dies."""
+        """Run `function()` inside the process and return its result. Raises ProcessKilled if the process dies."""
         if not self.running:
             raise ProcessKilled(self.name)
         outcome: asyncio.Future[T] = self._world.loop.create_future()
@@ -158,7 +158,7 @@ class SimProcess:
         async def inside() -> None:
             try:
                 result = await function()
-            except Exception as error:  # belongs to the caller outside
+            except Exception as error:  # pass it to the caller outside the process
                 if not outcome.done():
                     outcome.set_exception(error)
             else:

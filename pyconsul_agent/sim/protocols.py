@@ -1,4 +1,4 @@
-"""The protocol of the simulated network, for its sockets; `net.SimNetwork` implements it and imports them."""
+"""The network interface that simulated sockets depend on, which avoids a circular import with `net.SimNetwork`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pyconsul_agent.sim.loop import SimLoop
 
 
 class Network(Protocol):
-    """Reachability, latency and scheduling, as sockets ask them of `net.SimNetwork`."""
+    """The reachability, latency and scheduling methods that sockets need from `net.SimNetwork`."""
 
     loop: SimLoop
     random: random.Random

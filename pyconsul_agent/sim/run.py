@@ -1,7 +1,8 @@
-"""Runs one seed: draws the options, runs the cluster under load and faults, heals, checks liveness and history.
+"""Runs one seed: chooses options, runs the cluster under load and faults, heals it, and checks the results.
 
-Safety first (the watching checkers speak at once), then liveness: all faults are healed, and within fixed times there
-must be a leader, writes must pass, all servers must hold the same state and all agents must see each other alive.
+Safety violations are reported as they happen. Liveness is checked after all faults are healed: within fixed time
+limits, there must be a leader, writes must succeed, all servers must have the same state, and all agents must see each
+other as alive.
 """
 
 from __future__ import annotations
@@ -40,30 +41,30 @@ from pyconsul_agent.structs.raft import LogEntry, Suffrage
 
 LEADER_WITHIN_ELECTIONS = 10
 ELECTION_S = 1.0
-"""Times raft_multiplier."""
+"""The base election timeout, which is multiplied by `raft_multiplier`."""
 LEADER_WITHIN_S = 10.0
-"""Of containers, whatever happened to them."""
+"""How quickly a quorum of containers must elect a leader after any fault."""
 WRITES = 20
 WRITE_WITHIN_S = 20.0
 AGREE_WITHIN_S = 120.0
 VOTE_WITHIN_S = 90.0
 EQUAL_WITHIN_S = 30.0
 PATIENT_EVERY = 4
-"""Every so many seeds waits for anti-entropy, which takes minutes."""
+"""Only one in this many seeds waits for anti-entropy, which takes minutes of virtual time."""
 CATALOG_WITHIN_S = 250.0
 STEPS_MAX = 3_000_000
 TIME_MAX_S = 3600.0
 
 
 class Profile(Record):
-    """How long and how hard."""
+    """A named preset for a simulation's cluster sizes, duration and Raft timing."""
 
     name: str
     servers: tuple[int, ...]
     span_s: tuple[float, float]
     multipliers: tuple[int, ...]
     containers: bool = False
-    """Configured as the image, and with other addresses after each start."""
+    """Whether nodes use the Docker image's settings and may get a different address at each start."""
 
 
 PROFILES = {
@@ -77,7 +78,7 @@ PROFILES = {
 
 
 class RunPlan(MutableRecord):
-    """Everything that the seed decided beforehand."""
+    """The options and faults that are derived from the seed before the run starts."""
 
     seed: int
     profile: str
@@ -89,12 +90,12 @@ class RunPlan(MutableRecord):
     load: WorkloadOptions
     faults: FaultOptions
     only: tuple[int, ...] | None = None
-    """Positions of the faults to perform; None: all that were drawn."""
+    """The positions of the faults to inject, or None for all of them."""
     tls: bool = False
     plan: list[Fault] = field(default_factory=list)
 
     def text(self) -> str:
-        """For the operator's eyes."""
+        """Return a human-readable description of the plan."""
         head = (
             f"seed {self.seed} profile={self.profile} servers={self.servers} raft_multiplier={self.raft_multiplier}"
             f" snapshot_threshold={self.snapshot_threshold} trailing_logs={self.trailing_logs}\n"
@@ -104,7 +105,7 @@ class RunPlan(MutableRecord):
 
 
 class Outcome(MutableRecord):
-    """How a seed ended."""
+    """The result of running one seed."""
 
     seed: int
     failure: str
@@ -115,7 +116,7 @@ class Outcome(MutableRecord):
     drawn: RunPlan
 
     def line(self) -> str:
-        """One line, or more for a failure."""
+        """Return a one-line summary, followed by details and a replay command if the run failed."""
         counts = " ".join(f"{name}={self.history.count(name)}" for name in ("ok", "fail", "info"))
         if not self.failure:
             return f"seed {self.seed}: ok digest={self.digest[:16]} t={self.virtual_s:.1f}s {counts}"
@@ -129,12 +130,12 @@ class Outcome(MutableRecord):
 
 
 def processor_s() -> float:
-    """Processor time of this process so far: speeds are told in it, because others may use the machine too."""
+    """Return this process's CPU time. Speeds are based on it so that other load on the machine does not skew them."""
     return time.process_time()
 
 
 def draw(seed: int, profile: Profile) -> RunPlan:
-    """The options of a seed. The plan of faults is drawn when the cluster is known."""
+    """Choose the options for a seed. The fault schedule is generated later, once the cluster exists."""
     rng = random.Random(f"{seed}/options")  # noqa: S311 - a simulation
     return RunPlan(
         seed=seed,
@@ -161,9 +162,10 @@ def run_seed(
     only: tuple[int, ...] | None = None,
     tls: bool = False,
 ) -> Outcome:
-    """Run one seed to its end, with `only` these of its faults. Never raises for what the cluster does wrong.
+    """Run one seed to completion. Cluster failures are returned in the outcome rather than raised.
 
-    With `tls` all agents verify each other. Certificates are real, so the digest is another one each time.
+    `only` selects a subset of the faults by position. With `tls`, all agents verify each other using real certificates,
+    so the digest differs between runs.
     """
     drawn = draw(seed, profile)
     drawn.only, drawn.tls = only, tls
@@ -190,7 +192,7 @@ def run_seed(
 
 
 class SeedRun:
-    """The scenario of a seed."""
+    """The cluster, workload and checkers for running one seed."""
 
     def __init__(self, world: World, drawn: RunPlan, say: Callable[[str], None] | None) -> None:
         self.world = world
@@ -225,7 +227,10 @@ class SeedRun:
             say(drawn.text() + "\n")
 
     def _containers(self) -> Mapping[str, Any]:
-        """Half of the seeds have names to join by; some give every container an address that nobody had."""
+        """Set up the container network and return the agents' settings.
+
+        Half of the seeds join by DNS name, and some of those never reuse an address.
+        """
         rng = self.world.draw("containers")
         named = rng.random() < 0.5
         self.cluster.containers = ContainerNetwork(self.cluster, fresh=named and rng.random() < 0.3, named=named)
@@ -241,7 +246,7 @@ class SeedRun:
         self.truth.add(entry, result, self.world.loop.time())
 
     def _note(self, look: Callable[[], None]) -> None:
-        """The agent must not see what a checker raises; the scenario does, soon."""
+        """Run a checker and save any violation for the scenario to raise. It must not propagate into the agent."""
         try:
             look()
         except Violation as error:
@@ -266,7 +271,7 @@ class SeedRun:
     # --- the scenario -----------------------------------------------------------------------------------------------
 
     async def scenario(self) -> None:
-        """All of it; raises Violation, Unmet or SimError."""
+        """Run the whole scenario. Raises Violation, Unmet or SimError."""
         await together(self._watch(), self._all())
 
     async def _all(self) -> None:
@@ -277,7 +282,7 @@ class SeedRun:
         await self._alive()
         await self.load.close()
         await self.cluster.stop()
-        await asyncio.sleep(5.0)  # what the network still carries arrives nowhere
+        await asyncio.sleep(5.0)  # let in-flight packets drain
         self._raise_found()
 
     async def _faults(self) -> None:
@@ -301,7 +306,7 @@ class SeedRun:
         for number in range(WRITES):
             await self._write_one(number)
         self._mark("written")
-        # A server that was taken for dead is a raft peer again once gossip has found it (push/pulls: 30 s).
+        # A server that was declared dead rejoins Raft once gossip finds it (push/pull runs every 30 s).
         await self.cluster.until("all alive in all views", lambda: not self._disagreements(), AGREE_WITHIN_S)
         self._mark("alive")
         await self.cluster.until("all servers vote", self._all_vote, VOTE_WITHIN_S)
@@ -323,7 +328,7 @@ class SeedRun:
         raise Unmet(f"write {number} of the liveness phase: {done}\n{self.cluster.describe()}")
 
     async def _catalog_agrees(self) -> None:
-        """Anti-entropy repairs within two of its rounds what the faults kept from the catalog."""
+        """Check that anti-entropy brings the catalog back in line with the agents within two rounds."""
         deadline = self.world.loop.time() + CATALOG_WITHIN_S
         for node in self.cluster.nodes.values():
             while True:
@@ -364,7 +369,7 @@ class SeedRun:
         return agreement.disagreements({name: node.statuses() for name, node in self.cluster.nodes.items()})
 
     def judge(self) -> None:
-        """The checkers of whole histories. Raises Violation."""
+        """Run the checkers that examine the complete history. Raises Violation."""
         leftovers.check(self.world)
         no_lost_write.check(self.history, self.truth)
         linearizable.check(self.history, self.truth)

@@ -1,7 +1,7 @@
-"""Finds a small set of faults that still makes a seed fail: fewer faults to read, the same seed otherwise.
+"""Finds a small subset of a seed's faults that still makes it fail, so that the failure is easier to analyze.
 
-Delta debugging (Zeller and Hildebrandt, 2002) over the positions of the drawn faults. The rest of the run changes when
-a fault is left out, so what remains is a failure of that seed, not always the very same one.
+This uses delta debugging (Zeller and Hildebrandt, 2002) on the positions of the faults. Omitting a fault changes the
+rest of the run, so the resulting failure is not always the original one.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ TRIES_MAX = 200
 
 
 def smallest(count: int, fails: Callable[[tuple[int, ...]], bool]) -> tuple[int, ...]:
-    """Positions out of range(count) none of which can be left out alone; all of them fail to begin with.
+    """Return a failing subset of `range(count)` from which no single position can be removed.
 
-    `fails` runs the seed with only these faults. Gives what was reached after TRIES_MAX runs if it takes more.
+    `fails` runs the seed with only the given faults, and must be true for the full set. After TRIES_MAX runs, the
+    smallest subset found so far is returned.
     """
     kept, parts, tries = tuple(range(count)), 2, 0
     if fails(()):
@@ -33,6 +34,6 @@ def smallest(count: int, fails: Callable[[tuple[int, ...]], bool]) -> tuple[int,
 
 
 def _without_each(positions: Sequence[int], parts: int) -> list[tuple[int, ...]]:
-    """`positions` without the first, the second, ... of `parts` slices."""
+    """Split `positions` into `parts` slices, and return the complement of each slice."""
     size = -(-len(positions) // parts)
     return [(*positions[:at], *positions[at + size :]) for at in range(0, len(positions), size)]

@@ -1,15 +1,15 @@
-"""A simulated TCP connection: two transports and, between them, two pipes.
+"""A simulated TCP connection: two transports connected by a pipe in each direction.
 
-What belongs to the operating system (bytes in flight, the receive buffer, acknowledgements, resets) runs without an
-owner and goes on when a process is stopped or dead. What belongs to the process (calling its protocol, filling and
-emptying its write buffer) runs in the context in which the socket was made, so the loop can hold or drop it.
+Kernel work (bytes in flight, the receive buffer, acknowledgements and resets) has no owner, and continues while a
+process is paused or dead. Process work (calling the protocol, and filling and draining the write buffer) runs in the
+context in which the socket was created, so the loop can hold it back or drop it.
 
 ::
 
     transport.write -> out (process) -> flight (kernel, ordered, <= WINDOW) -> inbox (kernel) -> protocol.data_received
 
-Across a cut, bytes in flight stall; they go on after the cut is healed. A connection that stays cut for
-`LinkOptions.dead_after_s` ends on both sides with `TimeoutError`, as keep-alive would do.
+Across a cut, bytes in flight stall until the cut is healed. A connection that stays cut for
+`LinkOptions.dead_after_s` fails on both sides with `TimeoutError`, as it would with TCP keep-alive.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from pyconsul_agent.sim.owner import OWNER, is_dead
 from pyconsul_agent.sim.protocols import Network
 
 WINDOW_BYTES = 256 * 1024
-"""Sent and not yet read by the peer's application."""
+"""The maximum number of bytes that have been sent but not yet read by the peer's application."""
 
 SEGMENT_BYTES_MAX = 64 * 1024
 WRITE_HIGH_BYTES = 64 * 1024
 RETRANSMIT_S_MAX = 1.0
-"""How long after a heal stalled bytes may still wait for their retransmission."""
+"""The maximum delay before stalled data is retransmitted after a link is healed."""
 
 FIN = object()
 RST = object()
 
 
 class Pipe:
-    """One direction. `transit` puts an item on the way; it arrives after the link's latency, in order."""
+    """One direction of a connection. Items passed to `transit` arrive in order after the link's latency."""
 
     def __init__(self, network: Network, sender: SimTransport, receiver: SimTransport) -> None:
         self._network = network
@@ -50,7 +50,7 @@ class Pipe:
         self._last_arrival = 0.0
         self._stalled = 0
         self.abandoned = False
-        """The sender's machine lost power: what was on the way is gone, and nobody knows the connection any more."""
+        """Whether the sender's machine lost power, which discards in-flight data and its side of the connection."""
 
     def abandon(self) -> None:
         self.abandoned = True
@@ -83,7 +83,7 @@ class Pipe:
         self.receiver.receive(item)
 
     def retry(self) -> None:
-        """The path may be open again."""
+        """Retransmit stalled data and acknowledgements if the path is open again."""
         if self._owed and self._network.reaches(self.receiver.host, self.sender.host):
             self._network.later(self._network.latency(self.receiver.host, self.sender.host), self.acknowledge, 0)
         if self._stalled and self._passable():
@@ -97,7 +97,7 @@ class Pipe:
             self._deliver()
 
     def acknowledge(self, count: int) -> None:
-        """The receiver's application has read `count` bytes; the sender may send more, if the answer reaches it."""
+        """Acknowledge `count` bytes read by the receiver. The sender's window grows once the return path is open."""
         self._owed += count
         if self._owed and self._network.reaches(self.receiver.host, self.sender.host):
             self.unacknowledged -= self._owed
@@ -118,7 +118,7 @@ class SimTransport(asyncio.Transport):
         self.kind = kind
         self.owner = OWNER.get()
         self.joined = False
-        self.pipe: Pipe  # what we send; set by `join`, as `incoming`
+        self.pipe: Pipe  # the outgoing pipe; `join` sets both this and `incoming`
         self.incoming: Pipe
         self.gone = False  # the socket no longer exists for the operating system
         self._network = network
@@ -140,11 +140,14 @@ class SimTransport(asyncio.Transport):
     # --- the operating system's side --------------------------------------------------------------------------------
 
     def in_process(self, callback: Callable[..., object], *args: Any) -> None:
-        """Run in the owner's context: held while it is paused, dropped when it is dead."""
+        """Schedule a callback in the owning process.
+
+        It is delayed if the process is paused, and dropped if it is dead.
+        """
         self._network.loop.call_soon(callback, *args, context=self._context)
 
     def receive(self, item: bytes | object) -> None:
-        """An item has arrived at this host."""
+        """Handle data, a FIN or a RST arriving from the peer."""
         if item is RST:
             self.fail(ConnectionResetError(104, "connection reset by peer"))
         elif self.gone:
@@ -155,7 +158,7 @@ class SimTransport(asyncio.Transport):
             self._schedule_drain()
 
     def fail(self, error: OSError) -> None:
-        """The connection is dead for the operating system: what was not read is thrown away."""
+        """Fail the connection with `error`, discarding any unread data."""
         if self.gone:
             return
         self._vanish()
@@ -165,7 +168,10 @@ class SimTransport(asyncio.Transport):
         self.in_process(self._connection_lost, error)
 
     def kill(self, *, reset: bool | None) -> None:
-        """The process died: answer with RST (`True`), FIN (`False`) or, power being lost, nothing (`None`)."""
+        """Close the socket of a dead process.
+
+        This sends RST if `reset` is True, FIN if it is False, and nothing if it is None, which represents a power loss.
+        """
         if self.gone or not self.joined:
             return
         self._vanish()
@@ -244,7 +250,7 @@ class SimTransport(asyncio.Transport):
             self._protocol.pause_writing()  # type: ignore[union-attr]
 
     def wake_writer(self) -> None:
-        """The operating system has room again."""
+        """Resume writing now that the send window has room."""
         if (self._out or self._writing_paused) and not self.gone and not self._wake_scheduled:
             self._wake_scheduled = True
             self.in_process(self._on_writable)
@@ -298,10 +304,10 @@ class SimTransport(asyncio.Transport):
             high = WRITE_HIGH_BYTES if low is None else 4 * low
         self._high, self._low = high, high // 4 if low is None else low
 
-    # --- life and death -----------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def attach(self, protocol: asyncio.BaseProtocol) -> None:
-        """Introduce the protocol to this new connection; bytes that came early follow."""
+        """Attach a protocol to this new connection, and then deliver any data that has already arrived."""
         self._protocol = protocol
         protocol.connection_made(self)
         if self.gone and not self._closing:
@@ -310,7 +316,7 @@ class SimTransport(asyncio.Transport):
 
     @property
     def protocol(self) -> asyncio.BaseProtocol | None:
-        """None until the connection was handed to its process."""
+        """The attached protocol, or None until the process has accepted the connection."""
         return self._protocol
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
@@ -334,7 +340,7 @@ class SimTransport(asyncio.Transport):
         self._force_close(None)
 
     def _force_close(self, error: Exception | None) -> None:
-        """Reset the connection and tell the protocol `error`. asyncio's TLS layer calls this by name."""
+        """Reset the connection and pass `error` to the protocol. asyncio's TLS layer calls this method by name."""
         if self.gone or is_dead(self.owner):
             return
         self._closing = True

@@ -1,7 +1,8 @@
-"""The simulation's seeded clients: they call the agents' HTTP API from a machine of their own and record results.
+"""The simulation's seeded clients, which call the agents' HTTP API from a separate machine and record the results.
 
-Values are unique, so that a value names its write. Each worker does one thing after the other; a request without an
-answer is `info`, and its worker goes on under the same number, because the checkers look at intervals only.
+Every written value is unique, so a value identifies its write. Each worker sends requests sequentially. A request that
+gets no response has the outcome `info`. Its worker then continues with the same worker number, which is safe because
+the checkers only consider time intervals.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ MODES = ("default", "consistent", "stale")
 SESSION_TTL_S = 10
 WATCH_S = 2
 GENERAL_EVERY = 5
-"""Every so many requests asks to close its connection, and so takes the general path; others may take the fast one."""
+"""One in this many requests sends `Connection: close`, which forces the general path instead of the fast path."""
 
 
 class WorkloadOptions(Record, kw_only=True):
-    """Drawn per seed."""
+    """The size and operation mix of a workload, chosen randomly for each seed."""
 
     workers: int = 3
     keys: int = 4
@@ -49,7 +50,7 @@ class WorkloadOptions(Record, kw_only=True):
 
     @classmethod
     def draw(cls, rng: random.Random) -> WorkloadOptions:
-        """Another mix for another seed."""
+        """Choose random workload options."""
         return cls(
             workers=rng.randint(2, 5),
             keys=rng.randint(1, 5),
@@ -61,7 +62,7 @@ class WorkloadOptions(Record, kw_only=True):
 
 
 class Workload:
-    """The workers and their history."""
+    """Runs the client workers and records their operations in a history."""
 
     def __init__(
         self,
@@ -91,7 +92,7 @@ class Workload:
         await self._end.wait()
 
     async def run(self) -> None:
-        """Work until `stop`."""
+        """Run the workers until `stop` is called."""
         await self._ready.wait()
         await self.process.call(self._all)
 
@@ -101,11 +102,11 @@ class Workload:
                 group.create_task(self._worker(number, random.Random(self._random.getrandbits(64))))  # noqa: S311
 
     def stop(self) -> None:
-        """Let what is under way end, begin nothing new."""
+        """Stop starting new operations, but let those in progress finish."""
         self._running = False
 
     async def close(self) -> None:
-        """End the clients' process."""
+        """Stop the clients' process."""
         self._end.set()
         await self.process.wait()
 
@@ -122,7 +123,10 @@ class Workload:
             await mine.do(rng.choices(names, weights)[0])
 
     async def ask(self, operation: Operation, node: Node, method: str, path: str, body: bytes = b"") -> Answer | None:
-        """Send it and note the outcome as far as the status tells it: None unless it was answered well (or 404)."""
+        """Send a request and record its outcome.
+
+        Returns the response if its status is 200 or 404, and otherwise None.
+        """
         operation.number = len(self.history.operations)
         operation.begin = self._env.clock.monotonic()
         operation.applied_before = self._truth.highest
@@ -154,7 +158,7 @@ class Workload:
     # --- operations that others use too -----------------------------------------------------------------------------
 
     async def put(self, worker: int, node: Node, key: str, value: str) -> Operation:
-        """Write unconditionally."""
+        """Write a key unconditionally."""
         operation = Operation(number=0, worker=worker, node=node.name, f="put", key=key, value=value)
         await self.ask(operation, node, "PUT", f"/v1/kv/{key}", value.encode())
         return operation
@@ -162,7 +166,7 @@ class Workload:
     async def get(
         self, worker: int, node: Node, key: str, mode: str = "default", *, index: int = 0, wait_s: int = 0
     ) -> Operation:
-        """Read one key; with an index, when it has changed since, at the latest after `wait_s`."""
+        """Read a key. With `index`, block for up to `wait_s` until the key changes."""
         operation = Operation(number=0, worker=worker, node=node.name, f="get", key=key, mode=mode)
         if index:
             operation.guard, operation.detail = index, f"wait {wait_s}"
@@ -180,12 +184,15 @@ class Workload:
         return operation
 
     async def inside(self, work: Callable[[], Awaitable[Operation]]) -> Operation:
-        """Do one of these from outside: the request leaves from the clients' machine."""
+        """Run an operation in the clients' process, so that its request originates from their machine."""
         await self._ready.wait()
         return await self.process.call(work)
 
     async def services(self, node: Node, of: str) -> list[tuple[str, tuple[str, ...]]] | None:
-        """(ID, tags) of what the catalog holds of an agent, None without an answer. Not part of the history."""
+        """Return (ID, tags) for each catalog service on the node `of`, or None if the request fails.
+
+        This read is not recorded in the history.
+        """
         try:
             answer = await self.process.call(
                 lambda: request(self._env.net, (node.ip, HTTP_PORT), "GET", f"/v1/catalog/node/{of}")
@@ -199,17 +206,17 @@ class Workload:
 
     @property
     def nodes(self) -> Sequence[Node]:
-        """Whom to ask."""
+        """The nodes that clients can send requests to."""
         return list(self._cluster.nodes.values())
 
     @property
     def options(self) -> WorkloadOptions:
-        """As drawn."""
+        """The options chosen for this workload."""
         return self._options
 
 
 class _Worker:
-    """What one client knows and does."""
+    """One simulated client, with its session, lock and last seen indexes."""
 
     def __init__(self, load: Workload, number: int, rng: random.Random) -> None:
         self._load = load
@@ -222,7 +229,7 @@ class _Worker:
         self._held = ""
 
     async def do(self, what: str) -> None:
-        """One operation; locks take a few."""
+        """Perform one operation on a random node. A full lock cycle takes several operations."""
         node = self._random.choice(self._load.nodes)
         await getattr(self, f"_{what}")(node)
 
@@ -231,13 +238,13 @@ class _Worker:
 
     def _value(self) -> str:
         self._count += 1
-        return f"{self._number}.{self._count:03}"  # of one length, which the fast path has to learn
+        return f"{self._number}.{self._count:03}"  # fixed length, so that the fast path can learn the request's shape
 
     def _operation(self, node: Node, f: str, key: str = "", value: str = "") -> Operation:
         return Operation(number=0, worker=self._number, node=node.name, f=f, key=key, value=value)
 
     async def _put(self, node: Node) -> None:
-        if self._count % 2:  # the fast path of writes is only at who believes that it leads
+        if self._count % 2:  # only a server that considers itself leader uses the write fast path
             node = self._random.choice([each for each in self._load.nodes if each.is_leader] or [node])
         await self._load.put(self._number, node, self._key(), self._value())
 

@@ -28,11 +28,11 @@ T = TypeVar("T")
 
 
 class UnhandledErrors(SimError):
-    """Errors that asyncio reported to nobody, or that ended a process."""
+    """The simulation had unhandled asyncio errors, or a process exited with an exception."""
 
 
 class World:
-    """Everything of one simulation. Use as a context manager, or call `close`."""
+    """A simulation's event loop, network and processes. Use it as a context manager, or call `close`."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class World:
     ) -> None:
         self.seed = seed
         self.random = self.draw("world")
-        """For the scenario's own choices."""
+        """The random generator for the scenario's own choices."""
         self.loop = SimLoop(
             self.draw("loop"), shuffle=shuffle, steps_max=steps_max, time_max_s=time_max_s, collect_garbage=True
         )
@@ -53,15 +53,15 @@ class World:
         self.network = SimNetwork(self.loop, self.draw("network"), draw=self.draw, link=link)
         self.processes: list[SimProcess] = []
         self.errors: list[str] = []
-        """Reports of unhandled errors; `run` raises when there are any. Clear it where they are expected."""
+        """Descriptions of unhandled errors, which make `run` raise. Clear this list if the errors are expected."""
         self._first_error: BaseException | None = None
 
     def draw(self, name: str) -> random.Random:
-        """A generator of its own for each purpose, so that one more draw here does not shift the others."""
+        """Return a separate seeded generator for each name, so that extra draws from one do not affect the others."""
         return random.Random(f"{self.seed}/{name}")  # noqa: S311 - a simulation
 
     def host(self, host: str | SimHost) -> SimHost:
-        """The machine with this name or address; made when it does not exist."""
+        """Return the machine with this name or address, creating it if necessary."""
         return self.network.find(host)
 
     def process(
@@ -73,7 +73,7 @@ class World:
         environ: dict[str, str] | None = None,
         start: bool = True,
     ) -> SimProcess:
-        """A process on a host, by default started at once. Names must differ."""
+        """Create a process on a host, and start it unless `start` is False. Process names must be unique."""
         machine = self.host(host)
         process = SimProcess(self, machine, main, name=name or machine.name, environ=environ)
         if any(other.name == process.name for other in self.processes):
@@ -84,19 +84,19 @@ class World:
         return process
 
     def pause(self, host: str | SimHost) -> None:
-        """Stop all running processes of a machine."""
+        """Pause all running processes on a machine."""
         for process in self.processes:
             if process.host is self.host(host) and process.running:
                 process.pause()
 
     def resume(self, host: str | SimHost) -> None:
-        """Let them run again."""
+        """Resume all paused processes on a machine."""
         for process in self.processes:
             if process.host is self.host(host):
                 process.resume()
 
     def power_off(self, host: str | SimHost) -> None:
-        """Kill all processes of a machine without a word to the network; its disk loses what was not synced."""
+        """Cut a machine's power, killing its processes without notifying peers. Unsynced disk data may be lost."""
         machine = self.host(host)
         for process in self.processes:
             if process.host is machine:
@@ -105,13 +105,13 @@ class World:
         self.network.set_up(machine, False)
 
     def power_on(self, host: str | SimHost) -> None:
-        """Bring the machine back; its processes must be started."""
+        """Power a machine back on. Its processes must be started separately."""
         self.network.set_up(host, True)
 
     # --- running ------------------------------------------------------------------------------------------------------
 
     def run(self, scenario: Coroutine[Any, Any, T]) -> T:
-        """Run until `scenario` ends. Raises its error, or UnhandledErrors. Can be called again to go on."""
+        """Run until `scenario` finishes. Raises its exception or UnhandledErrors. Call it again to continue."""
         collecting = gc.isenabled()
         gc.disable()
         try:
@@ -124,7 +124,7 @@ class World:
         return result
 
     def leftovers(self) -> list[str]:
-        """Tasks and sockets of the scenario itself that are still there, and what ended processes had not closed."""
+        """List the tasks and sockets leaked by the scenario or by processes that have exited."""
         tasks = sorted(asyncio.all_tasks(self.loop), key=lambda task: task.get_name())
         owned = {task for process in self.processes for task in process.pending_tasks()}
         found = [f"task {task!r}" for task in tasks if task not in owned]
@@ -134,7 +134,7 @@ class World:
         return found
 
     def report(self, text: str, error: BaseException | None = None) -> None:
-        """Note an error that nobody handled."""
+        """Record an unhandled error."""
         self.errors.append(text)
         self._first_error = self._first_error or error
 
@@ -144,17 +144,17 @@ class World:
         self.report(f"{context.get('message')}\n{detail}".rstrip(), error)
 
     def digest(self) -> str:
-        """SHA-256, in hex, over every delivery and every timer so far."""
+        """Return the hexadecimal SHA-256 digest of all network deliveries and timers so far."""
         total = self.loop.digest.copy()
         total.update(self.network.digest())
         total.update(str(self.loop.steps).encode())
         return hashlib.sha256(total.digest()).hexdigest()
 
     def close(self) -> None:
-        """End all processes and throw away what is left."""
+        """Kill all processes, discard the remaining tasks and close the loop."""
         if self.loop.is_closed():
             return
-        # Clean-up code of the dead asks asyncio for the loop: it must not be given, or make, a real one.
+        # Cleanup code in dead processes may ask asyncio for the loop, and must not get or create a real one.
         asyncio._set_running_loop(self.loop)
         try:
             for process in self.processes:

@@ -1,5 +1,5 @@
-"""The invariant checkers of the simulator, one module for an invariant or two related ones.
+"""The simulator's invariant checkers. Each module checks one invariant or two related ones.
 
-Those that watch are called at once while the cluster runs; the others judge a history. All raise
-`sim.history.Violation`, whose text begins with the invariant's name (docs/internals/reliability.md).
+Some checkers run while the cluster does, and the others examine the history afterwards. All raise
+`sim.history.Violation` with a message that starts with the invariant's name (docs/internals/reliability.md).
 """

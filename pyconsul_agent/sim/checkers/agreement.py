@@ -1,4 +1,4 @@
-"""I15 and I14: in calm, every agent believes that all are alive, and the catalog holds what the agents hold."""
+"""Checks that once faults stop, all agents see each other as alive (I15) and the catalog matches the agents (I14)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pyconsul_agent.sim.history import Violation
 
 
 def disagreements(views: Mapping[str, Mapping[str, str]]) -> list[str]:
-    """`views`: agent to what it believes of each member. Every agent must be in every view, alive."""
+    """List the cases where an agent does not see another as alive. `views` maps each agent to its member statuses."""
     return [
         f"{viewer} believes {name} {view.get(name, 'unknown')}"
         for viewer, view in views.items()
@@ -20,7 +20,7 @@ def disagreements(views: Mapping[str, Mapping[str, str]]) -> list[str]:
 def check_catalog(
     node: str, local: Iterable[tuple[str, tuple[str, ...]]], catalog: Iterable[tuple[str, tuple[str, ...]]]
 ) -> None:
-    """Pairs of service ID and tags, in the agent and in the catalog. Raises Violation."""
+    """Raise Violation if an agent's (service ID, tags) pairs differ from those in the catalog."""
     here, there = dict(local), dict(catalog)
     if here != there:
         raise Violation(f"I14 anti-entropy: {node} has {here}, the catalog {there}")

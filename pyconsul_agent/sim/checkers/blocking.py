@@ -1,7 +1,7 @@
-"""I13: a blocking query returns only with a newer index or when its time is over, and never later than that.
+"""Checks that a blocking query returns only on a newer index or at its deadline, and never later (I13).
 
-A read that went through a change of leader or of server may be answered anew, so it may be late by a hold time-out.
-A server that replaces its state by a snapshot ends its waiting reads at once, as Consul does.
+A query may be restarted after a leader or server change, so it can be late by up to the RPC hold timeout. As in Consul,
+a server that installs a snapshot wakes all of its blocking queries immediately.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ LATE_S = 20.0
 
 
 def check(history: History, restored: Sequence[float] = ()) -> None:
-    """`restored`: when some server installed a snapshot. Raises Violation."""
+    """Raise Violation if a query returned early or late. `restored` lists the times when snapshots were installed."""
     for operation in history.operations:
         if operation.f != "get" or operation.outcome != "ok" or not operation.detail.startswith("wait "):
             continue

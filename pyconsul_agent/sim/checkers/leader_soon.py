@@ -1,4 +1,4 @@
-"""Checks that a leader is elected within a fixed time whenever a quorum runs."""
+"""Checks that a leader is elected within a fixed time whenever a quorum of servers is running."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pyconsul_agent.structs.raft import Configuration
 
 
 class LeaderSoon:
-    """Looks at a cluster now and then."""
+    """Detects a cluster that has a quorum but no leader. Call `look` periodically."""
 
     def __init__(self, cluster: Cluster, *, within_s: float) -> None:
         self._cluster = cluster
@@ -19,14 +19,14 @@ class LeaderSoon:
         self._configuration = Configuration()
         self._index = 0
         self._servers: dict[str, Node] = {}
-        """By raft ID."""
+        """The known servers, keyed by Raft ID."""
         self._states: list[State] = []
-        """Of those that ran at the last look: one may have committed a change and stopped since."""
+        """The Raft states seen at the last check. A server may have committed a change and stopped since then."""
         self._there: list[str] = []
         self._since = 0.0
 
     def look(self, now: float) -> None:
-        """Raises Violation."""
+        """Raise Violation if the same quorum has been without a leader for too long."""
         self._learn()
         there = self._quorum()
         leader = self._cluster.leader
@@ -42,7 +42,7 @@ class LeaderSoon:
         return self._servers[server_id].name if server_id in self._servers else server_id
 
     def _learn(self) -> None:
-        """The newest committed configuration that anybody was ever seen to have."""
+        """Record the newest committed configuration seen on any server."""
         before, self._states = self._states, []
         for node in self._cluster.servers:
             if node.running:
@@ -55,10 +55,10 @@ class LeaderSoon:
                 self._index, self._configuration = index, configuration
 
     def _quorum(self) -> list[str]:
-        """Voters that run and reach each other, if they are enough to elect one of them.
+        """Return the running voters that can reach each other, or an empty list if they cannot elect a leader.
 
-        A change of voters is in force once it is appended, and a server that is down may have committed it and gone
-        on. So there must be a quorum also by the log of one whom enough others may vote for.
+        A membership change takes effect as soon as it is appended, and a server that is now down may have committed it
+        and continued. There must therefore also be a quorum according to the log of at least one electable server.
         """
         there = self._quorum_of(self._configuration)
         states = [self._cluster.nodes[name].raft._raft._s for name in there]

@@ -1,4 +1,4 @@
-"""I16: no task, timer or connection outlives its owner."""
+"""Checks that no task, timer or connection outlives its owner (I16)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pyconsul_agent.sim.world import World
 
 
 def check(world: World) -> None:
-    """To be called when every process has ended. Raises Violation."""
+    """Raise Violation if anything was leaked. Call this after every process has exited."""
     left = world.leftovers()
     for timer in world.loop.pending_timers():
         owner: Owner | None = timer._context.get(OWNER)  # type: ignore[attr-defined]

@@ -1,8 +1,9 @@
-"""P2: the keys are linearizable. Index-assisted: the log gives the order of writes, so only reads must be placed.
+"""Checks that KV operations are linearizable (P2). The Raft log orders the writes, so only reads need placing.
 
-A read that is not stale must show what the key was at some index between the newest that an operation completed
-before it had shown or made (its floor) and the newest that any server had applied when it ended. A stale read must show
-what the key was at some time. Conditional writes must have been done exactly where their condition held.
+A non-stale read must return the key's value at an index between two bounds. The lower bound (its floor) is the highest
+index read or written by an operation that completed before the read began. The upper bound is the highest index that
+any server had applied when the read ended. A stale read may return any earlier value. A conditional write must succeed
+if and only if its condition was true.
 """
 
 from __future__ import annotations
@@ -16,16 +17,16 @@ REGISTER_OPERATIONS = ("set", "cas", "delete", "delete-cas")
 
 
 class Version(Record):
-    """What a key was from `index` on; `value` None: it was not there."""
+    """A key's value from `index` onward. `value` is None if the key did not exist."""
 
     index: int
     value: str | None
 
 
 def versions_of(truth: AppliedLog) -> dict[str, list[Version]]:
-    """Each key's history, replayed by a model of a few lines. Raises Violation where the state machine disagrees.
+    """Return each key's history by replaying the log on a simple model. Raises Violation if the results differ.
 
-    Keys that were ever locked are left out: what sessions do to them is not in their own entries.
+    Keys that were ever locked are excluded, because sessions can change them without a KV log entry.
     """
     versions: dict[str, list[Version]] = {}
     locked: set[str] = set()
@@ -51,7 +52,7 @@ def versions_of(truth: AppliedLog) -> dict[str, list[Version]]:
 
 
 def check(history: History, truth: AppliedLog) -> None:
-    """Raises Violation."""
+    """Raise Violation if any read or conditional write in the history is not linearizable."""
     versions = versions_of(truth)
     made = {
         (request.dir_ent.value or b"").decode("utf-8", "replace"): index for index, _, request in truth.key_writes()
@@ -76,7 +77,7 @@ def check(history: History, truth: AppliedLog) -> None:
 
 
 def _shown(operation: Operation, made: dict[str, int]) -> int:
-    """The index that others must see at least, once this operation has ended."""
+    """Return the minimum index that later reads must observe once this operation has completed."""
     if operation.outcome != "ok":
         return 0
     if operation.f == "get":

@@ -1,4 +1,4 @@
-"""I12: a lock has one holder; its LockIndex counts acquisitions. P10: no session ends before its time."""
+"""Checks that a lock has one holder and a consistent LockIndex (I12), and that no session expires early (P10)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class _Lock(MutableRecord):
 
 
 def check(history: History, truth: AppliedLog) -> None:
-    """Raises Violation."""
+    """Raise Violation if a lock had two holders or an inconsistent LockIndex."""
     _check_holders(truth)
     _check_fencing(history)
 
@@ -48,7 +48,7 @@ def _require_free(
     if lock.holder in ("", request.dir_ent.session):
         return
     if ended.get(lock.holder, index) < index or any(taken < other < index for other in others):
-        return  # destroyed, or its node or check went
+        return  # the holder was destroyed, or may have lost its node or check
     raise Violation(
         f"I12 two holders: {request.dir_ent.key!r} is taken at {index} by {request.dir_ent.session},"
         f" held by {lock.holder}"
@@ -56,7 +56,7 @@ def _require_free(
 
 
 def _check_fencing(history: History) -> None:
-    """Reads of one key that follow each other: LockIndex never shrinks while the key was not made anew."""
+    """Check that successive reads of a key with the same ModifyIndex return the same LockIndex."""
     newest: dict[str, list[tuple[float, int, int]]] = {}
     for operation in history.operations:
         if operation.f != "get" or operation.outcome != "ok" or operation.mode == "stale" or operation.read is None:
@@ -70,7 +70,7 @@ def _check_fencing(history: History) -> None:
 
 
 def check_sessions(history: History, truth: AppliedLog, *, ttl_s: float) -> None:
-    """A session that nobody destroyed is not ended by its TTL before that is over. Raises Violation."""
+    """Raise Violation if a session that no client destroyed expired before its TTL was up."""
     touched: dict[str, float] = {}
     for operation in history.operations:
         if operation.f in ("session", "renew") and operation.outcome == "ok":

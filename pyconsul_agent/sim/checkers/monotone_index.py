@@ -1,4 +1,4 @@
-"""P2: indexes that reads show do not go back: a key's ModifyIndex, and X-Consul-Index of reads that are not stale."""
+"""Checks that ModifyIndex and X-Consul-Index never decrease across non-stale reads of a key (P2)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pyconsul_agent.sim.history import History, Violation
 
 
 def check(history: History) -> None:
-    """Compares each read with those of the same key that had ended before it began. Raises Violation."""
+    """Compare each read with the reads of the same key that completed before it began. Raises Violation."""
     reads: dict[str, list[tuple[float, int, int]]] = {}
     for operation in history.operations:
         if operation.f != "get" or operation.outcome != "ok" or operation.mode == "stale":

@@ -1,4 +1,4 @@
-"""I10: an acknowledged write is in the log, once, between its request and its answer; one that failed is not."""
+"""Checks that acknowledged writes are applied exactly once, during the request, and failed writes never (I10)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ VERBS = {"put": "set", "cas": "cas", "acquire": "lock", "release": "unlock"}
 
 
 def check(history: History, truth: AppliedLog) -> None:
-    """Raises Violation."""
+    """Raise Violation if a write was lost, applied twice, or applied despite being rejected."""
     written: dict[str, list[Applied]] = {}
     for _, applied, request in truth.key_writes():
         if request.op in VERBS.values():
@@ -33,7 +33,7 @@ def _check_write(operation: Operation, found: list[Applied]) -> None:
 
 
 def _check_deletes(history: History, truth: AppliedLog) -> None:
-    """Deletes carry no value: each acknowledged one needs an entry of its own in its interval."""
+    """Match each acknowledged delete to a distinct log entry in its interval. Deletes have no value to match by."""
     entries: dict[str, list[int]] = {}
     for index, _, request in truth.key_writes():
         if request.op == "delete":

@@ -1,4 +1,4 @@
-"""I1: at most one server leads in a term."""
+"""Checks that there is at most one leader per term (I1)."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from pyconsul_agent.sim.history import Violation
 
 
 class OneLeader:
-    """Remembers who was elected in each term."""
+    """Records which server was elected in each term."""
 
     def __init__(self) -> None:
         self.leaders: dict[int, str] = {}
 
     def elected(self, server: str, term: int) -> None:
-        """A server believes that it leads. Raises Violation."""
+        """Record an election. Raises Violation if the term already has a different leader."""
         other = self.leaders.setdefault(term, server)
         if other != server:
             raise Violation(f"I1 one leader a term: {other} and {server} in term {term}")

@@ -1,4 +1,4 @@
-"""I4: every server applies the same commands in the same order and gets the same results."""
+"""Checks that every server applies the same commands in the same order and gets the same results (I4)."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from pyconsul_agent.structs.raft import LogEntry
 
 
 class SameSequence:
-    """Compares each entry with what the first server that applied this index did."""
+    """Compares each applied entry and its result with those of the first server to apply that index."""
 
     def __init__(self) -> None:
         self._seen: dict[int, tuple[str, bytes, str]] = {}
         self._last: dict[tuple[str, int], int] = {}
 
     def applied(self, server: str, life: int, entry: LogEntry, result: object) -> None:
-        """A server has applied `entry` in its `life`th process. Raises Violation."""
+        """Check an entry that a server has applied. `life` is the server's start count. Raises Violation."""
         before = self._last.get((server, life), 0)
         if entry.index <= before:
             raise Violation(f"I5 applied index goes back: {server} applies {entry.index} after {before}")

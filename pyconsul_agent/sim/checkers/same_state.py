@@ -1,4 +1,4 @@
-"""I4: servers that have applied the same index hold the same state."""
+"""Checks that servers with the same applied index have the same state (I4)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pyconsul_agent.sim.history import Violation
 
 
 def check(states: Mapping[str, tuple[int, bytes]]) -> None:
-    """`states`: server to (applied index, digest of every row). Raises Violation."""
+    """Raise Violation unless all servers agree. `states` maps each server to its applied index and state digest."""
     by_index: dict[int, tuple[str, bytes]] = {}
     for server, (index, digest) in states.items():
         other, expected = by_index.setdefault(index, (server, digest))

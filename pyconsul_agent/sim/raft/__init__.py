@@ -1,4 +1,1 @@
-"""Simulation of raft: `harness` runs bare cores under faults, and `invariants` checks their invariants.
-
-`storage` is the simulated raft storage of whole agents.
-"""
+"""Raft simulation: `harness` runs bare Raft cores under faults, and `invariants` checks their safety properties."""

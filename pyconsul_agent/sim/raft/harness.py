@@ -1,9 +1,10 @@
-"""Simulates raft cores alone, on simulated disks and a lossy network, and checks invariants after every step.
+"""Runs Raft cores without agents on simulated disks and a lossy network, checking invariants after every step.
 
-No asyncio, no real time: a heap of (time, number, action). A run is a pure function of its seed. The invariants are I1
-to I8 of docs/internals/reliability.md (one leader a term, log matching, leader completeness, equal state machines,
-nothing goes back, votes and terms survive crashes, no promise before it is durable, one membership change at a time)
-and the read promises: a valid lease or a proved `verify` never serves a state older than an acknowledged write.
+It uses a heap of (time, number, action) events instead of asyncio or real time, so the seed fully determines a run. The
+invariants are I1 to I8 from docs/internals/reliability.md: one leader per term, log matching, leader completeness,
+identical state machines, monotonic indexes, durable votes and terms, no acknowledgment before data is durable, and one
+membership change at a time. It also checks that reads under a valid lease or after a successful `verify` never miss an
+acknowledged write.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from pyconsul_agent.structs.raft import (
 
 
 class FaultRates(Record, kw_only=True):
-    """How bad a run is. Probabilities per message or per second of virtual time."""
+    """The fault and load rates for a run, per message or per second of virtual time."""
 
     loss: float = 0.02
     latency_s: float = 0.01
@@ -49,7 +50,7 @@ class FaultRates(Record, kw_only=True):
     snapshots: float = 0.5
     restores: float = 0.0
     suspicions: float = 0.5
-    """Evidence of death, also wrong one."""
+    """The rate of reports that a peer is down, including false reports."""
     reads: float = 3.0
     writes: float = 20.0
 
@@ -59,7 +60,7 @@ FAIR = FaultRates()
 
 START_S = 100.0
 CALM_LATENCY_S = CALM_SYNC_S = 0.02
-"""At most, once a run is healed: far below the 150 ms in which a leader must hear from its quorum."""
+"""The maximum network and disk latency after healing, well below the 150 ms leader lease timeout."""
 
 
 class Simulation:
@@ -109,17 +110,17 @@ class Simulation:
 
     @property
     def elapsed_s(self) -> float:
-        """Virtual seconds since the beginning."""
+        """The virtual time since the simulation started, in seconds."""
         return self.now - START_S
 
     # -- time ---------------------------------------------------------------------------------------------------
     def at(self, delay: float, action: Callable[[], None]) -> None:
-        """Do it `delay` seconds from now."""
+        """Schedule `action` to run `delay` seconds from now."""
         self.counter += 1
         heapq.heappush(self.heap, (self.now + delay, self.counter, action))
 
     def run(self, seconds: float) -> None:
-        """Let virtual time pass."""
+        """Run scheduled actions for the given number of virtual seconds."""
         end = self.now + seconds
         while self.heap and self.heap[0][0] <= end:
             self.now, _, action = heapq.heappop(self.heap)
@@ -151,7 +152,7 @@ class Simulation:
 
     # -- one server ---------------------------------------------------------------------------------------------
     def pump(self, node: Node) -> None:
-        """Perform all that is ready."""
+        """Process all pending output from a node's Raft core."""
         raft = node.raft
         assert raft is not None
         while (ready := raft.ready_to_apply(self.now) or raft.ready(self.now)) is not None:
@@ -179,7 +180,7 @@ class Simulation:
         return done
 
     def synced(self, node: Node) -> None:
-        """The transaction under way is durable."""
+        """Complete a node's pending storage transaction, and send the messages that were waiting for it."""
         ready, raft = node.storing, node.raft
         assert ready is not None and raft is not None
         node.storing = None
@@ -203,7 +204,7 @@ class Simulation:
         self.pump(node)
 
     def answered(self, node: Node, answer: Answer) -> None:
-        """A ticket ended."""
+        """Check the result of a completed read or write."""
         what, floor = node.asked.pop(answer.ticket, ("", 0))
         if answer.error is not None:
             return
@@ -263,7 +264,7 @@ class Simulation:
                 if target.life != target_life or token in target.tokens:
                     self._replier(source, life, request.sequence, None)()
 
-            # A reply that is lost on its way is a lost call too; late replies after that are ignored.
+            # Time out the call in case its reply is lost. Any later reply is ignored.
             self.at(self.CALL_TIMEOUT_S, lambda: self._replier(source, life, request.sequence, None)())
             self.pump(target)
 
@@ -285,9 +286,9 @@ class Simulation:
 
         return boot
 
-    # -- fate ---------------------------------------------------------------------------------------------------
+    # -- faults -------------------------------------------------------------------------------------------------
     def crash(self, node: Node) -> None:
-        """Stop it now; the transaction under way may or may not have reached the disk."""
+        """Crash a node. Its pending storage transaction may or may not reach the disk."""
         if node.raft is None:
             return
         if node.storing is not None and self.rng.random() < 0.5:
@@ -301,7 +302,7 @@ class Simulation:
             self.at(self.rng.random() * 0.05, self._suspecter(other, node.id))
 
     def restart(self, node: Node) -> None:
-        """Boot it from its disk."""
+        """Restart a crashed node from its disk."""
         if node.raft is None:
             node.start(self.config, random.Random(self.rng.random()), self.now)  # noqa: S311
             self.wake(node)
@@ -315,7 +316,7 @@ class Simulation:
         return suspicion
 
     def chaos(self, seconds: float) -> None:
-        """Run with everything going wrong at the weather's rates."""
+        """Run for the given time while injecting faults and requests at the configured rates."""
         end, step = self.now + seconds, 0.02
         while self.now < end:
             self.run(step)
@@ -335,11 +336,11 @@ class Simulation:
                 self._fate_restore()
 
     def running(self) -> list[Node]:
-        """Servers that are up."""
+        """Return the servers that are running."""
         return [node for node in self.nodes if node.raft is not None]
 
     def leader(self) -> Node | None:
-        """The leader of the highest term, if one is up."""
+        """Return the running leader with the highest term, or None."""
         leading = [node for node in self.nodes if node.raft is not None and node.raft.role is Role.LEADER]
         return max(leading, key=lambda node: node.raft.term if node.raft else 0, default=None)
 
@@ -395,7 +396,7 @@ class Simulation:
         self.pump(node)
 
     def _fate_restore(self) -> None:
-        """A user restores something; its leader may crash at any step of it."""
+        """Simulate a user's snapshot restore, during which the leader may crash at any step."""
         node = self.leader()
         if node is None or node.raft is None or node.storing is not None:
             return
@@ -441,16 +442,16 @@ class Simulation:
                 self.pump(node)
 
     def write(self, node: Node) -> None:
-        """Propose something unique on `node`."""
+        """Propose a unique command on `node`."""
         assert node.raft is not None
         self.counter += 1
         node.asked[node.raft.propose(EntryType.COMMAND, b"w%d" % self.counter, self.now)] = ("write", 0)
 
     def settle(self, seconds: float) -> None:
-        """Heal everything and let it come to rest; then a write must succeed and all members must agree.
+        """Heal all faults and let the cluster settle, then check that a write succeeds and all members agree.
 
-        Slowness is healed too: a leader whose heartbeats take longer than its lease to come back must step down,
-        so liveness is promised only where messages and disks are much faster than the timeouts.
+        Latency is reduced too. A leader must step down if its heartbeats take longer than its lease, so liveness is
+        only guaranteed when the network and disks are much faster than the timeouts.
         """
         self.calm = True
         self.weather = replace(
@@ -481,7 +482,7 @@ class Simulation:
 
 
 def weather_of(seed: int) -> FaultRates:
-    """A different kind of trouble for each seed."""
+    """Choose the fault rates for a seed."""
     rng = random.Random(f"weather {seed}")  # noqa: S311
     return FaultRates(
         loss=rng.choice([0.0, 0.01, 0.05, 0.15]),
@@ -500,7 +501,7 @@ def weather_of(seed: int) -> FaultRates:
 def run_seed(
     seed: int, seconds: float = 2.0, *, weather: FaultRates | None = None, config: RaftConfig | None = None
 ) -> Simulation:
-    """One whole run: trouble for `seconds`, then healing. Raises InvariantBroken."""
+    """Run one seed by injecting faults for `seconds` and then healing. Raises InvariantBroken."""
     simulation = Simulation(seed, weather=weather or weather_of(seed), config=config)
     simulation.chaos(seconds)
     simulation.settle(2.5)

@@ -1,6 +1,6 @@
-"""One simulated raft server (disk, state machine), and the checker of raft's safety invariants.
+"""A simulated Raft server with its disk and state machine, and a checker for Raft's safety invariants.
 
-Used by the random harness and by the scenario scripts; it must not know how messages travel.
+Both the random harness and the scripted scenarios use this module, so it must not depend on how messages are delivered.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from pyconsul_agent.structs.raft import (
 
 
 class InvariantBroken(AssertionError):
-    """A promise of the consensus protocol does not hold."""
+    """A Raft invariant was violated."""
 
 
 def require(holds: bool, invariant: str, *details: object) -> None:
-    """Raise InvariantBroken unless it holds."""
+    """Raise InvariantBroken if the condition is false."""
     if not holds:
         raise InvariantBroken(f"{invariant}: {details!r}")
 
@@ -52,19 +52,19 @@ class Machine(MutableRecord):
     digest: int = 0
 
     def apply(self, entry: LogEntry) -> None:
-        """Fold one entry in."""
+        """Add an entry to the rolling hash."""
         self.digest = zlib.crc32(
             b"%d %d %d " % (entry.index, entry.term, entry.type) + (entry.data or b""), self.digest
         )
         self.index = entry.index
 
     def copy(self) -> Machine:
-        """A snapshot of it."""
+        """Return a snapshot of the state machine."""
         return Machine(self.index, self.digest)
 
 
 class Disk(MutableRecord):
-    """What survives a crash. A Ready is one transaction: all of it or nothing."""
+    """A server's durable state. Each Ready is stored atomically."""
 
     hard: HardState = HardState()
     log: dict[int, LogEntry] = field(default_factory=dict)
@@ -74,10 +74,10 @@ class Disk(MutableRecord):
     state: Machine = field(default_factory=Machine)
     votes: dict[int, bytes] = field(default_factory=dict)
     kept: Disk | None = None
-    """What a restored snapshot replaced, until that is committed."""
+    """The state replaced by a restored snapshot, which is kept until the restore is committed."""
 
     def restored(self, meta: SnapshotMeta, state: Machine) -> None:
-        """Publish a snapshot that may yet be taken back; what it replaces is kept."""
+        """Install a restored snapshot provisionally, keeping the previous state in case it must be reverted."""
         log = {index: entry for index, entry in self.log.items() if index < meta.index}
         self.kept = Disk(
             log=log, first=min(log, default=0), last=max(log, default=0), snapshot=self.snapshot, state=self.state
@@ -92,16 +92,16 @@ class Disk(MutableRecord):
         self.snapshot, self.state, self.kept = kept.snapshot, kept.state, None
 
     def term(self, index: int) -> int | None:
-        """LogReader."""
+        """Return the term of the entry at `index`, or None if it is not in the log."""
         entry = self.log.get(index)
         return entry.term if entry else None
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[LogEntry]:
-        """LogReader."""
+        """Return the entries from `low` to `high`, inclusive."""
         return [self.log[index] for index in range(low, high + 1)]
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether the entry, or a snapshot that covers it, is durable."""
+        """Return whether the entry, or a snapshot that covers it, is durable."""
         return self.term(index) == term or (self.snapshot is not None and index <= self.snapshot.index)
 
     def store(self, ready: Ready, received: Machine | None) -> None:
@@ -142,7 +142,7 @@ class Disk(MutableRecord):
             self.first = self.last = 0
 
     def initial(self) -> InitialState:
-        """What a starting server reads."""
+        """Return the state that a server loads at startup."""
         found = []
         for index in sorted(self.log):
             configuration = messages.configuration_in(self.log[index])
@@ -154,7 +154,7 @@ class Disk(MutableRecord):
 
 
 class Node(MutableRecord):
-    """One server: its disk, and while it runs its core and state machine."""
+    """A simulated server: its disk and, while it is running, its Raft core and state machine."""
 
     server: Server
     disk: Disk = field(default_factory=Disk)
@@ -162,22 +162,22 @@ class Node(MutableRecord):
     machine: Machine = field(default_factory=Machine)
     storing: Ready | None = None
     life: int = 0
-    """Counts restarts: what was for an earlier life is lost."""
+    """A counter that increases with each crash and start. Events scheduled for an earlier run are dropped."""
     tokens: dict[int, tuple[Node, int, int, RaftRequest]] = field(default_factory=dict)
-    """token -> (asker, its life, its sequence, what it asked)."""
+    """Pending incoming requests by token, as (sender, sender's `life`, sequence number, request)."""
     streams: dict[int, Machine] = field(default_factory=dict)
     seen: tuple[int, int] = (0, 0)
     armed: float = float("inf")
     asked: dict[int, tuple[str, int]] = field(default_factory=dict)
-    """ticket -> (what, highest acknowledged index when it was asked)."""
+    """Pending reads and writes by ticket, as (kind, highest acknowledged index when the request was made)."""
 
     @property
     def id(self) -> str:
-        """Its server ID."""
+        """The node's Raft server ID."""
         return self.server.id
 
     def start(self, config: RaftConfig, rng: random.Random, now: float) -> None:
-        """Boot from the disk."""
+        """Start the server from the state on its disk."""
         self.life += 1
         self.tokens.clear()
         self.streams.clear()
@@ -190,7 +190,7 @@ class Node(MutableRecord):
 
 
 class InvariantChecker:
-    """Knows everything that happened anywhere and objects to what must not."""
+    """Observes events on all servers and raises InvariantBroken if they violate an invariant."""
 
     def __init__(self) -> None:
         self.leaders: dict[int, str] = {}
@@ -201,27 +201,27 @@ class InvariantChecker:
         self.acknowledged = 0
 
     def stored(self, entries: tuple[LogEntry, ...]) -> None:
-        """I2: same index and term, same entry."""
+        """Check that entries with the same index and term are identical (I2)."""
         for entry in entries:
             content = (entry.type, entry.data)
             known = self.entries.setdefault((entry.index, entry.term), content)
             require(known == content, "I2 log matching", entry.index, entry.term)
 
     def applied(self, node: Node, entry: LogEntry) -> None:
-        """I4: equal state at equal index."""
+        """Check that state machines at the same index have the same state (I4)."""
         digest = self.digests.setdefault(node.machine.index, node.machine.digest)
         require(digest == node.machine.digest, "I4 state machines differ", node.id, node.machine.index)
         require(self.terms.setdefault(entry.index, entry.term) == entry.term, "I4 term differs", node.id, entry.index)
         self.committed = max(self.committed, entry.index)
 
     def settled(self, node: Node, meta: SnapshotMeta, state: Machine) -> None:
-        """I3 and I4 for a restored snapshot that is committed."""
+        """Check that a committed snapshot restore agrees with what other servers have committed (I3 and I4)."""
         require(self.digests.setdefault(meta.index, state.digest) == state.digest, "I4 restored states differ", node.id)
         require(self.terms.setdefault(meta.index, meta.term) == meta.term, "I4 restored over a commit", node.id, meta)
         self.committed = max(self.committed, meta.index)
 
     def looked(self, node: Node, now: float) -> None:
-        """I1, I3, I5, I8 and the lease, for one server as it is now."""
+        """Check a server's current indexes, leadership, membership changes and lease (I1, I3, I5 and I8)."""
         raft = node.raft
         if raft is None:
             return
@@ -241,7 +241,7 @@ class InvariantChecker:
         self.leased(node, now)
 
     def leased(self, node: Node, now: float) -> None:
-        """P3: who may answer a default read knows every acknowledged write."""
+        """Check that a server with a valid read lease has every acknowledged write (P3)."""
         if node.raft is not None and node.raft.lease_valid(now):
             commit = node.raft.commit_index
             require(commit >= self.acknowledged, "P3 stale default read", node.id, commit, self.acknowledged)
@@ -254,11 +254,11 @@ class InvariantChecker:
             require(term is not None or compacted, "I3 entry missing", node.id, index)
 
     def left(self, node: Node, effect: Outgoing) -> None:
-        """I7: what a message promises is on the sender's disk."""
+        """Check that any term, vote or data confirmed by an outgoing message is already on the sender's disk (I7)."""
         message, hard = effect.message, node.disk.hard
         term = getattr(message, "term", 0)
         if isinstance(message, RequestPreVoteRequest):
-            term -= 1  # it names the term after its sender's
+            term -= 1  # a pre-vote carries the sender's next term
         if isinstance(effect, Request):
             require(term <= hard.term, "I7 term not durable", node.id, term, hard)
             return
