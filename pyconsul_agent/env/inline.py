@@ -45,7 +45,7 @@ class Pending(Generic[T]):
     def __await__(self) -> Generator[Any, None, T]:
         if not self._is_set:
             if self._waiter is not None:
-                raise RuntimeError("another coroutine already waits for this result")
+                raise RuntimeError("another coroutine is already waiting for this result")
             task: Any = current_task(self._loop)
             try:
                 if type(task) is Job:

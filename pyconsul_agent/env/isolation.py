@@ -10,7 +10,7 @@ from pyconsul_agent.env.base import Address, Datagrams, Env, Net, Resolver
 from pyconsul_agent.errors import DialError, NetError
 from pyconsul_agent.record import replace
 
-REFUSAL = "a trial of a restore contacts nothing"
+REFUSAL = "network access is disabled during a trial restore"
 
 
 def isolated(env: Env, own_port: Address) -> Env:
@@ -85,4 +85,4 @@ class _NoProcesses:
     """Implements `Process`."""
 
     async def run(self, *arguments: Any, **options: Any) -> NoReturn:
-        raise OSError(errno.EPERM, "a trial of a restore runs no programs")
+        raise OSError(errno.EPERM, "programs cannot be run during a trial restore")

@@ -163,7 +163,7 @@ def at_once(work: Coroutine[Any, Any, T]) -> T:
     finally:
         _AT_ONCE.reset(before)
     work.close()
-    raise RuntimeError("this coroutine waits for something else")
+    raise RuntimeError("the coroutine was suspended, but it must complete synchronously")
 
 
 class LoopThread:
@@ -238,8 +238,8 @@ class LoopThread:
         if self.is_inherited:
             work.close()
             raise ConsulError(
-                f"{self._thread.name} runs in process {self._pid}, from which this one was forked: "
-                "reach an agent from here by its `url`, with `sync.Consul` or `Consul`"
+                f"{self._thread.name} runs in process {self._pid}, from which this process was forked: "
+                "to reach an agent from this process, pass its `url` to `sync.Consul` or `Consul`"
             )
         if self.loop.is_closed():
             work.close()

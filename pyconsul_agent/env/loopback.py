@@ -86,7 +86,7 @@ def _free_port(opened: contextlib.ExitStack, address: str, wanted: int) -> int:
             wanted = 0
         else:
             return port
-    raise AssertionError("the last try returns or raises")
+    raise AssertionError("unreachable: the last attempt returns or raises")
 
 
 def _network(text: str) -> ipaddress.IPv4Network:

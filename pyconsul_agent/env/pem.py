@@ -49,7 +49,7 @@ def read_pem(path: str, read: Read) -> str:
         raise ValueError(f"open {path}: {(error.strerror or str(error)).lower()}") from None
     text = plain_text(data)
     if text.count(BEGIN) > len(BLOCK.findall(text)):
-        raise ValueError(f"{path} is damaged: a block begins and does not end")
+        raise ValueError(f"{path} is damaged: a PEM block has no END line")
     return text
 
 
@@ -100,23 +100,23 @@ def _lacking(path: str, what: str, text: str) -> ValueError:
     """Return the error for a file that lacks the expected block, naming its actual format if recognized."""
     form = ""
     if text.startswith("0\ufffd"):  # a sequence with a long length
-        form = " in PEM form: it is binary, as DER and PKCS #12 are"
+        form = " in PEM form: the file is binary, possibly DER or PKCS #12"
     elif text.lstrip().startswith(BEGIN_IN_BASE64):
-        form = " in PEM form: it is PEM that was encoded with base64 once more"
-    return ValueError(f"{path} holds no {what}{form}")
+        form = " in PEM form: the file is base64-encoded PEM, so decode it first"
+    return ValueError(f"{path} contains no {what}{form}")
 
 
 def authorities(path: str, read: Read) -> list[bytes]:
     """Return the certificates in a CA file, which must not contain a private key. Raises ValueError."""
     text = read_pem(path, read)
     if private_keys(text):
-        raise ValueError(f"{path} holds a private key; a CA file holds certificates only")
+        raise ValueError(f"{path} contains a private key; a CA file must contain only certificates")
     try:
         found = certificates(text)
         if found:
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=b"".join(found))
     except (ValueError, ssl.SSLError):
-        raise ValueError(f"{path} holds a damaged certificate") from None
+        raise ValueError(f"{path} contains a damaged certificate") from None
     if not found:
         raise _lacking(path, "certificate", text)
     return found
@@ -165,7 +165,7 @@ def pair(certificate_path: str, key_path: str, read: Read) -> tuple[list[bytes],
     if is_encrypted(keys[0]):
         raise ValueError(f"the private key in {key_path} is encrypted, and the agent cannot prompt for its passphrase")
     if "BEGIN OPENSSH" in keys[0]:
-        raise ValueError(f"{key_path} holds a key in OpenSSH's format, not one for TLS")
+        raise ValueError(f"{key_path} contains an OpenSSH key, not a TLS key")
     with contextlib.suppress(binascii.Error):
         if _is_whole(_decoded(BLOCK.findall(keys[0])[0][1])):
             return chain, keys[0]

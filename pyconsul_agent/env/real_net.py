@@ -240,7 +240,7 @@ class RealNet:
         except ssl.SSLError as error:
             raise DialError(f"dial tcp {where}: {tls_reason(error)}") from error
         except socket.gaierror as error:
-            raise DialError(f"dial tcp {where}: {host} is no address") from error
+            raise DialError(f"dial tcp {where}: {host} is not an IP address") from error
         except OSError as error:  # TimeoutError is one
             raise dial_failure("tcp", where, error, step=step) from error
         except OverflowError as error:

@@ -62,4 +62,4 @@ class S3Bucket:
         try:
             return json.loads(last_line)
         except ValueError:
-            raise NetError("the copying process printed no result: reinstall the extra 'aws'") from None
+            raise NetError("the copying process printed no result: reinstall the 'aws' extra") from None

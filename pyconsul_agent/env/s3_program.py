@@ -53,7 +53,7 @@ CAUSES_BY_ERROR = (
     (exceptions.CredentialRetrievalError, "the credentials cannot be retrieved: check their provider"),
     (exceptions.ProfileNotFound, "the AWS profile does not exist: correct AWS_PROFILE"),
     (exceptions.SSLError, "TLS with the store failed: check backup.s3.ca_file and backup.s3.endpoint"),
-    ((exceptions.ConnectTimeoutError, exceptions.ReadTimeoutError), f"the store does not respond: {UNREACHABLE}"),
+    ((exceptions.ConnectTimeoutError, exceptions.ReadTimeoutError), f"the store is not responding: {UNREACHABLE}"),
     (exceptions.ConnectionError, f"cannot connect to the store: {UNREACHABLE}"),
     (exceptions.ConnectionClosedError, f"the store closed the connection: {UNREACHABLE}"),
 )

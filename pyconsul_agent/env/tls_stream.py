@@ -115,7 +115,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         if self._finished is not None:
             self._fail(ConnectionResetError(CUT_IN_HANDSHAKE))
         elif self._open and not self._peer_ended:
-            self._break("the TLS connection was cut")
+            self._break("the TLS connection was closed unexpectedly")
         return self._open and not self._closing
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -92,7 +92,7 @@ _EXPRESSION = patterns.pattern(
 
 
 def _expand(text: str, variables: Mapping[str, str], groups: tuple[str, ...], characters_max: int) -> str:
-    """Evaluate the expressions in `text`. Raises BadTemplate, also if the result is too long."""
+    """Evaluate the expressions in `text`. Raises BadTemplate, also if the rendered template is too long."""
     out: list[str] = []
     at = 0
     left = characters_max - len(text)
@@ -108,7 +108,7 @@ def _expand(text: str, variables: Mapping[str, str], groups: tuple[str, ...], ch
         out.append(_value(found, variables, groups))
         left -= len(out[-1])
         if left < 0:
-            raise BadTemplate("the result is too long")
+            raise BadTemplate("the rendered template is too long")
         at = found.end()
     out.append(text[at:])
     return "".join(out)

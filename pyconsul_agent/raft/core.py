@@ -338,7 +338,7 @@ class Raft:
     def advance(self, done: Done, now: float) -> None:
         """Record that a Ready with `must_sync` is stored. Call this once for each such Ready, and for no others."""
         s = self._s
-        assert s.storing, "advance without a Ready that stores something"
+        assert s.storing, "advance was called without a pending Ready that has data to store"
         s.storing = s.hard_storing = False
         s.log.stored(done.stable_index)
         if s.installing is not None and s.installing.given:

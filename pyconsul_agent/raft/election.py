@@ -313,10 +313,10 @@ def _decide(
     known = _find(s, candidate_id) if candidate_id else None
     if not candidate or (candidate_id and servers_of(s.latest) and known is None):
         # A vote for an empty address is stored like no vote at all, so we could vote twice in this term.
-        return _deny(s, address, "it is not in the configuration")
+        return _deny(s, address, "the candidate is not in the configuration")
     if not request.leadership_transfer and (protected(s, address, now) or bound(s, address, now)):
         if not s.leader_address:
-            return _deny(s, address, "the last leader's lease may still run")
+            return _deny(s, address, "the last leader's lease may still be valid")
         s.event("raft_vote_refused", candidate=address, leader=s.leader_address)
         return False, True
     if request.term < s.term:
@@ -324,14 +324,14 @@ def _decide(
     if request.term > s.term:
         _catch_up(s, request.term, now)
     if known is not None and known.suffrage != Suffrage.VOTER:
-        return _deny(s, address, "it is not a voter")
+        return _deny(s, address, "the candidate is not a voter")
     if s.vote_term == s.term and s.voted_for:
         if s.voted_for == candidate and s.voted_id == candidate_id:
             s.event("raft_duplicate_vote", term=s.term)
             return _log_is_up_to_date(s, request.last_log_term, request.last_log_index), True
         return False, True
     if not _log_is_up_to_date(s, request.last_log_term, request.last_log_index):
-        return _deny(s, address, "its log is behind ours")
+        return _deny(s, address, "the candidate's log is behind this server's log")
     s.vote_term, s.voted_for, s.voted_id = s.term, candidate, candidate_id
     s.hard_dirty = True
     return True, False

@@ -101,7 +101,7 @@ def _check(
     for entry in entries:
         index += 1
         if entry.index != index or not term <= entry.term <= request.term:
-            return "entries do not follow each other", configurations
+            return "log entries are not consecutive", configurations
         term = entry.term
         try:
             configuration = messages.configuration_in(entry)

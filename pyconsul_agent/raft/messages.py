@@ -103,7 +103,7 @@ def old_peers(data: bytes) -> Configuration:
     """Decode a peer list of protocols 0 and 1: an array of "ip:port", which are also the IDs. Raises DecodeError."""
     listed = msgpack.decode(list[str], data)
     if not isinstance(listed, list):
-        raise DecodeError("peer list is no array")
+        raise DecodeError("peer list is not an array")
     return Configuration(
         servers=tuple(Server(suffrage=Suffrage.VOTER, id=address, address=address) for address in listed)
     )

@@ -66,7 +66,9 @@ class NameConflicts:
             self._ask_for_our_name(existing, now)
         else:
             pairs = {"existing": f"{existing.address}:{existing.port}", "other": f"{other.address}:{other.port}"}
-            self._emit(log_line(LogLevel.WARN, "Name conflict, both claim it", node=other.name, **pairs))
+            self._emit(
+                log_line(LogLevel.WARN, "Name conflict: two nodes claim the same name", node=other.name, **pairs)
+            )
 
     def told(self, effect: SerfEffect) -> None:
         """Pass on an effect from the query handler, unless it belongs to this node's name vote."""
@@ -89,6 +91,6 @@ class NameConflicts:
         try:
             number = self._ask_owner(me, now)
         except ValueError as error:
-            self._emit(log_line(LogLevel.ERROR, "failed to ask who owns our name", error=str(error)))
+            self._emit(log_line(LogLevel.ERROR, "failed to start the name conflict query", error=str(error)))
             return
         self._vote = NameVote(number, me.endpoint)

@@ -271,7 +271,9 @@ class LanRules(Record):
             return f"Member '{member.name}' part of wrong datacenter '{datacenter}'"
         # compat: Consul takes it; the two pools then merge for good, and every later join fails on the doubled IDs.
         if server and member.port == WAN_PORT and server.short_name != server.name and not server.wan_join_port:
-            return f"Member '{member.name}' is of the WAN pool: join its LAN port (8301 by default), not {WAN_PORT}"
+            return (
+                f"Member '{member.name}' belongs to the WAN pool: join its LAN port (8301 by default), not {WAN_PORT}"
+            )
         segment = member.tags.get("segment", "")
         if segment != self.segment:
             return f"Member '{member.name}' part of wrong segment '{segment}' (expected '{self.segment}')"

@@ -260,7 +260,7 @@ class Serf:
             case QueryResponse():
                 self._queries.answered(message)
             case _:
-                self._log(LogLevel.WARN, "serf message of a payload's type ignored", type=data[0])
+                self._log(LogLevel.WARN, "ignored a serf message whose type is valid only as a payload", type=data[0])
 
     def _merge(self, data: bytes, join: bool, now: float) -> None:
         try:
@@ -393,7 +393,7 @@ class Serf:
         try:
             self._coordinates.observe(node.name, decode_coordinate(payload), rtt_s)
         except (DecodeError, CoordinateError) as error:
-            self._log(LogLevel.DEBUG, "coordinate of a peer not used", node=node.name, error=str(error))
+            self._log(LogLevel.DEBUG, "rejected a peer's network coordinate", node=node.name, error=str(error))
 
     # --- Swim's questions (its Delegate) --------------------------------------------------------------------------
 

@@ -315,7 +315,7 @@ class QueryHandler:
         try:
             to = (address_text(query.address or b""), query.port)
         except DecodeError as error:
-            self._warn("query without an address to answer to", query=query.name, error=error.reason)
+            self._warn("query has no reply address", query=query.name, error=error.reason)
             return
         self._emit(SendUser(to, data))
         self._relay(query, data)
@@ -346,12 +346,12 @@ class QueryHandler:
         """
         inner = message.inner
         if not 0 < len(inner) <= QUERY_RESPONSE_BYTES_MAX or inner[0] != QueryResponse.TYPE:
-            self._warn("relay of something that is no answer ignored")
+            self._warn("ignored a relay message that is not a query response")
             return
         try:
             to = (address_text(message.destination.ip or b""), message.destination.port)
         except DecodeError as error:
-            self._warn("relay without a usable address", error=error.reason)
+            self._warn("relay message has no usable address", error=error.reason)
             return
         self._emit(SendUser(to, inner))
 

@@ -22,7 +22,7 @@ def note(txn: Txn, what: str) -> None:
 def findings(store: Store) -> list[str]:
     """Return one line for each kind of data that was lost, or that is stored without effect."""
     stored = [what.decode(errors="replace") for what in store.tables.config_entries.index_keys("unserved")]
-    return of_records(store) + [f"stored, without effect here: {what}" for what in stored[:NOTES_MAX]]
+    return of_records(store) + [f"stored, but has no effect here: {what}" for what in stored[:NOTES_MAX]]
 
 
 def of_records(store: Store) -> list[str]:
@@ -33,4 +33,4 @@ def of_records(store: Store) -> list[str]:
         for key in index.keys(PREFIX.encode())
     ]
     kept = [what.decode(errors="replace") for what in store.tables.opaque.index_keys("what")][:NOTES_MAX]
-    return lost + [f"kept for snapshots, without effect here: {what}" for what in kept]
+    return lost + [f"kept for snapshots, but has no effect here: {what}" for what in kept]

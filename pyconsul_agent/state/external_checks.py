@@ -16,8 +16,8 @@ from pyconsul_agent.wire import external_checks as external
 from pyconsul_agent.wire.external_checks import PREFIX, REPORTS, Report
 
 RUNNING, UNKNOWN, UNATTENDED = "running", "unknown", "unattended"
-NO_AGENT = "no agent with external_checks is at work"
-IF_SWITCHED_OFF = f"; if that is meant to last, delete the keys below {PREFIX.decode()}"
+NO_AGENT = "no agent with external_checks is running"
+IF_SWITCHED_OFF = f"; if this is permanent, delete the keys under {PREFIX.decode()}"
 
 
 class Runners:
@@ -68,12 +68,15 @@ class Runners:
             return UNATTENDED, NO_AGENT + (IF_SWITCHED_OFF if self.gone else "")
         report = self._reports.get(agent)
         if report is None or report.session != self._sessions[agent]:
-            return UNKNOWN, f"agent {agent} has not reported: it is starting, or of an earlier release"
+            return UNKNOWN, f"agent {agent} has not reported: it is still starting or runs an older release"
         if problem := report.problems.get(name):
-            return UNATTENDED, external.PROBLEMS.get(problem, f"agent {agent} cannot run it")
+            return UNATTENDED, external.PROBLEMS.get(problem, f"agent {agent} cannot run the check")
         if name not in report.last_runs:
-            return UNATTENDED, f"agent {agent} has not taken it up; its token may not read the node or the service"
-        return (RUNNING, "") if report.last_runs[name] else (UNKNOWN, f"agent {agent} has not run it yet")
+            return (
+                UNATTENDED,
+                f"agent {agent} has not picked up the check; its token may lack read access to the node or service",
+            )
+        return (RUNNING, "") if report.last_runs[name] else (UNKNOWN, f"agent {agent} has not run the check yet")
 
 
 def _name(key: bytes, prefix: bytes) -> str:

@@ -38,7 +38,7 @@ def peers_named(request: RegisterRequest) -> set[str]:
 def register(txn: Txn, request: RegisterRequest) -> None:
     """Apply a registration that names a peer. Raises RPCError."""
     if peers_named(request) != {request.peer_name}:
-        raise RPCError("a registration names several peers")
+        raise RPCError("a registration cannot refer to more than one peer")
     node = ImportedNode(txn, request.peer_name, request.node)
     node.put(registration.node_of(request), keep_existing=request.skip_node_update)
     if request.service is not None:
@@ -73,7 +73,7 @@ class ImportedNode:
     def put(self, node: Node, *, keep_existing: bool) -> None:
         """Insert, update or rename the node. Raises RPCError."""
         if not node.node:
-            raise RPCError("a node needs a name")
+            raise RPCError("node name is required")
         old = self._nodes.get(self._key())
         if old is not None and (keep_existing or equal_but_for_indexes(old, node)):
             return

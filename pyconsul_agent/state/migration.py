@@ -23,12 +23,12 @@ from pyconsul_agent.structs.connect_ca import CAConfiguration
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, jwt_providers
 from pyconsul_agent.structs.unsupported import Unsupported, folded_keys
 
-REFUSED_ROUTES = "routes with a service of another protocol, or with a rule that Envoy rejects: they are not served"
+REFUSED_ROUTES = "routes to a service with a different protocol, or with a rule that Envoy rejects: they are not served"
 GATEWAY_ROUTING = (
     "API gateways apply a service's own router and the TLS versions of their listeners, which Consul 1.16 skips."
 )
 RIGHTS = (
-    "Tokens need more for some writes: session:write for a prepared query without a name, node:write for registering a "
+    "Some writes need more permissions: session:write for an unnamed prepared query, node:write for registering a "
     "node alone, service:read for a local alias check, service:write on a proxy's DestinationServiceID, and mesh:write "
     "for new Envoy JSON or extensions in service-defaults."
 )

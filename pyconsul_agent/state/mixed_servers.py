@@ -13,13 +13,18 @@ from pyconsul_agent.state.virtual_ip import ENTRY_KINDS
 from pyconsul_agent.structs.config_kinds import SERVICE_INTENTIONS, ConfigEntry, kind_of, name_of, related_services
 from pyconsul_agent.structs.health import HealthCheck
 
-OVERLOOKED_CAS = "a transaction was aborted for a failed cas of a node or check; Consul commits its other operations"
-VAGUE_DELETION = "a transaction deleted a check without node or ID; Consul aborts it"
-UNSEEN_CHANGE = "a registration changed only SocketPath or Locality; Consul keeps the former value"
-RESPELLED_NODE = "a node was registered in another letter case; Consul keeps the former one in some rows"
-MISSPELLED_NODE = "a registration was refused whose check spells its node otherwise; Consul 1.16 applies it"
-MISSPELLED_CHECK = "an instance was deleted whose check has its ID in another letter case; Consul keeps both"
-MISSPELLED_ENTRY = "a config entry changed whose service others spell otherwise; Consul may have judged that otherwise"
+OVERLOOKED_CAS = "a transaction was aborted because a node or check CAS failed; Consul commits its other operations"
+VAGUE_DELETION = "a transaction deleted a check without specifying its node or ID; Consul aborts the transaction"
+UNSEEN_CHANGE = "a registration changed only SocketPath or Locality; Consul keeps the previous value"
+RESPELLED_NODE = "a node was re-registered with different capitalization; Consul keeps the old name in some rows"
+MISSPELLED_NODE = (
+    "a registration was refused because its check capitalizes the node name differently; Consul 1.16 accepts it"
+)
+MISSPELLED_CHECK = "a deleted instance had a check that capitalizes the service ID differently; Consul keeps both"
+MISSPELLED_ENTRY = (
+    "a changed config entry and other entries capitalize a service name differently; "
+    "Consul may have validated the change differently"
+)
 
 
 def note(txn: Txn, what: str) -> None:

@@ -107,7 +107,7 @@ def _python_problem(check: CheckType) -> str | None:
 
 
 def _unit_problem(check: CheckType) -> str | None:
-    return None if _UNIT.fullmatch(check.os_service) else "os_service must be the name of a unit"
+    return None if _UNIT.fullmatch(check.os_service) else "os_service must be the name of a systemd unit"
 
 
 _PYTHON = patterns.pattern(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")

@@ -13,10 +13,10 @@ from pyconsul_agent.structs.config_kinds import ConfigEntry, kind_of
 from pyconsul_agent.version import introduced_in
 
 NAME_MAX = 64
-SAMENESS = "sameness groups: they belong to Consul Enterprise"
+SAMENESS = "sameness groups: they require Consul Enterprise"
 OF_KINDS = {kinds.SAMENESS_GROUP: SAMENESS}
-REQUIRED_EXTENSIONS = "required Envoy extensions: their sidecars serve nothing, except at Consul's agents"
-OPTIONAL_EXTENSIONS = "optional Envoy extensions: they are left out, except at Consul's agents"
+REQUIRED_EXTENSIONS = "required Envoy extensions: their sidecars serve no traffic, except on Consul agents"
+OPTIONAL_EXTENSIONS = "optional Envoy extensions: they are ignored, except on Consul agents"
 AFTER_1_16 = {
     ("ServiceRouteHTTPMatch", "CaseInsensitive"): "case_insensitive_routes",
     ("IntentionHTTPHeaderPermission", "Contains"): "later_mesh_fields",

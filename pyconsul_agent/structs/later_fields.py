@@ -66,7 +66,7 @@ def unavailable(item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED
             if not (inner := getattr(each, name)) or name in ignored:
                 continue
             if name in THRESHOLDS:
-                return f"the catalog has no place for {name}"
+                return f"the catalog cannot store {name}"
             if name == "expect":
                 if problem := gate.own_refusal("Expect"):
                     return problem

@@ -164,7 +164,7 @@ def ports_problem(ports: Sequence[ServicePort] | None, port: int) -> str | None:
         names.add(each.name.lower())
     if sum(each.default for each in ports) != 1:
         return "exactly one of the Ports must be marked as Default"
-    return None if port in (0, default_port(ports)) else "Port differs from the default of Ports"
+    return None if port in (0, default_port(ports)) else "Port must match the default entry in Ports"
 
 
 def weight_problem(weights: Weights) -> str | None:

@@ -32,43 +32,43 @@ class Unsupported(enum.Enum):
     GATEWAY_KIND = "{} is not supported by this agent", "proxies of an unknown kind: they get no configuration"
     WAN_FEDERATION = (
         "WAN federation through mesh gateways is not supported by this agent",
-        "mesh gateways that federate servers: they carry only the mesh's traffic, so servers must reach each other",
+        "mesh gateways that federate servers: they carry only mesh traffic, so servers must reach each other directly",
     )
     EXTENSION = (
         "Envoy extension {} is not supported by this agent",
-        "Envoy extensions in registrations: they are left out, and with a required one the sidecar serves nothing",
+        "Envoy extensions in registrations: they are ignored, and a sidecar that requires one serves no traffic",
     )
     PROXY_KEY = "{} is not supported by this agent", f"{BOOTSTRAP_TEMPLATE}: `connect envoy` refuses it"
-    HOST_NAME = "{} is not an IP address and port", "sidecars with a host name as address: they get no calls"
+    HOST_NAME = "{} is not an IP address and port", "sidecars whose address is a host name: they receive no traffic"
     JWT_WITHOUT_HTTP = (
-        "intentions that require a JWT deny, because the protocol is not http, http2 or grpc",
-        "JWT requirements for services that do not speak HTTP: they deny, where Consul ignores them",
+        "intentions that require a JWT deny all traffic, because the protocol is not http, http2 or grpc",
+        "JWT requirements for services that do not speak HTTP: they deny traffic, whereas Consul ignores them",
     )
     JWT_KEY_SERVER = (
         "{} is not supported for a key server",
-        "JWT providers with CaCertificateProviderInstance, EDS or ORIGINAL_DST: they accept no token",
+        "JWT providers with CaCertificateProviderInstance, EDS or ORIGINAL_DST: they reject all tokens",
     )
     JWT_STRICTER = (
         "the key server's certificate is not verified; set TrustedCA",
-        "JWT requirements also apply if the default policy allows. ClockSkewSeconds takes effect. The certificate of a "
-        "key server must have the host of its URI, and one without TrustedCA is a finding.",
+        "JWT requirements apply even if the default policy is allow. ClockSkewSeconds takes effect. A key server's "
+        "certificate must match the host in its URI, and a key server without TrustedCA is reported as a finding.",
     )
     CA_PROVIDER = (
         "the CA provider {} is not supported by this version",
-        "the provider of Connect's CA: no certificate is signed",
+        "the Connect CA provider: no certificates can be signed",
     )
-    VAULT_KEY = "{} is not supported with Vault", "keys of the CA's configuration for Vault: no certificate is signed"
+    VAULT_KEY = "{} is not supported with Vault", "unsupported Vault CA settings: no certificates can be signed"
     VAULT_LOGIN = (
         f'the auth method "{{}}" is not supported: use one of {", ".join(VAULT_LOGINS)}',
-        "the CA's auth method at Vault: no certificate is signed",
+        "the CA's Vault auth method: no certificates can be signed",
     )
     AUTH_METHOD = (
         f"Invalid Auth Method: Type should be one of: [{' '.join(AUTH_METHODS)}]",
-        f"auth methods of other types than {' and '.join(AUTH_METHODS)}: logins are refused",
+        f"auth methods of types other than {' and '.join(AUTH_METHODS)}: logins are refused",
     )
     ENVOY_JSON = (
         "Permission denied: Missing mesh:write for {}",
-        "Envoy JSON and extensions: they are refused when they are registered again, unless that token has mesh:write",
+        "Envoy JSON and extensions: registering them again fails unless the token has mesh:write",
     )
     OLD_ENVOY = (
         f"Envoy {{}} is too old: this agent needs {_ENVOY_MIN} or later",
@@ -76,7 +76,7 @@ class Unsupported(enum.Enum):
     )
     TEMPLATE = (
         "the expression is malformed, or of a kind that is not supported",
-        "Templates of prepared queries take names and match(), and no other expressions.",
+        "Prepared query templates support only variable names and match(), not other expressions.",
     )
 
     def refusal(self, what: str = "") -> str:

@@ -64,7 +64,7 @@ class SwimConfig(GoStruct):
     """Whether a suspect whose host refuses connections gets a small pool's minimum timeout in a pool of any size."""
 
     def __post_init__(self) -> None:
-        assert self.packet_bytes_max > 64 + self.packet_overhead, "a packet must hold a message"
+        assert self.packet_bytes_max > 64 + self.packet_overhead, "packet_bytes_max is too small for a message"
 
     @property
     def versions(self) -> bytes:

@@ -263,7 +263,7 @@ class Swim:
                 if not self._inbox.put(message, source):
                     self._complain(now, "handler queue full, dropping message", source=source[0])
             case _:
-                raise DecodeError(f"a {type(message).__name__} message does not come in a packet")
+                raise DecodeError(f"a {type(message).__name__} message is not allowed in a packet")
 
     def _handle(self, message: PacketMessage, source: Address, now: float) -> None:
         match message:

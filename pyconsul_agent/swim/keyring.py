@@ -45,7 +45,7 @@ class Keyring(Record):
         if key in self.keys:
             return self
         if len(self.keys) >= KEYS_MAX:
-            raise KeyringError(f"a keyring holds at most {KEYS_MAX} keys")
+            raise KeyringError(f"a keyring can contain at most {KEYS_MAX} keys")
         return Keyring((*self.keys, key))
 
     def use(self, key: bytes) -> Keyring:

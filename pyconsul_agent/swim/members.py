@@ -251,7 +251,7 @@ class Membership:
             self._warn("Ignoring an alive message: Vsn is not present", node=message.node)
             return None
         if not message.node or len(message.meta or b"") > META_BYTES_MAX:
-            self._warn("Ignoring an alive message without a name or with too much meta", node=message.node)
+            self._warn("Ignoring an alive message without a name or with oversized metadata", node=message.node)
             return None
         try:
             address = address_text(message.address)

@@ -256,7 +256,11 @@ class Prober:
             return
         self._finish(probe)
         if probe.was_deaf:
-            self._emit(log_line(LogLevel.DEBUG, "Probe repeated, we were deaf meanwhile", node=node.name))
+            self._emit(
+                log_line(
+                    LogLevel.DEBUG, "Repeating a probe because this node was not receiving packets", node=node.name
+                )
+            )
             self._members.contested.add(node.name)
             return
         missing = probe.nacks_expected - len(probe.nacks)

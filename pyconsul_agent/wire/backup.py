@@ -35,7 +35,7 @@ KEY_BYTES, KEY_ID_BYTES, NONCE_BYTES, TAG_BYTES, CHECKSUM_BYTES = 32, 8, 12, 16,
 WRAPPED_KEY_AT = len(FORMAT_2) + KEY_ID_BYTES
 HEADER_BYTES = {FORMAT_1: WRAPPED_KEY_AT + 16, FORMAT_2: WRAPPED_KEY_AT + 2 * KEY_BYTES + TAG_BYTES}
 BLOCK_BYTES = 64 * 1024
-DAMAGED = "it is cut short or damaged: copy it again, or take another backup"
+DAMAGED = "the backup is truncated or damaged: copy it again, or use another backup"
 
 
 def encode_keys(keys: Iterable[bytes]) -> bytes:
@@ -50,7 +50,7 @@ def decode_keys(data: bytes) -> list[bytes]:
     except (ValueError, DecodeError):
         keys = []
     if {len(key) for key in keys} != {KEY_BYTES}:
-        raise DecodeError(f"the key file is damaged, or is no {KEY_FILE}: copy it again")
+        raise DecodeError(f"the key file is damaged or is not a {KEY_FILE} file: copy it again")
     return keys
 
 
@@ -113,7 +113,7 @@ def _decrypted(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -
     first_line = next(pieces)
     if first_line not in HEADER_BYTES:
         if first_line.startswith(MAGIC) and first_line[len(MAGIC) :].strip().isdigit() and first_line.endswith(b"\n"):
-            raise DecodeError("a later release of pyconsul saved it: open it with that release")
+            raise DecodeError("the backup was saved by a later release of pyconsul: open it with that release")
         raise DecodeError(DAMAGED)
     pieces = itertools.chain([first_line], pieces)
     if first_line == FORMAT_2:
@@ -132,13 +132,13 @@ def _decrypted(backup: Iterable[bytes], file_key_of: Callable[[bytes], bytes]) -
 
 def _file_key(header: bytes, keys: Sequence[bytes]) -> bytes:
     if not keys:
-        raise DecodeError(f"it is an encrypted backup: give its cluster's {KEY_FILE} with -backup-key-file")
+        raise DecodeError(f"the file is an encrypted backup: pass its cluster's {KEY_FILE} with -backup-key-file")
     for key in keys:
         if header.startswith(FORMAT_1 + _id_of(key)):
             return key
         if header.startswith(FORMAT_2 + _id_of(public_key_of(key))):
             return _suite().decrypt(header[WRAPPED_KEY_AT:], _private_key(key), info=FORMAT_2)
-    raise DecodeError(f"it was saved with another key: give the {KEY_FILE} that its cluster used at that time")
+    raise DecodeError(f"the backup was saved with another key: pass the {KEY_FILE} that its cluster used at that time")
 
 
 def _suite() -> Suite:

@@ -21,7 +21,7 @@ def token_and_datacenter(body: bytes) -> tuple[str, str]:
             values.raw()
         count = values.unpacker.read_map_header()
         if count > FIELDS_MAX:
-            raise DecodeError(f"a request has at most {FIELDS_MAX} fields")
+            raise DecodeError(f"a request can have at most {FIELDS_MAX} fields")
         found = {b"Token": b"", b"Datacenter": b""}
         for _ in range(count):
             if (name := values.raw()) in found:

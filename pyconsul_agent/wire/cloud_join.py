@@ -29,8 +29,8 @@ SECRET = {
 """The secret keys of each provider. `PUBLIC` lists the others."""
 EXEC = "exec="
 """The start of a string whose rest is a command line."""
-NOT_FOR_JOIN_EXEC = "join does not accept exec=: it is for retry_join"
-NOT_FOR_JOIN = "join does not accept provider=: cloud auto-join is for retry_join"
+NOT_FOR_JOIN_EXEC = "join does not accept exec=: use it in retry_join instead"
+NOT_FOR_JOIN = "join does not accept provider=: cloud auto-join works only in retry_join"
 """compat: Consul looks such an address up in DNS, secrets and all."""
 _WORD = patterns.pattern(r'(?s)=|"(?:[^"\\]|\\.)*+(?:"|\\?\Z)|[^ =]+')
 

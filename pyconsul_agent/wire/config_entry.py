@@ -67,7 +67,7 @@ def _values(data: Any) -> Iterator[Any]:
 def _next(values: Iterator[Any]) -> Any:
     for value in values:
         return value
-    raise DecodeError("an encoded value ends early")
+    raise DecodeError("an encoded value is truncated")
 
 
 def _map(values: Iterator[Any]) -> dict[bytes, Any]:
@@ -80,7 +80,7 @@ def _map(values: Iterator[Any]) -> dict[bytes, Any]:
 def _count(values: Iterator[Any]) -> int:
     value = _next(values)
     if type(value) is not int or value < 0:
-        raise DecodeError("not a number of config entries")
+        raise DecodeError("invalid config entry count")
     return value
 
 

@@ -243,7 +243,7 @@ def _read_question(data: bytes, at: int) -> tuple[str, int, int, int]:
     if left == 0:
         return name, 0, 0, at
     if left == 1:
-        raise DecodeError("question cut short", offset=at)
+        raise DecodeError("truncated DNS question", offset=at)
     return name, _SHORT.unpack_from(data, at)[0], 0, len(data)
 
 
@@ -255,7 +255,7 @@ def read_name(data: bytes, at: int) -> tuple[str, int]:
     size = len(data)
     while True:
         if at >= size:
-            raise DecodeError("name cut short", offset=at)
+            raise DecodeError("truncated DNS name", offset=at)
         length = data[at]
         if length == 0:
             break
@@ -263,7 +263,7 @@ def read_name(data: bytes, at: int) -> tuple[str, int]:
             label = data[at + 1 : at + 1 + length]
             octets += length + 1
             if len(label) < length or octets > NAME_BYTES_MAX:
-                raise DecodeError("name cut short or too long", offset=at)
+                raise DecodeError("DNS name is truncated or too long", offset=at)
             labels.append(
                 label.decode("ascii")
                 if label.isalnum() or _PLAIN_LABEL.fullmatch(label)
@@ -276,7 +276,7 @@ def read_name(data: bytes, at: int) -> tuple[str, int]:
         target = (length & 0x3F) << 8 | data[at + 1]
         pointers += 1
         if target >= floor or pointers > POINTERS_MAX:
-            raise DecodeError("name pointer does not go back", offset=at)
+            raise DecodeError("DNS compression pointer does not point backward", offset=at)
         if end is None:
             end = at + 2
         at = floor = target
@@ -291,10 +291,10 @@ def _read_records(data: bytes, at: int, count: int) -> tuple[list[Record], int]:
         try:
             type_, cls, ttl, size = _FIXED.unpack_from(data, at)
         except StructError:
-            raise DecodeError("record cut short", offset=at) from None
+            raise DecodeError("truncated DNS record", offset=at) from None
         at += _FIXED.size
         if at + size > len(data):
-            raise DecodeError("record cut short", offset=at)
+            raise DecodeError("truncated DNS record", offset=at)
         records.append(Record(name, type_, ttl, _read_data(data, at, size, type_), cls))
         at += size
     return records, at
@@ -320,7 +320,7 @@ def _read_data(data: bytes, at: int, size: int, type_: int) -> tuple[bytes | str
         parts.append(data[at : at + length])
         at += length
     if at != end:
-        raise DecodeError("record content of the wrong size", offset=at)
+        raise DecodeError("DNS record data has the wrong size", offset=at)
     return tuple(parts)
 
 
@@ -328,7 +328,7 @@ def _check_strings(data: bytes, at: int, end: int) -> None:
     while at < end:
         at += 1 + data[at]
     if at != end:
-        raise DecodeError("character-string cut short", offset=end)
+        raise DecodeError("truncated DNS character-string", offset=end)
 
 
 def _edns(records: list[Record]) -> Edns | None:
@@ -349,11 +349,11 @@ def _ecs(raw: bytes) -> tuple[int, int, bytes] | None:
     at = 0
     while at < len(raw):
         if at + 4 > len(raw):
-            raise DecodeError("option cut short", offset=at)
+            raise DecodeError("truncated EDNS option", offset=at)
         code, size = _OPTION.unpack_from(raw, at)
         body = raw[at + 4 : at + 4 + size]
         if len(body) < size:
-            raise DecodeError("option cut short", offset=at)
+            raise DecodeError("truncated EDNS option", offset=at)
         at += 4 + size
         if code == ECS_OPTION:
             found = _subnet(body)
@@ -362,7 +362,7 @@ def _ecs(raw: bytes) -> tuple[int, int, bytes] | None:
 
 def _subnet(body: bytes) -> tuple[int, int, bytes]:
     if len(body) < 4:
-        raise DecodeError("client subnet cut short")
+        raise DecodeError("truncated EDNS client subnet")
     family, source, scope = _SHORT.unpack_from(body)[0], body[2], body[3]
     bits = {0: 0, 1: 32, 2: 128}.get(family)
     if bits is None or source > bits or scope > bits:
@@ -460,7 +460,7 @@ def _write_record(out: bytearray, record: Record, known: dict[str, int] | None) 
             _write_name(out, part, known, point=type_ in _COMPRESSIBLE)
     size = len(out) - start
     if size > 0xFFFF:
-        raise CannotPack("record over 65535 octets")
+        raise CannotPack("DNS record exceeds 65535 octets")
     out[start - 2 : start] = _SHORT.pack(size)
 
 
@@ -482,12 +482,12 @@ def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, poin
                 return
         label, rest = _next_label(rest)
         if not 0 < len(label) <= LABEL_BYTES_MAX:
-            raise CannotPack(f"label of {len(label)} octets")
+            raise CannotPack(f"invalid DNS label length: {len(label)} octets")
         out.append(len(label))
         out += label
     out.append(0)
     if len(out) - begin > NAME_BYTES_MAX:
-        raise CannotPack("name over 255 octets")
+        raise CannotPack("DNS name exceeds 255 octets")
 
 
 def _next_label(rest: str) -> tuple[bytes, str]:

@@ -50,7 +50,7 @@ def decode_row(form: type[StructT], text: str) -> StructT:
     later = scan(text[end:])[0] if text[end:].strip() else {}
     if not (isinstance(fields, dict) and isinstance(later, dict)):
         raise ValueError("a row is not a JSON object")
-    _check_format("the cluster's trust", fields | later)
+    _check_format("the cluster's trust record", fields | later)
     return decode(form, fields | {name: later[name] for name in LATER_FIELDS if name in later})
 
 

@@ -61,8 +61,8 @@ def cost_problem(expect: Expectation | None) -> str | None:
     if expect is None or not expect.body or (width := compile_regexp(expect.body).width) <= WIDTH_MAX:
         return None
     return (
-        f"Expect.Body: too costly for a body of {BODY_BYTES_MAX // 1024} KiB, with {width} steps a byte where "
-        f"{WIDTH_MAX} are allowed; use * or + for long counted repeats"
+        f"Expect.Body: too costly for a body of {BODY_BYTES_MAX // 1024} KiB ({width} steps per byte, limit "
+        f"{WIDTH_MAX}); use * or + instead of long counted repeats"
     )
 
 
@@ -80,7 +80,7 @@ def _problem(expect: Expectation, *, is_http: bool, method: str) -> str | None:
         if not _is_scalar(value):
             return (
                 f"Expect.JSON: {_shown(path)} must be a string, a 64-bit number, a boolean or null; "
-                'nested values are named by a path such as "db.ok"'
+                'to match a nested value, use a path such as "db.ok"'
             )
     try:
         if expect.body:
@@ -119,7 +119,7 @@ def body_failures(expect: Expectation, start: bytes, total: int, content_type: s
             budget = Budget(STEPS_MAX) if regexp.width <= WIDTH_MAX else Budget()
             # The appended character keeps `$` from matching where the body was truncated.
             if not regexp.matches(text + "\ufffd" if is_cut else text, budget):
-                failures.append(f"Expect.Body: wanted a match of {_shown(expect.body)}, got none in {size} bytes")
+                failures.append(f"Expect.Body: wanted a match for {_shown(expect.body)}, got none in {size} bytes")
         except BadRegexp as error:
             failures.append(f"Expect.Body: got {size} bytes: {error}")
     if expect.json and is_cut:

@@ -29,8 +29,8 @@ UNIX_S_MAX = 1 << 37
 REFUSED, HELD, NOT_RUNNABLE = "refused", "held", "kind"
 """The reasons why an agent produces no results for a check assigned to it."""
 PROBLEMS = {
-    REFUSED: "the servers refuse its results; the token of external_checks needs write for the node and the service",
-    HELD: "a server is Consul, and would drop a field of its definition, such as Expect",
+    REFUSED: "the servers refuse its results; the external_checks token needs write access to the node and service",
+    HELD: "a Consul server in the cluster would drop a field of the check definition, such as Expect",
     NOT_RUNNABLE: "a node without an agent supports only HTTP, TCP, UDP, gRPC and H2PING checks",
 }
 
@@ -112,10 +112,10 @@ def decode_report(value: bytes) -> Report:
     try:
         document = json.loads(value)
     except (ValueError, RecursionError) as error:
-        raise DecodeError(f"report of external checks: {error}") from error
+        raise DecodeError(f"invalid external check report: {error}") from error
     match document:
         case {"Session": str(session), "LastRuns": dict(runs), "Problems": dict(problems), "Expecting": list(names)}:
             are_times = all(type(each) is int and 0 <= each < UNIX_S_MAX for each in runs.values())
             if are_times and all(isinstance(each, str) for each in (*problems.values(), *names)):
                 return Report(session, runs, problems, names)
-    raise DecodeError("report of external checks: a member is missing or of another type")
+    raise DecodeError("invalid external check report: a field is missing or has the wrong type")

@@ -442,7 +442,7 @@ def address_text(raw: bytes) -> str:
         return f"{raw[0]}.{raw[1]}.{raw[2]}.{raw[3]}"
     if len(raw) == IPV6_LENGTH:
         return str(ipaddress.IPv6Address(raw))
-    raise DecodeError(f"an address has 4 or 16 bytes, not {len(raw)}")
+    raise DecodeError(f"an IP address must be 4 or 16 bytes, not {len(raw)}")
 
 
 @lru_cache(maxsize=ADDRESSES_REMEMBERED)

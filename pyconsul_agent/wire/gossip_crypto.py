@@ -92,7 +92,7 @@ def open_packet(data: bytes, ciphers: Sequence[Cipher], *, label: bytes = b"", v
     """
     theirs, rest = split_label(data)
     if theirs != label:
-        raise DecodeError("packet has another label")
+        raise DecodeError("packet label does not match")
     if ciphers:
         try:
             rest = open_block(rest, ciphers, label)

@@ -78,7 +78,7 @@ def label_header(label: bytes) -> bytes:
     if not label:
         return b""
     if len(label) > LABEL_BYTES_MAX:
-        raise ValueError(f"a label has at most {LABEL_BYTES_MAX} bytes")
+        raise ValueError(f"a label must be at most {LABEL_BYTES_MAX} bytes")
     return bytes((MessageType.HAS_LABEL, len(label))) + label
 
 
@@ -90,7 +90,7 @@ def split_label(data: bytes) -> tuple[bytes, bytes]:
     if not data or data[0] != MessageType.HAS_LABEL:
         return b"", data
     if len(data) < 2 or data[1] == 0 or len(data) < 2 + data[1]:
-        raise DecodeError("label header cut short")
+        raise DecodeError("truncated label header")
     end = 2 + data[1]
     return data[2:end], data[end:]
 
@@ -100,10 +100,10 @@ def open_crc(data: bytes) -> bytes:
     if not data or data[0] != MessageType.HAS_CRC:
         return data
     if len(data) < CRC_OVERHEAD:
-        raise DecodeError("crc header cut short")
+        raise DecodeError("truncated CRC header")
     rest = data[CRC_OVERHEAD:]
     if zlib.crc32(rest) != int.from_bytes(data[1:CRC_OVERHEAD], "big"):
-        raise DecodeError("crc of the packet does not match")
+        raise DecodeError("packet CRC does not match")
     return rest
 
 
@@ -127,11 +127,11 @@ def decompress_buffer(value: object, output_max: int) -> bytes:
 def unpack_compound(data: bytes) -> tuple[list[bytes], int]:
     """Return (complete parts, number of truncated parts). Raises DecodeError if the length table is truncated."""
     if len(data) < 2:
-        raise DecodeError("compound without a count")
+        raise DecodeError("compound message has no part count")
     count = data[1]
     start = 2 + 2 * count
     if len(data) < start:
-        raise DecodeError("compound lengths cut short")
+        raise DecodeError("compound message has truncated part lengths")
     parts = []
     for length in struct.unpack_from(f">{count}H", data, 2):
         end = start + length
@@ -167,7 +167,7 @@ def _walk(data: bytes, into: PacketParts, output_left: int, *, may_compress: boo
         return _walk(inner, into, output_left - len(inner), may_compress=False, may_compound=may_compound)
     if kind == MessageType.COMPOUND:
         if not may_compound:
-            raise DecodeError("compound inside a compound")
+            raise DecodeError("compound messages cannot be nested")
         whole, lost = unpack_compound(data)
         into.truncated += lost
         for part in whole:
@@ -180,6 +180,6 @@ def _walk(data: bytes, into: PacketParts, output_left: int, *, may_compress: boo
                 into.errors.append(str(error))
         return output_left
     if kind == MessageType.HAS_CRC or kind == MessageType.HAS_LABEL:
-        raise DecodeError(f"message type {kind} is only for the outside")
+        raise DecodeError(f"message type {kind} is not allowed inside another message")
     into.messages.append(data)
     return output_left

@@ -153,9 +153,9 @@ class StreamReader:
             end = 2 + head[1]
             label = bytes(head[2:end])
             if not label:
-                raise DecodeError("label header without a label")
+                raise DecodeError("label header contains an empty label")
         if label != self._label:
-            raise DecodeError("stream has another label")
+            raise DecodeError("stream label does not match")
         del head[:end]
         self._label_done = True
         return True
@@ -178,7 +178,7 @@ def decode_stream(data: bytes) -> StreamMessage:
     """Decode a complete, unencrypted stream message. Raises DecodeError if it is malformed or truncated."""
     message = _Body().feed(data) if data else None
     if message is None:
-        raise DecodeError("stream message cut short")
+        raise DecodeError("stream message is truncated")
     return message
 
 
@@ -261,7 +261,7 @@ class _Body:
             return None
         inner = _Body(may_compress=False).feed(decompress_buffer(value.value, STREAM_OUTPUT_MAX))
         if inner is None:
-            raise DecodeError("compressed stream message cut short")
+            raise DecodeError("compressed stream message is truncated")
         return inner
 
     def _raw_complete(self, length: int) -> bool:
@@ -279,7 +279,7 @@ class _Value(Record):
 
 def _check_raw_length(length: int) -> None:
     if not 0 <= length <= USER_STATE_MAX:
-        raise DecodeError(f"user state of {length} bytes is announced")
+        raise DecodeError(f"invalid announced user state length: {length} bytes")
 
 
 def error_reply(error: StreamRefused) -> bytes:

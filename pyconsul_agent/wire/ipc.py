@@ -208,7 +208,7 @@ def decode_header(value: object, before: RequestHeader) -> RequestHeader:
         return RequestHeader()
     fields = _as_map(RequestHeader, value)
     if not isinstance(fields, dict):
-        raise DecodeError(f"a request's header is a map, not {type(value).__name__}")
+        raise DecodeError(f"a request header must be a map, not {type(value).__name__}")
     fresh = build(RequestHeader, fields)
     given = {name: getattr(fresh, name) for key, name in _HEADER_NAMES if key in fields}
     header = replace(before, **given)
@@ -350,7 +350,7 @@ class Messages:
             return 1 + _SIZES[head], 0
         width = _LENGTHS.get(head) or _CONTAINERS.get(head, (0, 0))[0]
         if not width:
-            raise DecodeError(f"msgpack type {head:#04x} does not belong here")
+            raise DecodeError(f"msgpack type {head:#04x} is not allowed in an IPC message")
         if self._position + 1 + width > size:
             return None
         length = int.from_bytes(self._buffer[self._position + 1 : self._position + 1 + width], "big")

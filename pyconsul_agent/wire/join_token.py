@@ -40,13 +40,13 @@ def parse_join_token(text: str) -> JoinToken:
         raise DecodeError("it does not begin with PYC1-server- or PYC1-client-")
     role, body = found.groups()
     if len(body) != BODY_CHARACTERS:
-        raise DecodeError("it is cut short" if len(body) < BODY_CHARACTERS else "it is too long")
+        raise DecodeError("it is truncated" if len(body) < BODY_CHARACTERS else "it is too long")
     if BODY.fullmatch(body):
         content = base64.b32decode(body.upper())[:-CHECKSUM_BYTES]
         token = JoinToken(role, content[:FINGERPRINT_BYTES].hex(), content[FINGERPRINT_BYTES:])
         if token.text() == text:
             return token
-    raise DecodeError("it is mistyped")
+    raise DecodeError("it contains a typo")
 
 
 def digest_of(secret: bytes) -> str:

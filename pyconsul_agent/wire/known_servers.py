@@ -43,7 +43,7 @@ def decode(data: bytes) -> KnownServers:
         rows = [[row["id"], row["name"], row["address"]] for row in document["servers"]]
         left = document["left"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise DecodeError(f"no list of known servers: {type(error).__name__}: {error}") from error
+        raise DecodeError(f"invalid list of known servers: {type(error).__name__}: {error}") from error
     if not isinstance(left, bool) or not all(isinstance(value, str) and value for row in rows for value in row):
-        raise DecodeError("no list of known servers: a value of another type")
+        raise DecodeError("invalid list of known servers: a value has the wrong type")
     return KnownServers(tuple(KnownServer(*row) for row in rows), left)

@@ -110,7 +110,7 @@ def decompress(data: bytes, bytes_max: int) -> bytes:
             else:
                 width += 1
                 overflow <<= 1
-    raise DecodeError("lzw: cut short")
+    raise DecodeError("lzw: truncated input")
 
 
 _LITERALS = [bytes((value,)) for value in range(CLEAR)]

@@ -83,7 +83,7 @@ def unpack(data: bytes) -> Any:
     try:
         return msgpack.unpackb(data, raw=True, strict_map_key=False)
     except msgpack.ExtraData as error:
-        raise DecodeError("bytes left after the msgpack value") from error
+        raise DecodeError("trailing bytes after the msgpack value") from error
     except (ValueError, msgpack.UnpackException, RecursionError, TypeError) as error:
         raise DecodeError(f"malformed msgpack: {type(error).__name__}: {error}"[:200]) from error
 
@@ -200,7 +200,7 @@ def _builder(form: Any, strict: bool = False) -> Convert:
         return _opaque if strict else _own_form(cast(Any, form))[1]
     if is_record(form):
         return fields_builder(cast(type, form), strict)
-    raise TypeError(f"no msgpack form for {form!r}")
+    raise TypeError(f"no msgpack encoding for {form!r}")
 
 
 def _wrong(value: object, wanted: str) -> DecodeError:
@@ -309,7 +309,7 @@ def _mapping(convert: Convert) -> Convert:
 
 
 def _undecided(value: Any) -> Any:
-    raise DecodeError("of what kind this is was not said")
+    raise DecodeError("cannot decode a value whose kind is not specified")
 
 
 def _opaque(value: Any) -> Any:

@@ -113,7 +113,7 @@ class ValueScanner:
                         break
                     size, children = found
             if position + size > limit:
-                raise DecodeError(f"message over {self._bytes_max} bytes", offset=position)
+                raise DecodeError(f"message exceeds {self._bytes_max} bytes", offset=position)
             if position + size > available:
                 break
             position += size
@@ -121,7 +121,7 @@ class ValueScanner:
             left -= 1
             # Declared children count immediately, since each needs at least one more byte.
             if items + children > items_max:
-                raise DecodeError(f"message of over {items_max} values", offset=position)
+                raise DecodeError(f"message has more than {items_max} values", offset=position)
             if children:
                 if len(pending) > DEPTH_MAX:
                     raise DecodeError(f"message nested deeper than {DEPTH_MAX}", offset=position)

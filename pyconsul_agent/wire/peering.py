@@ -196,8 +196,8 @@ def decode_token(text: str) -> PeeringToken:
     try:
         data = base64.b64decode("".join(text.split()), validate=True)
     except (binascii.Error, ValueError):
-        raise ValueError("it is not base64, or it is cut off") from None
+        raise ValueError("it is not base64, or it is truncated") from None
     try:
         return decode(PeeringToken, parse(data), lenient=True)
     except ValueError:
-        raise ValueError("it is cut off, or it is not the output of `peering generate-token`") from None
+        raise ValueError("it is truncated, or it is not the output of `peering generate-token`") from None

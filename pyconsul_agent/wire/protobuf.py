@@ -65,14 +65,14 @@ class Budget:
         if self.elements < 0:
             raise DecodeError("too many protobuf fields")
         if depth > DEPTH_MAX:
-            raise DecodeError("protobuf messages too deep")
+            raise DecodeError("protobuf messages are nested too deeply")
 
 
 def _read_varint(data: bytes, at: int) -> tuple[int, int]:
     value = 0
     for length in range(VARINT_BYTES_MAX):
         if at >= len(data):
-            raise DecodeError("protobuf number is cut off", offset=at)
+            raise DecodeError("protobuf number is truncated", offset=at)
         byte = data[at]
         at += 1
         value |= (byte & 0x7F) << (7 * length)
@@ -94,22 +94,22 @@ def _fields(data: bytes, budget: Budget, depth: int) -> Iterator[tuple[int, int,
         key, at = _read_varint(data, at)
         number, kind = key >> 3, key & 7
         if not 0 < number < 1 << 29:
-            raise DecodeError(f"protobuf field number {number}", offset=at)
+            raise DecodeError(f"invalid protobuf field number {number}", offset=at)
         value: Any
         if kind == VARINT:
             value, at = _read_varint(data, at)
         elif kind == BYTES:
             length, at = _read_varint(data, at)
             if length > len(data) - at:
-                raise DecodeError("protobuf field is cut off", offset=at)
+                raise DecodeError("protobuf field is truncated", offset=at)
             value, at = data[at : at + length], at + length
         elif kind in (FIXED64, FIXED32):
             width = 8 if kind == FIXED64 else 4
             if width > len(data) - at:
-                raise DecodeError("protobuf field is cut off", offset=at)
+                raise DecodeError("protobuf field is truncated", offset=at)
             value, at = int.from_bytes(data[at : at + width], "little"), at + width
         else:
-            raise DecodeError(f"protobuf wire type {kind}", offset=at)
+            raise DecodeError(f"unsupported protobuf wire type {kind}", offset=at)
         yield number, kind, value
 
 
@@ -329,7 +329,7 @@ class Message(Generic[StructT]):
             if field is None:
                 continue
             if field.wire_type != kind:
-                raise DecodeError(f"protobuf field {number} has wire type {kind}")
+                raise DecodeError(f"protobuf field {number} has unexpected wire type {kind}")
             field.take(found, value, budget, depth)
         return self._form(**{key: tuple(each) if isinstance(each, list) else each for key, each in found.items()})
 

@@ -167,7 +167,7 @@ class RequestDecoder:
 
     def take(self, count: int) -> bytes:
         """Return up to `count` raw bytes that follow the last request (snapshot data)."""
-        assert not self._begun, "raw bytes taken in the middle of a message"
+        assert not self._begun, "cannot read raw bytes in the middle of a message"
         data = bytes(memoryview(self._buffer)[:count])
         del self._buffer[:count]
         return data
@@ -272,7 +272,7 @@ def decode_configuration(data: bytes) -> Configuration:
     """Decode a Raft configuration. Raises DecodeError."""
     configuration = msgpack.decode(Configuration, data)
     if len(configuration.servers or ()) > SERVERS_MAX:
-        raise DecodeError(f"configuration of over {SERVERS_MAX} servers")
+        raise DecodeError(f"configuration has more than {SERVERS_MAX} servers")
     return configuration
 
 
@@ -291,7 +291,7 @@ def decode_peers(data: bytes) -> Configuration:
     """Decode a legacy peer list: all servers are voters, with their address as ID. Raises DecodeError."""
     addresses = msgpack.decode(list[str], data)
     if len(addresses) > SERVERS_MAX:
-        raise DecodeError(f"peer list of over {SERVERS_MAX} servers")
+        raise DecodeError(f"peer list has more than {SERVERS_MAX} servers")
     return Configuration(servers=tuple(Server(id=address, address=address) for address in addresses))
 
 

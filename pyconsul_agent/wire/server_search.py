@@ -40,7 +40,7 @@ def answer(data: bytes, secrets: Sequence[bytes], host: str, port: int) -> bytes
     """
     proofs = data[_HEAD:]
     if not data.startswith(QUESTION) or len(proofs) % PROOF_BYTES or not 0 < len(proofs) <= PROOFS_MAX * PROOF_BYTES:
-        raise DecodeError("no question to the local network")
+        raise DecodeError("packet is not a server discovery query")
     nonce = data[len(QUESTION) : _HEAD]
     for secret in secrets:
         expected = _proof(secret, QUESTION, nonce)
@@ -55,11 +55,11 @@ def answered(data: bytes, secrets: Iterable[bytes], nonce: bytes) -> tuple[str, 
     """Verify a response to the query with this nonce and return the sender's address. Raises DecodeError if invalid."""
     proof, where = data[_HEAD : _HEAD + PROOF_BYTES], data[_HEAD + PROOF_BYTES :]
     if data[:_HEAD] != ANSWER + nonce or not _PORT_BYTES < len(where) <= _PORT_BYTES + HOST_BYTES_MAX:
-        raise DecodeError("no answer to our question")
+        raise DecodeError("packet is not a response to this agent's discovery query")
     if not any(hmac.compare_digest(_proof(secret, ANSWER, nonce + where), proof) for secret in secrets):
-        raise DecodeError("an answer without proof")
+        raise DecodeError("discovery response failed authentication")
     try:
         host = str(ipaddress.ip_address(where[_PORT_BYTES:].decode("ascii")))
     except ValueError as error:
-        raise DecodeError("an answer without an address") from error
+        raise DecodeError("discovery response has no valid address") from error
     return host, int.from_bytes(where[:_PORT_BYTES], "big")

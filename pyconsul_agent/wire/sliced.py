@@ -64,7 +64,7 @@ def decode_in_steps(form: type[T], data: bytes) -> Steps[T]:
     except (ValueError, msgpack.UnpackException, RecursionError, TypeError) as error:
         raise DecodeError(f"malformed msgpack: {type(error).__name__}: {error}"[:200]) from error
     if reader.unpacker.tell() != len(data):
-        raise DecodeError("bytes left after the msgpack value")
+        raise DecodeError("trailing bytes after the msgpack value")
     return value
 
 

@@ -130,14 +130,14 @@ def _configuration(document: dict[str, Any]) -> Configuration:
 def _number(document: dict[str, Any], name: str) -> int:
     value = document.get(name, 0)
     if type(value) is not int or not 0 <= value <= NUMBER_MAX:
-        raise DecodeError(f"meta.json: {name} is not a number in range")
+        raise DecodeError(f"meta.json: {name} is not a number or is out of range")
     return value
 
 
 def _string(document: dict[str, Any], name: str) -> str:
     value = document.get(name, "")
     if not isinstance(value, str):
-        raise DecodeError(f"meta.json: {name} is not text")
+        raise DecodeError(f"meta.json: {name} is not a string")
     return value
 
 
@@ -200,7 +200,7 @@ def _tar(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int) -> It
         written += len(piece)
         yield piece
     if written != meta.size:
-        raise ValueError(f"state has {written} bytes, announced were {meta.size}")
+        raise ValueError(f"state has {written} bytes, but the snapshot metadata declares {meta.size}")
     sums = f"{hashlib.sha256(meta_json).hexdigest()}  {META_NAME}\n{digest.hexdigest()}  {STATE_NAME}\n".encode()
     yield _padding(written) + _header(SUMS_NAME, len(sums), modified_unix_s) + sums + _padding(len(sums))
     yield bytes(2 * BLOCK)
@@ -329,7 +329,7 @@ class ArchiveReader:
         if self._ended:
             self._after_end += len(buffer)
             if any(buffer) or self._after_end > PADDING_BYTES_MAX:
-                raise DecodeError(f"{READ_FAILED}{READING_FAILED}data after the last member")
+                raise DecodeError(f"{READ_FAILED}{READING_FAILED}unexpected data after the last file in the archive")
             buffer.clear()
             return False
         if self._left:
@@ -362,7 +362,7 @@ class ArchiveReader:
         if name not in limits or prefixed or block[156:157] not in (b"0", b"\x00"):
             raise DecodeError(f'{READ_FAILED}unexpected file "{name}" in snapshot')
         if name in self._sizes:
-            raise DecodeError(f'{READ_FAILED}file "{name}" twice in snapshot')
+            raise DecodeError(f'{READ_FAILED}file "{name}" appears twice in snapshot')
         size = _octal(block[124:136])
         if size > limits[name]:
             raise DecodeError(f'{READ_FAILED}file "{name}" in snapshot is larger than {limits[name]} bytes')

@@ -33,7 +33,7 @@ def parse_object(text: str) -> Document:
         inner = (item for each in level for item in (each.values() if isinstance(each, dict) else each))
         level = [item for item in inner if isinstance(item, dict | list)]
     if level:
-        raise ValueError(f"nested more than {DEPTH_MAX} levels deep")
+        raise ValueError(f"JSON is nested more than {DEPTH_MAX} levels deep")
     return found
 
 
@@ -62,7 +62,7 @@ def _value(kind: str, value: Any, path: str) -> Any:
         return [_value(kind[1:], each, path) for each in (value if isinstance(value, list) else [value])]
     if kind[0] != "%" and kind not in ("any", "struct") and not is_known(kind):
         if (found := _scalar(kind.removeprefix("?"), value)) is None:
-            raise ValueError(f"invalid value of {path}")
+            raise ValueError(f"invalid value for {path}")
         return found
     if not isinstance(value, dict):
         raise ValueError(f"{path} must be an object")

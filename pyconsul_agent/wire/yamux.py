@@ -133,7 +133,7 @@ class Session:
         Raises ValueError unless `can_open`.
         """
         if not self.can_open:
-            raise ValueError("the session takes no new stream")
+            raise ValueError("the session does not accept new streams")
         if not first:
             raise ValueError("a stream must be opened with data")
         number = self._next_id
@@ -337,7 +337,7 @@ class Session:
         if self._ended is not None:
             return
         if len(self._control) >= CONTROL_FRAMES_MAX:
-            self.end("too many frames wait to be sent")
+            self.end("too many frames are waiting to be sent")
         else:
             self._control.append(frame)
 
@@ -422,7 +422,7 @@ class Session:
         if stream.receive_window < 0:
             self.end("receive window exceeded")
         elif self._unread > UNREAD_BYTES_MAX:
-            self.end("too many bytes wait to be read")
+            self.end("too many bytes are waiting to be read")
         return self._ended is None
 
     def _on_header(self, version: int, kind: int, flags: int, number: int, length: int, now: float) -> None:

@@ -132,7 +132,7 @@ def _tcp_filter(snapshot: ProxySnapshot, port: Port) -> tuple[str, Document | No
     """Return the name of the listener and its filter, which is None while the service's chain is unknown."""
     if len(port.routes) > 1:
         names = ", ".join(route.name for route in port.routes)
-        raise ValueError(f"a TCP listener takes one route, but it has several: {names}")
+        raise ValueError(f"a TCP listener supports only one route, but this one has several: {names}")
     wanted = [service.name for service in services_of(port.routes[0])]
     for resolved in snapshot.upstreams:
         if resolved.upstream.destination_name in wanted:
@@ -151,7 +151,7 @@ def _certificates(snapshot: ProxySnapshot, port: Port) -> list[Certificate] | No
         if reference not in known:
             raise ValueError(f"{reference.kind} {reference.name} is not available")
         if known[reference].private_key == HIDDEN_KEY:
-            raise ValueError(f"the gateway's token may not read the private key of {reference.name}")
+            raise ValueError(f"the gateway's token is not allowed to read the private key of {reference.name}")
     return [known[each] for each in references]
 
 
@@ -178,7 +178,7 @@ def _transport_socket(snapshot: ProxySnapshot, port: Port, secrets: Sequence[Doc
     """Return the port's TLS socket. As in Consul, TLS settings without a certificate use the gateway's mesh leaf."""
     config, *others = (_tls_config(each) for each in port.listeners)
     if any(each != config for each in others):
-        raise ValueError("its listeners differ in their use of TLS, its versions or its cipher suites")
+        raise ValueError("listeners on the same port must agree on TLS use, TLS versions and cipher suites")
     if not config.enabled:
         return None
     context: Document = {

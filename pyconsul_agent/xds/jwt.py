@@ -60,7 +60,7 @@ def verifiers(
                 raise ValueError("it does not exist, or the proxy's token cannot read it")
             usable[name] = _verifier(name, entries[name])
         except ValueError as error:
-            problems.append(f"jwt-provider {name} accepts no token: {error}")
+            problems.append(f"jwt-provider {name} rejects all tokens: {error}")
             continue
         if _is_key_server_unverified(entries[name]):
             problems.append(f"jwt-provider {name}: {Unsupported.JWT_STRICTER.refusal()}")
@@ -203,7 +203,7 @@ def _local_keys(local: LocalJWKS) -> Document:
         text = base64.b64decode(local.jwks).decode("utf-8-sig")
         parsed = json.loads(text)
     except (ValueError, RecursionError):
-        raise ValueError("JWKS is not JSON in UTF-8, encoded as base64") from None
+        raise ValueError("JWKS is not base64-encoded UTF-8 JSON") from None
     if not (isinstance(parsed, dict) and isinstance(parsed.get("keys"), list) and parsed["keys"]):
         raise ValueError('JWKS has no list of "keys"')
     return {"inline_string": text}

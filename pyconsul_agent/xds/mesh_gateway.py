@@ -43,7 +43,7 @@ def exported_chain(chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
         if key in used
     }
     if any(each.peer or each.datacenter != chain.datacenter for each in targets.values()):
-        raise ValueError("its discovery chain leaves this datacenter")
+        raise ValueError("its discovery chain has a target outside this datacenter")
     return replace(chain, nodes=nodes, targets=targets)
 
 

@@ -66,7 +66,7 @@ def listener(service: NodeService, upstream: Upstream, chain: CompiledDiscoveryC
     else:
         mode = upstream.local_bind_socket_mode or "0"
         if not re.fullmatch(r"0?[0-7]{1,3}", mode):
-            raise ValueError("local_bind_socket_mode must be octal, as 0600")
+            raise ValueError("local_bind_socket_mode must be octal, such as 0600")
         at = {"pipe": {"path": upstream.local_bind_socket_path, "mode": int(mode, 8)}}
     balance = Settings(upstream.config).text("balance_outbound_connections")
     return listeners.listener(service, name, at, "OUTBOUND", [{"filters": [forward]}], balance=balance)
@@ -84,7 +84,7 @@ def tcp_filter(service: NodeService, chain: CompiledDiscoveryChain) -> Document:
     """Build the filter that forwards connections to a chain's only cluster. Raises ValueError."""
     start = (chain.nodes or {})[chain.start_node]
     if start.resolver is None:
-        raise ValueError(f"service {chain.service_name} has a router or splitter, which need HTTP")
+        raise ValueError(f"service {chain.service_name} has a router or splitter, which requires HTTP")
     return listeners.tcp_filter(service, _stat_prefix(chain), cluster_name(chain, start))
 
 

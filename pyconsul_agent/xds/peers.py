@@ -20,8 +20,8 @@ from pyconsul_agent.xds.snapshot import PeerTrust
 
 _LABELS = patterns.pattern(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 NO_BUNDLE = (
-    "this cluster has no trust bundle of it, so mesh traffic is denied. Either the peering does not exist or has "
-    "never connected, or both clusters have the same trust domain"
+    "this cluster has no trust bundle for the peer, so mesh traffic is denied. Either the peering does not exist or "
+    "has never connected, or both clusters have the same trust domain"
 )
 
 
@@ -41,11 +41,11 @@ def trusts(bundles: Iterable[TrustBundle], own_domain: str) -> tuple[dict[str, P
         roots = set.intersection(*({pem.strip() for pem in each.root_pems or ()} for each in group))
         partition = group[0].exported_partition or "default"
         if domain == own_domain.lower():
-            cause = "it has the trust domain of this cluster"
+            cause = "the peer has the same trust domain as this cluster"
         elif not (_LABELS.fullmatch(domain) and _LABELS.fullmatch(partition)):
             cause = "its trust domain or partition is not a valid name"
         elif not roots:
-            cause = f"the peers {', '.join(names)} have one trust domain and no root in common"
+            cause = f"the peers {', '.join(names)} share a trust domain but have no root certificate in common"
         else:
             usable |= dict.fromkeys(names, PeerTrust(names, domain, tuple(sorted(roots)), partition))
             continue

@@ -125,7 +125,10 @@ class ProxyResources:
         cluster = settings.resource("envoy_cluster_json", CLUSTERS)
         listener = settings.resource("envoy_listener_json", LISTENERS)
         if (cluster or listener) and not clusters.is_default(resolved.chain):
-            text = "envoy_cluster_json and envoy_listener_json give way to the service's router, splitter or resolver"
+            text = (
+                "envoy_cluster_json and envoy_listener_json are ignored "
+                "because the service has a router, splitter or resolver"
+            )
             self.problems.append(f"upstream {outbound.upstream_id(upstream)}: {text}")
             cluster = listener = None
         if cluster is not None:

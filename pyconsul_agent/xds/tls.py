@@ -102,7 +102,7 @@ def _by_trust_domain(trusts: Sequence[PeerTrust]) -> Document:
 
 
 def _with_uri(matchers: Sequence[Document]) -> Document:
-    assert matchers, "without a matcher Envoy would take any name"
+    assert matchers, "without a matcher Envoy would accept any name"
     return {"match_typed_subject_alt_names": [{"san_type": "URI", "matcher": each} for each in matchers]}
 
 

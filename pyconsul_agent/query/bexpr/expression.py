@@ -195,7 +195,7 @@ def _search(operator: str, wanted: str, meter: _Meter) -> Predicate:
         raise FilterError(f"Failed to compile regular expression {quote(wanted)}: {error}") from None
     meter.size += expression.size
     if meter.size > SIZE_MAX:
-        raise FilterError(f"The regular expressions are too large together: over {SIZE_MAX} characters, written out")
+        raise FilterError(f"The regular expressions are too large: over {SIZE_MAX} characters in total when expanded")
     positive = operator == "Matches"
     return lambda value: expression.matches(value, meter) is positive
 

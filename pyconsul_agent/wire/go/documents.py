@@ -75,7 +75,7 @@ def _of_code_page(data: bytes, at: int, doubts: list[str] | None) -> str:
     word = quote(_word(text, at))
     if doubts is None:
         raise DecodeError(f"{where}, perhaps {word} in {CODE_PAGE}; save the text as UTF-8")
-    doubts.append(f"{where}, taken for {word} in {CODE_PAGE}; save the file as UTF-8")
+    doubts.append(f"{where}, interpreted as {word} in {CODE_PAGE}; save the file as UTF-8")
     return text
 
 
@@ -107,7 +107,7 @@ def read(text: str, language: str, doubts: list[str]) -> Any:
         value = hcl.plain(block)
     else:
         value = _json(text, repeated)
-    doubts += [f"{quote(name)} is set twice in one object; the last one counts" for name in dict.fromkeys(repeated)]
+    doubts += [f"{quote(name)} is set twice in one object; the last value is used" for name in dict.fromkeys(repeated)]
     return value
 
 

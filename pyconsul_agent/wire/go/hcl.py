@@ -125,7 +125,7 @@ class _Parser:
     def items(self, *, until: str, depth: int) -> tuple[Item, ...]:
         """Parse items up to and including `until`, which is a brace, or empty for the end of the text."""
         if depth > DEPTH_MAX:
-            raise self.fail("nested too deeply")
+            raise self.fail("blocks or lists are nested too deeply")
         found: list[Item] = []
         while (character := self.peek()) != until:
             if not character:
@@ -189,7 +189,7 @@ class _Parser:
 
     def list(self, depth: int) -> list[Value]:
         if depth > DEPTH_MAX:
-            raise self.fail("nested too deeply")
+            raise self.fail("blocks or lists are nested too deeply")
         found: list[Value] = []
         while self.peek() != "]":
             if not self.peek():
