@@ -210,7 +210,7 @@ def test_a_listener_has_its_tls_versions_and_never_opens_without_its_certificate
             await api.ok("DELETE /v1/config/inline-certificate/shop")
             await asyncio.sleep(2)
             assert stream.held == {}
-        assert any("differ in their use of TLS" in line for line in site.log)
+        assert any("must agree on TLS use" in line for line in site.log)
         async with subscribed(site, api, "edge", await api.token(rule("service", "edge", "write"))):
             assert any("the gateway's token needs mesh:read" in line for line in site.log)
 

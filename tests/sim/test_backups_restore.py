@@ -148,9 +148,9 @@ def test_bad_input_is_named_and_neither_it_nor_a_power_loss_blocks_the_next_try(
         for changed, flags, cause in (
             ({"/key": encode_keys([bytes(32)])}, {}, "saved with another key"),
             ({"/key": b"x"}, {}, "-backup-key-file: cannot use /key: the key file is damaged"),
-            ({"/archive": copies["/archive"][:-1]}, {}, "cut short or damaged"),
-            ({"/archive": plain[:-9]}, {}, "cut short or damaged"),
-            ({"/archive": gzip.compress(b"foreign" * 99)}, {}, "cut short or damaged"),
+            ({"/archive": copies["/archive"][:-1]}, {}, "truncated or damaged"),
+            ({"/archive": plain[:-9]}, {}, "truncated or damaged"),
+            ({"/archive": gzip.compress(b"foreign" * 99)}, {}, "truncated or damaged"),
             ({"/archive": b""}, {}, "neither a backup nor a snapshot"),
             ({}, {"datacenter": "dc2"}, "needs -datacenter=dc1"),
             ({}, {"node_name": "APP"}, "app is a client in the archive"),

@@ -48,7 +48,7 @@ def test_nothing_runs_unless_it_is_switched_on():
         assert "external_checks" not in (await run.json("client1", "/v1/agent/self"))["Stats"]
         assert await run.json("server1", "/v1/session/list") == []
         row = (await attendance(run))["a"]
-        assert (row["State"], row["Reason"]) == ("unattended", "no agent with external_checks is at work")
+        assert (row["State"], row["Reason"]) == ("unattended", "no agent with external_checks is running")
 
     with_target(scenario, external_checks={})
 
@@ -235,7 +235,7 @@ def test_a_check_that_its_runner_cannot_read_or_write_turns_critical_and_says_wh
             await asyncio.sleep(90)
             db, hidden, shown = await server.ok("GET /v1/health/node/ext")
             assert [row["Status"] for row in (db, hidden, shown)] == ["passing", "critical", "critical"]
-            assert "may not read" in hidden["Output"] and "needs write" in shown["Output"]
+            assert "may lack read access" in hidden["Output"] and "needs write" in shown["Output"]
             reader = await server.token(rule("node", "ext", "read") + rule("service", "db", "read"))
             assert [row["CheckID"] for row in await server.ok("GET /v1/health/external", token=reader)] == ["db"]
 
@@ -251,7 +251,7 @@ def test_checks_turn_critical_at_a_server_whose_token_cannot_even_take_part():
         )
         await asyncio.sleep(90)
         (row,) = await server.ok("GET /v1/health/node/ext")
-        assert (row["Status"], row["Output"]) == ("critical", "Not run: no agent with external_checks is at work")
+        assert (row["Status"], row["Output"]) == ("critical", "Not run: no agent with external_checks is running")
 
     simulate(scenario)
 
@@ -390,7 +390,7 @@ def test_a_check_that_a_leader_of_consul_lists_without_its_expectation_is_not_wr
         await asyncio.sleep(100)
         row = (await rows(run))["a"]
         assert (row["Status"], row["Definition"]["Expect"]) == ("critical", {"Status": [204]})
-        assert "a server is Consul" in (await attendance(run))["a"]["Reason"]
+        assert "a Consul server" in (await attendance(run))["a"]["Reason"]
 
     with_target(scenario)
 

@@ -61,7 +61,7 @@ def test_bad_ports_are_refused_by_agent_and_catalog():
         "between 1 and 65535": {"Ports": [{"Name": "a", "Port": 65536, "Default": True}]},
         "has to be unique": {"Ports": [*PORTS, {"Name": "query", "Port": 1}]},
         "marked as Default": {"Ports": PORTS[1:]},
-        "differs from the default": {"Ports": PORTS, "Port": 81},
+        "must match the default": {"Ports": PORTS, "Port": 81},
     }
 
     async def scenario(run):

@@ -80,7 +80,7 @@ def test_a_missing_extra_is_named(tmp_path, capsys, monkeypatch, module, text, e
 
 def test_a_first_join_takes_no_provider(tmp_path, capsys):
     code, said = validated(tmp_path, capsys, AWS, "start_join")
-    assert (code, "cloud auto-join is for retry_join" in said) == (1, True)
+    assert (code, "cloud auto-join works only in retry_join" in said) == (1, True)
 
 
 def test_what_consul_passes_over_is_a_warning(tmp_path, capsys):
@@ -116,12 +116,15 @@ def test_a_command_is_only_for_retry_join(tmp_path, capsys):
     assert validated(tmp_path, capsys, "exec=list-servers --format={{.IP}} provider=aws") == (0, "")
     assert validated(tmp_path, capsys, "exec=list-servers", "start_join")[0] == 1
     code = main(["join", "-http-addr=unix://none", "exec=list-servers"], stdin=io.BytesIO(), environ={})
-    assert (code, capsys.readouterr().err) == (1, "join does not accept exec=: it is for retry_join\n")
+    assert (code, capsys.readouterr().err) == (1, "join does not accept exec=: use it in retry_join instead\n")
 
 
 def test_the_command_join_takes_no_provider_and_sends_its_secret_nowhere(capsys):
     code = main(["join", "-http-addr=unix://none", f"{AWS} secret_access_key=HUSH"], stdin=io.BytesIO(), environ={})
-    assert (code, capsys.readouterr().err) == (1, "join does not accept provider=: cloud auto-join is for retry_join\n")
+    assert (code, capsys.readouterr().err) == (
+        1,
+        "join does not accept provider=: cloud auto-join works only in retry_join\n",
+    )
 
 
 def test_only_public_values_are_shown():

@@ -76,7 +76,7 @@ def test_every_failure_is_named_with_what_came():
     wanted = {"status": "DOWN", "db.ok": 1, "db.lag": False, "db": "x", "disks.1.free": 1, "none": None}
     assert judged({"Body": "ready", "JSON": wanted}, DOCUMENT) == (
         "critical",
-        f'Expect.Body: wanted a match of "ready", got none in {len(DOCUMENT)} bytes',
+        f'Expect.Body: wanted a match for "ready", got none in {len(DOCUMENT)} bytes',
         'Expect.JSON: wanted "db" to be "x", got an object',
         'Expect.JSON: wanted "db.lag" to be false, got 0',
         'Expect.JSON: wanted "db.ok" to be 1, got true',
@@ -114,7 +114,7 @@ def test_only_the_start_of_a_long_body_is_judged():
     body, sizes = b"up" + b"a" * BODY_BYTES_MAX + b"z", f"{BODY_BYTES_MAX} of {BODY_BYTES_MAX + 3}"
     assert judged({"Body": "^up"}, body) == ("passing",)
     for pattern in ("z", "a$"):
-        failure = f'Expect.Body: wanted a match of "{pattern}", got none in the first {sizes} bytes'
+        failure = f'Expect.Body: wanted a match for "{pattern}", got none in the first {sizes} bytes'
         assert judged({"Body": pattern}, body) == ("critical", failure)
     assert judged({"JSON": {"a": 1}}, body)[1].startswith(f"Expect.JSON: wanted at most {BODY_BYTES_MAX} bytes")
 

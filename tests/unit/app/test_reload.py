@@ -52,7 +52,7 @@ def test_changes_that_need_a_restart_are_named_without_their_values():
 def test_the_route_to_join_takes_no_provider():
     async def scenario(it):
         status, _, body = await http(it.env, "PUT", "/v1/agent/join/provider=aws%20secret_access_key=HUSH")
-        assert (status, body) == (400, b"join does not accept provider=: cloud auto-join is for retry_join")
+        assert (status, body) == (400, b"join does not accept provider=: cloud auto-join works only in retry_join")
         assert "HUSH" not in "".join(it.console)
 
     run(scenario)

@@ -22,7 +22,7 @@ def test_what_would_stop_is_listed_by_name_with_the_configuration(tmp_path):
 
 def test_gateways_routes_peers_and_jwts_are_no_obstacle():
     code, text = check("1.16/routes.snap")
-    assert code == 0 and "JWT requirements also apply if the default policy allows" in text
+    assert code == 0 and "JWT requirements apply even if the default policy is allow" in text
 
 
 def test_a_plain_cluster_passes_and_a_file_that_is_no_snapshot_fails():

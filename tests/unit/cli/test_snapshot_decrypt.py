@@ -47,7 +47,7 @@ def test_keys_are_exported_from_a_backup_without_an_agent(capsys):
     [
         ("-backup=backup", "with -backup-key-file"),
         ("-backup=backup -backup-key-file=other", "saved with another key"),
-        ("-backup=cut -backup-key-file=key", "cut short or damaged"),
+        ("-backup=cut -backup-key-file=key", "truncated or damaged"),
         ("-backup=none", "no such file"),
         ("-backup-key-file=key", "needs -backup"),
     ],
@@ -64,7 +64,7 @@ def test_an_export_from_bad_input_prints_one_line_and_no_keys(capsys, flags, cau
         ("inspect backup", "give its cluster's backup.key with -backup-key-file"),
         ("restore -backup-key-file=other backup", "saved with another key"),
         ("decode -backup-key-file=none backup", "open none: no such file"),
-        ("decrypt -backup-key-file=key cut out", "cut short or damaged"),
+        ("decrypt -backup-key-file=key cut out", "truncated or damaged"),
         ("decrypt -backup-key-file=key other out", "invalid header"),
         ("decrypt -backup-key-file=key backup key", "already exists"),
     ],

@@ -104,9 +104,9 @@ def test_a_data_dir_that_is_a_file_is_refused(validate):
 def test_a_file_in_another_form_than_pem_is_told_so(validate, tmp_path):
     certificate, key = CA.sign("a")
     said = validate(TLS, ca=CA.pem, cert=certificate, key=base64.b64encode(key.encode()).decode())[1]
-    assert "key.pem holds no private key in PEM form: it is PEM that was encoded with base64 once more" in said
+    assert "key.pem contains no private key in PEM form: the file is base64-encoded PEM" in said
     (tmp_path / "cert.pem").write_bytes(certificates(certificate)[0])
-    assert "cert.pem holds no certificate in PEM form: it is binary" in validate(TLS, key=key)[1]
+    assert "cert.pem contains no certificate in PEM form: the file is binary" in validate(TLS, key=key)[1]
 
 
 def test_an_expired_certificate_is_told_with_its_file(validate):

@@ -50,7 +50,9 @@ def test_a_file_in_a_code_page_is_read_with_a_warning(tmp_path):
     options = read(tmp_path)
     assert options.node_meta == {"city": "Köln"}
     (warning,) = options.warnings
-    assert warning.startswith(f'{tmp_path}/a.json: line 1: byte 0xf6 is not UTF-8, taken for "Köln" in Windows-1252')
+    assert warning.startswith(
+        f'{tmp_path}/a.json: line 1: byte 0xf6 is not UTF-8, interpreted as "Köln" in Windows-1252'
+    )
 
 
 def test_a_links_loop_and_a_broken_link_are_refused_by_name(tmp_path):

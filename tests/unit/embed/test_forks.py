@@ -49,7 +49,7 @@ with sync.Agent() as agent, sync.Cluster(servers=1) as cluster:
             try:
                 call()
             except ConsulError as error:
-                assert "from which this one was forked" in str(error)
+                assert "from which this process was forked" in str(error)
             else:
                 sys.exit("it has not said why not")
         with sync.Agent() as own:

@@ -207,7 +207,7 @@ async def test_a_second_waiter_of_one_result_is_refused_and_the_first_is_answere
 
     first = await start(waits())
     await asyncio.sleep(0)
-    with pytest.raises(RuntimeError, match="already waits"):
+    with pytest.raises(RuntimeError, match="already waiting"):
         await pending
     pending.set("news")
     await first

@@ -83,11 +83,11 @@ LEAF, LEAF_KEY = MIDDLE.sign("server.dc1.consul")
 
 REFUSED = {
     "no file": (None, KEY, "open cert: no such file or directory"),
-    "empty": ("", KEY, "cert holds no certificate"),
-    "a key instead of a certificate": (KEY, KEY, "cert holds no certificate"),
-    "a certificate instead of a key": (CERTIFICATE, CERTIFICATE, "key holds no private key"),
-    "half written": (CERTIFICATE[: len(CERTIFICATE) // 2], KEY, "cert is damaged: a block begins and does not end"),
-    "half written chain": (LEAF + MIDDLE.pem[:200], LEAF_KEY, "cert is damaged: a block begins and does not end"),
+    "empty": ("", KEY, "cert contains no certificate"),
+    "a key instead of a certificate": (KEY, KEY, "cert contains no certificate"),
+    "a certificate instead of a key": (CERTIFICATE, CERTIFICATE, "key contains no private key"),
+    "half written": (CERTIFICATE[: len(CERTIFICATE) // 2], KEY, "cert is damaged: a PEM block has no END line"),
+    "half written chain": (LEAF + MIDDLE.pem[:200], LEAF_KEY, "cert is damaged: a PEM block has no END line"),
     "a byte lost": (CERTIFICATE.replace("\nMI", "\nI", 1), KEY, "a certificate is damaged"),
     "another key": (CERTIFICATE, private(p256_key()), "tls: private key does not match public key"),
     "another kind of key": (CERTIFICATE, private(ed25519_key()), "tls: "),
@@ -112,11 +112,11 @@ def test_a_pair_that_does_not_fit_is_refused_with_the_reason(certificate, key, t
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        (CA.pem + KEY, "ca holds a private key"),
-        (KEY, "ca holds a private key"),
-        ("hello", "ca holds no certificate"),
-        (b"\x30\x82\x01\x00" * 100, "ca holds no certificate"),
-        (CA.pem.replace("\nMI", "\nMJ", 1), "ca holds a damaged certificate"),
+        (CA.pem + KEY, "ca contains a private key"),
+        (KEY, "ca contains a private key"),
+        ("hello", "ca contains no certificate"),
+        (b"\x30\x82\x01\x00" * 100, "ca contains no certificate"),
+        (CA.pem.replace("\nMI", "\nMJ", 1), "ca contains a damaged certificate"),
     ],
     ids=["CA and key", "key", "text", "DER", "damaged"],
 )
@@ -137,7 +137,7 @@ def test_many_blocks_without_end_are_refused_at_once():
     [
         ("".join(line for at, line in enumerate(KEY.splitlines(True)) if at != 2), "the private key in key is damaged"),
         (KEY.replace("\nM", "\n*", 1), "the private key in key is damaged"),
-        (KEY.replace("PRIVATE", "OPENSSH PRIVATE"), "key holds a key in OpenSSH's format"),
+        (KEY.replace("PRIVATE", "OPENSSH PRIVATE"), "key contains an OpenSSH key"),
     ],
     ids=["a line is lost", "a character is wrong", "of SSH"],
 )

@@ -91,7 +91,7 @@ def test_the_loop_is_not_asked_to_resolve_numeric_addresses(monkeypatch, uvloop)
             assert await reader.read() == b"hello"
             writer.close()
             await listener.close()
-        with pytest.raises(DialError, match=r"^dial tcp localhost:1: localhost is no address$"):
+        with pytest.raises(DialError, match=r"^dial tcp localhost:1: localhost is not an IP address$"):
             await open_stream(RealNet(), "localhost", 1)
 
     run_async(scenario(), uvloop=uvloop)

@@ -109,7 +109,7 @@ async def test_a_connection_that_is_cut_is_no_end(here, there):
     writer.write(b"half of an arch")
     await asyncio.sleep(0.1)
     here[1].transport.close()  # the connection below, which knows no TLS
-    with pytest.raises(ConnectionResetError, match="the TLS connection was cut"):
+    with pytest.raises(ConnectionResetError, match="the TLS connection was closed unexpectedly"):
         await other_reader.read()
 
 

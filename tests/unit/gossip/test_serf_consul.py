@@ -163,7 +163,7 @@ def test_only_servers_join_the_wan():
 
 
 def test_a_member_of_the_wan_pool_is_refused_in_the_lan_but_no_server_that_only_resembles_one():
-    assert "'s1.dc1' is of the WAN pool" in RULES([replace(server("s1.dc1"), port=8302)])
+    assert "'s1.dc1' belongs to the WAN pool" in RULES([replace(server("s1.dc1"), port=8302)])
     assert RULES([server("s1.dc1")]) is None
     assert RULES([replace(server("s1"), port=8302)]) is None
     assert RULES([replace(server("s1.dc1", wan_join_port="8303"), port=8302)]) is None

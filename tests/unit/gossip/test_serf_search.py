@@ -141,5 +141,5 @@ def test_the_file_says_what_was_remembered():
     ids=lambda data: data[:40],
 )  # fmt: skip
 def test_another_file_is_refused(data):
-    with pytest.raises(DecodeError, match="no list of known servers"):
+    with pytest.raises(DecodeError, match="invalid list of known servers"):
         known_servers.decode(data)

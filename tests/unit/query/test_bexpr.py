@@ -298,7 +298,7 @@ def test_expressions_that_stall_a_backtracking_engine_are_ordinary():
 
 
 def test_the_regular_expressions_of_a_filter_share_one_size_limit():
-    assert "too large together" in problem(" or ".join(f'ID matches "{n}a{{1000}}"' for n in range(5)))
+    assert "in total when expanded" in problem(" or ".join(f'ID matches "{n}a{{1000}}"' for n in range(5)))
     assert passes(" or ".join(f'Output matches "^{n}$"' for n in range(150)), HealthCheck(output="149"))
 
 

@@ -86,7 +86,7 @@ def test_repeated_groups_match_the_longest_name_of_dns():
 def test_what_a_template_gives_is_bounded():
     stored = query("x", tags=("${name.full}" * 20,) * 10)
     assert len(render(stored, "n" * 1000, segment="").service.tags) == 10
-    with pytest.raises(BadTemplate, match=r"the result is too long$"):
+    with pytest.raises(BadTemplate, match=r"the rendered template is too long$"):
         render(stored, "n" * 10_000, segment="")
 
 

@@ -125,7 +125,7 @@ def test_an_intention_that_cannot_be_checked_allows_nothing_and_stays_whole_when
     assert body[b"Permissions"][0][b"HTTP"][b"Body"] == b"x"
     assert token[b"Permissions"][0][b"JWT"][b"Providers"][0][b"Name"] == b"p"
     assert all(name.encode() in kept for name in more)
-    assert "stored, without effect here: field SourceIntention.Network" in dropped_data.findings(restored.store)
+    assert "stored, but has no effect here: field SourceIntention.Network" in dropped_data.findings(restored.store)
 
 
 @pytest.mark.parametrize(

@@ -55,14 +55,14 @@ def test_no_block_can_be_dropped_moved_changed_or_taken_from_another_backup_even
         [head, first[::-1], second, last],
         [head, first, second, last, b"x"],
     ):
-        with pytest.raises(DecodeError, match="cut short or damaged"):
+        with pytest.raises(DecodeError, match="truncated or damaged"):
             list(decrypted([*pieces, hashlib.sha256(b"".join(pieces)).digest()], [KEY]))
 
 
 def test_a_backup_that_is_cut_anywhere_is_refused():
     backup = b"".join(backup_of(b"archive"))
     for size in range(len(backup)):
-        with pytest.raises(DecodeError, match="cut short or damaged"):
+        with pytest.raises(DecodeError, match="truncated or damaged"):
             list(decrypted([backup[:size]], [KEY]))
 
 

@@ -47,7 +47,7 @@ def test_every_encoding_that_can_be_told_is_read(data):
 
 def test_text_in_a_code_page_is_read_and_told():
     data = '{\n "city": "Köln"}'.encode("windows-1252")
-    told = 'line 2: byte 0xf6 is not UTF-8, taken for "Köln" in Windows-1252; save the file as UTF-8'
+    told = 'line 2: byte 0xf6 is not UTF-8, interpreted as "Köln" in Windows-1252; save the file as UTF-8'
     assert value_of(data) == ({"city": "Köln"}, [told])
 
 
@@ -101,7 +101,7 @@ def test_what_is_no_json_is_refused_with_its_place(text, told):
 
 
 def test_a_key_that_is_set_twice_is_told():
-    told = ['"b" is set twice in one object; the last one counts']
+    told = ['"b" is set twice in one object; the last value is used']
     assert value_of(b'{"a": {"b": 1, "b": 2}, "b": 0}') == ({"a": {"b": 2}, "b": 0}, told)
     assert value_of(b"a { b = 1\n b = 2 }\na { b = 1 }\nb = 0", "hcl")[1] == told
 

@@ -125,9 +125,9 @@ def test_compress_inside_compound_is_read():
 @pytest.mark.parametrize(
     ("part", "reason"),
     [
-        (pack_compounds([PING, PING])[0], "compound inside"),
+        (pack_compounds([PING, PING])[0], "cannot be nested"),
         (compress_message(compress_message(PING)), "compressed twice"),
-        (compress_message(pack_compounds([PING])[0]), "compound inside"),
+        (compress_message(pack_compounds([PING])[0]), "cannot be nested"),
         (add_crc(PING), "type 12"),
         (compress_message(b""), "empty"),
         (b"", "empty"),
@@ -272,7 +272,7 @@ def test_a_stream_bomb_and_double_compression_are_refused():
         decode_stream(compress_message(b"\x08" + bytes(3_000_000)))
     with pytest.raises(DecodeError, match="type 9"):
         decode_stream(compress_message(compress_message(PING)))
-    with pytest.raises(DecodeError, match="cut short"):
+    with pytest.raises(DecodeError, match="truncated"):
         decode_stream(compress_message(encode_stream(UserMessage(b"abc"))[:-1]))
 
 

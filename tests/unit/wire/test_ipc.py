@@ -62,8 +62,8 @@ def test_any_bytes_give_values_or_a_decode_error(data):
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (bytes.fromhex("c1"), "does not belong here"),
-        (bytes.fromhex("d40102"), "does not belong here"),
+        (bytes.fromhex("c1"), "is not allowed in an IPC message"),
+        (bytes.fromhex("d40102"), "is not allowed in an IPC message"),
         (bytes.fromhex("dd7fffffff"), "more than"),
         (bytes.fromhex("df7fffffff"), "more than"),
         (bytes.fromhex("c67fffffff"), "longer than"),

@@ -35,7 +35,7 @@ def test_any_bytes_decode_within_the_bound_or_are_refused(data):
 @pytest.mark.parametrize("cut", [0, 1, 5, 20])
 def test_a_stream_without_its_end_is_refused(cut):
     packed = compress(b"some text, some text, some more text")
-    with pytest.raises(DecodeError, match="cut short"):
+    with pytest.raises(DecodeError, match="truncated"):
         decompress(packed[:cut], BIG)
 
 

@@ -68,7 +68,7 @@ def test_lying_request_is_refused_at_once(body):
 def test_message_over_the_limit_is_refused_before_it_is_complete():
     decoder = raft.RequestDecoder(bytes_max=1000)
     decoder.feed(b"\x00\x81\xa6Leader\xda\x04\x00")
-    with pytest.raises(DecodeError, match="over 1000 bytes"):
+    with pytest.raises(DecodeError, match="exceeds 1000 bytes"):
         decoder.next()
 
 

@@ -29,7 +29,7 @@ def test_no_secret_is_sent_and_no_proof_is_of_use_for_the_next_question():
     assert OTHER not in asked + reply
     again = bytes([1]) * NONCE_BYTES
     assert question([KEY], again)[-16:] not in asked
-    with pytest.raises(DecodeError, match="no answer to our question"):
+    with pytest.raises(DecodeError, match="not a response to this agent's discovery query"):
         answered(reply, [KEY], again)
 
 

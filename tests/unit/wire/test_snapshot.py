@@ -95,7 +95,7 @@ BAD = {
     "absolute": (archive_of([("/meta.json", b"x")]), READ + "unexpected file"),
     "directory": (archive_of([("meta.json", b"")], kind=tarfile.DIRTYPE), READ + "unexpected file"),
     "symbolic link": (archive_of([("state.bin", b"")], kind=tarfile.SYMTYPE), READ + "unexpected file"),
-    "twice": (archive_of([GOOD[0], GOOD[0]]), READ + 'file "meta.json" twice'),
+    "twice": (archive_of([GOOD[0], GOOD[0]]), READ + 'file "meta.json" appears twice'),
     "state changed": (
         archive_of([GOOD[0], ("state.bin", b"hellO"), GOOD[2]]), SUMS + 'hash check failed for "state.bin"',
     ),
@@ -160,7 +160,7 @@ def test_size_that_meta_does_not_admit_is_refused():
 
 
 def test_writer_refuses_a_state_of_another_size():
-    with pytest.raises(ValueError, match="announced were 5"):
+    with pytest.raises(ValueError, match="metadata declares 5"):
         list(snapshot.write_archive(META, [b"hell"], 1))
 
 

@@ -216,7 +216,7 @@ def test_go_away_stops_new_streams_only():
     assert GoneAway() in events
     assert StreamData(number, b"still") in events
     assert not client.can_open
-    with pytest.raises(ValueError, match="no new stream"):
+    with pytest.raises(ValueError, match="does not accept new streams"):
         client.open(b"y", 0.0)
 
 
@@ -233,7 +233,7 @@ def test_backlog_is_bounded():
 def test_refusals_that_nobody_reads_end_the_session():
     count = yamux.ACCEPT_BACKLOG + yamux.CONTROL_FRAMES_MAX + 1
     server = server_after(b"".join(frame(1, SYN, i + 1, 0) for i in range(count)))
-    assert server.ended == "too many frames wait to be sent"
+    assert server.ended == "too many frames are waiting to be sent"
 
 
 def test_client_refuses_streams():
@@ -353,7 +353,7 @@ def test_unread_bytes_of_all_streams_are_bounded():
     server.receive(frame(0, SYN, 9001, len(payload), payload), 0.0)
     assert server.ended is None
     server.receive(frame(0, SYN, 9003, 1, b"x"), 0.0)
-    assert server.ended == "too many bytes wait to be read"
+    assert server.ended == "too many bytes are waiting to be read"
 
 
 def test_streams_take_turns():

@@ -140,7 +140,7 @@ def remote(uri="https://keys.example/jwks", **cluster):
 )
 def test_a_provider_that_envoy_cannot_enforce_is_left_out_and_named(entry, words):
     usable, (problem,) = translated(entry)
-    assert not usable and problem.startswith("jwt-provider login accepts no token: ") and words in problem
+    assert not usable and problem.startswith("jwt-provider login rejects all tokens: ") and words in problem
 
 
 @pytest.mark.parametrize("source", ["Filename", "EnvironmentVariable", "InlineString"])

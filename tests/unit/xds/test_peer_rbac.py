@@ -139,7 +139,7 @@ def test_no_peer_can_add_a_root_to_the_trust_domain_of_another_cluster():
     usable, refused = peers.trusts(bundles, "own.consul")
     assert usable == dict.fromkeys(("east", "west"), PeerTrust(("east", "west"), "shop.consul", ("a",)))
     assert set(refused) == {"twin", "one", "two", "odd"}
-    assert refused["twin"] == "it has the trust domain of this cluster, so mesh traffic is denied"
+    assert refused["twin"] == "the peer has the same trust domain as this cluster, so mesh traffic is denied"
 
 
 def test_a_peer_cannot_name_a_server_or_an_identity_outside_its_trust_domain():
