@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from pyconsul_agent import sync
 
 OPTIONS: dict[str, dict[str, Any]] = {
-    "url": {"metavar": "URL", "help": "run the tests against this Consul; its token is $CONSUL_HTTP_TOKEN"},
+    "url": {"metavar": "URL", "help": "run the tests against this Consul agent, using $CONSUL_HTTP_TOKEN"},
     "seed": {"metavar": "N", "type": int, "help": "the seed for all agents, as printed by a failed test"},
     "version": {
         "metavar": "VERSION",
-        "help": f"the version of Consul that the agents present: {', '.join(PRESENTABLE)}",
+        "help": f"the Consul version that the agents emulate: {', '.join(PRESENTABLE)}",
     },
 }
 """The plugin's options.
@@ -132,7 +132,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if version and version not in PRESENTABLE:
         raise pytest.UsageError(f"{VERSION} cannot be {version!r}. Must be one of {', '.join(PRESENTABLE)}")
     if config.getoption(VERSION) and config.getoption(URL):
-        raise pytest.UsageError(f"{_spelled(config, 'version')} cannot change the Consul at {_spelled(config, 'url')}")
+        raise pytest.UsageError(f"{_spelled(config, 'version')} cannot be combined with {_spelled(config, 'url')}")
 
 
 def _configures_pytest(path: Path) -> bool:
@@ -185,7 +185,7 @@ def consul_cluster(request: pytest.FixtureRequest) -> Iterator[sync.Cluster]:
     from pyconsul_agent.sync import Cluster
 
     if request.config.getoption(URL):
-        pytest.skip(f"{_spelled(request.config, 'url')}: it needs a cluster of its own")
+        pytest.skip(f"{_spelled(request.config, 'url')}: this test needs its own cluster")
     yield from _lent(Cluster(**{**_defaults(request.config), **_marked(request, "consul_cluster")}))
 
 
@@ -233,7 +233,7 @@ def _agent(config: pytest.Config, keys: dict[str, Any]) -> Iterator[sync.Agent]:
 
     url = config.getoption(URL)
     if url and keys:
-        pytest.skip(f"{_spelled(config, 'url')}: it needs an agent with a configuration of its own")
+        pytest.skip(f"{_spelled(config, 'url')}: this test needs an agent with a custom configuration")
     if url:
         from pyconsul_agent.embed.running_agent import RunningAgent
 

@@ -179,7 +179,7 @@ class Consul(BlockingClient):
         try:
             finish(keys.check_access(self._caller, entries, reply.is_filtered, options))
         except PermissionDenied as error:
-            LOG.warning("%s may have defaults instead of its values in Consul: %s", settings.__name__, error)
+            LOG.warning("%s may be using defaults instead of values from Consul: %s", settings.__name__, error)
         return KVSettingsSource(settings, keys.folder, entries)
 
     def tls(self, service: str) -> AbstractContextManager[ServiceTLS]:

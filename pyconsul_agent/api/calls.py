@@ -243,7 +243,7 @@ def escaped(name: str) -> str:
     if not isinstance(name, str):
         raise TypeError(f"a name must be a str, not {type(name).__name__}")
     if not name:
-        raise ValueError("a name is missing")
+        raise ValueError("the name, key or ID must not be empty")
     if "." in name and not {".", ".."}.isdisjoint(name.split("/")):
         raise BadName(f"Consul does not accept a name with . or .. between slashes: {name!r}")
     return quote(name, safe="")

@@ -216,7 +216,7 @@ def forget_values(key: str, options: Options, *, recurse: bool = False) -> Call[
     The call returns the names of the servers that have not confirmed the erasure.
     """
     if not (key or recurse):
-        raise ValueError("a key is missing")
+        raise ValueError("the key must not be empty")
     # Wrapping the prefix in a list sends it even if it is empty.
     query: Query = {"prefix": [key]} if recurse else {"key": key}
     return writing("PUT", f"{PATH}/forget", lambda answer: list(answer["Pending"]), options, query=query)
@@ -226,7 +226,7 @@ def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
     """Build a call that reads one page of changes. `query` sets the starting position and the page size."""
     check_names(options, ChangeOptions.__optional_keys__)
     if options.get("key") == "":
-        raise ValueError("a key is missing")  # an empty key would be omitted and match everything
+        raise ValueError("the key must not be empty")  # an empty key would be omitted and match everything
     selectors = {
         name.replace("_", "-"): value.astimezone().isoformat() if isinstance(value, datetime) else value
         for name, value in options.items()
@@ -394,7 +394,7 @@ async def config_versions(
 ) -> list[ConfigVersion]:
     """Return the latest `limit` versions of a config entry from the journal, oldest first."""
     if not (kind and name):
-        raise ValueError("a kind or a name is missing")
+        raise ValueError("the config entry's kind and name must not be empty")
     asked = cast("ChangeOptions", {**options, "kind": "config", "type": kind, "name": name, "values": True})
     changes = await _newest(caller, asked, limit, 0)
     known = {each.previous_entry.index: each.previous_entry for each in changes if each.previous_entry}

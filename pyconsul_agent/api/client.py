@@ -449,8 +449,8 @@ def _interrupt(given: bool | None) -> bool:
     """Resolve a blocking lock's `interrupt` argument, and issue a DeprecationWarning if it was omitted."""
     if given is None:
         text = (
-            "pass interrupt=False and check `lock.held` in the block, or pass interrupt=True: the default, an "
-            "interrupt when the lock is lost, can break the code that it interrupts, and does not work on Python "
+            "pass interrupt=False and check `lock.held` in the block, or pass interrupt=True. By default the block "
+            "is interrupted when the lock is lost, which can break the interrupted code and does not work on Python "
             "3.13 or later"
         )
         warnings.warn(text, DeprecationWarning, stacklevel=3)

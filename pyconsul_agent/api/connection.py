@@ -107,7 +107,7 @@ def with_fallbacks(
     """
     urls = _split(url or environ.get("CONSUL_HTTP_ADDR", "")) if isinstance(url, str) or url is None else list(url)
     if not urls or (len(urls) > 1 and not all(urls)):
-        raise ConfigError("the list of Consul's addresses is empty, or has an empty item")
+        raise ConfigError("the list of Consul addresses is empty or contains an empty item")
     first, *others = (from_environment(environ, each, token, tls) for each in urls)
     return replace(first, fallbacks=tuple(others))
 
@@ -138,7 +138,7 @@ def from_environment(
     text, credentials = _without_credentials(text)
     authorization = _basic(credentials or environ.get("CONSUL_HTTP_AUTH", ""))
     if tls is not None and not text.startswith("https://"):
-        raise ConfigError(f"tls is given, but the URL is not https: {text}")
+        raise ConfigError(f"a TLS context was given, but the URL is not https: {text}")
     connection = Connection(text, token.strip(), authorization=authorization, _token_file=token_file)
     if text.startswith("unix://"):
         return replace(connection, unix_path=text.removeprefix("unix://"))

@@ -83,7 +83,7 @@ class Consul(Client):
 
     async def __aenter__(self) -> Self:
         if self._is_entered:
-            raise ConsulError("this Consul is already open")
+            raise ConsulError("this Consul client is already open")
         self._is_entered, self._is_closed = True, False
         return self
 
@@ -103,7 +103,7 @@ class Consul(Client):
     if not TYPE_CHECKING:
 
         def __enter__(self) -> NoReturn:
-            raise TypeError("this Consul needs `async with`; without asyncio use pyconsul_agent.sync.Consul")
+            raise TypeError("this client needs `async with`; without asyncio use pyconsul_agent.sync.Consul")
 
         __exit__ = __enter__
 
@@ -115,7 +115,7 @@ class Consul(Client):
         `target` is the path and query string. Raises NoAnswer if no response is received.
         """
         if self._is_closed:
-            raise ConsulError(f"{CLOSED}: it is used outside of `async with`, or after `aclose`")
+            raise ConsulError(f"{CLOSED}: it cannot be used outside of `async with` or after `aclose`")
         if not self._transports:
             self._transports = [AiohttpTransport(each, self._limits) for each in self._agents.connections]
         transports, token = self._transports, checked_token(token)

@@ -99,7 +99,7 @@ class Directory:
             return found
         needed = NEEDED_FOR_PEERS if name.peer else NEEDED
         if table.is_filtered:
-            raise PermissionDenied(f"the token may not read its instances: {needed}", HTTPStatus.FORBIDDEN)
+            raise PermissionDenied(f"the token may not read the service's instances: {needed}", HTTPStatus.FORBIDDEN)
         doubt = "" if table.is_filtered is False else f", or the token may not read it: {needed}"
         not_imported = ", or no peer of this name exports it" if name.peer else ""
         raise NoInstance(NONE_PASSING + not_imported + doubt)

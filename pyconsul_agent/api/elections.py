@@ -80,7 +80,7 @@ class _Election:
 
     def _start(self) -> None:
         if self._pid:
-            raise RuntimeError(f"the election {self.key} has been entered before: call `consul.election` again")
+            raise RuntimeError(f"the election {self.key} has already been used: call `consul.election` again")
         self._pid = os.getpid()
         self._job = Job(f"election {self.key}", self._caller, self._campaign)
 
@@ -121,16 +121,16 @@ class _Election:
         is_starting = True
         keeper = Job(f"election {self.key}: renewal", self._caller, keep)
         try:
-            LOG.info("elected for %s", self.key)
+            LOG.info("elected leader for %s", self.key)
             self._term = hold
-            has_worked = await call_back(caller, self._on_elected, f"on_elected of the election {self.key}")
+            has_worked = await call_back(caller, self._on_elected, f"the on_elected callback for election {self.key}")
             is_starting = False
             while has_worked and not hold.lost and not self._is_stopping:
                 await caller.pause(POLL_S)
             self._term = None
             if hold.lost:
                 LOG.warning("the leadership of %s was lost: %s", self.key, hold.lost)
-            await call_back(caller, self._on_lost, f"on_lost of the election {self.key}")
+            await call_back(caller, self._on_lost, f"the on_lost callback for election {self.key}")
         finally:
             self._term = None
             keeper.stop()

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 from pyconsul_agent.errors import ConsulError, one_line
 
 TEXT_CHARACTERS_MAX = 2000
-NO_EXPIRY = "keys cannot expire through this agent: it runs Consul or an older pyconsul"
+NO_EXPIRY = "this agent does not support key expiry: it runs Consul or an older pyconsul"
 
 
 class RequestFailed(ConsulError):
@@ -139,7 +139,7 @@ def no_answer(url: str, method: str, target: str, cause: Exception, *, was_sent:
         reason = "that port does not speak HTTP/1"
     is_unknown = was_sent and _is_write(method)
     doubt = "; the write may have been applied" if is_unknown else ""
-    error = (RequestTimeout if is_late else NoAnswer)(f"{url} does not answer: {reason}{doubt}")
+    error = (RequestTimeout if is_late else NoAnswer)(f"{url} did not respond: {reason}{doubt}")
     error.method, error.target, error.outcome_unknown = method, target, is_unknown
     return error
 
@@ -245,7 +245,7 @@ def refusal(method: str, target: str, status: int, body: bytes) -> APIError:
 
 def _gone(status: int, body: bytes) -> ChangesGone | None:
     if status == HTTPStatus.NOT_FOUND:
-        return ChangesGone("this agent has no journal of changes: it runs Consul or an older pyconsul", status)
+        return ChangesGone("this agent has no change journal: it runs Consul or an older pyconsul", status)
     try:
         told = json.loads(body) if status == HTTPStatus.GONE else {}
         error = ChangesGone(str(told["Reason"])[:TEXT_CHARACTERS_MAX], HTTPStatus.GONE)
@@ -258,9 +258,9 @@ def _gone(status: int, body: bytes) -> ChangesGone | None:
 def _explained(method: str, path: str, status: int, body: bytes) -> str:
     text = body[: 4 * TEXT_CHARACTERS_MAX].decode("utf-8", "replace").strip()
     if status == HTTPStatus.MOVED_PERMANENTLY and "//" in path:
-        return f"this Consul does not accept a name that begins with a slash or has two in a row: {path!r}"
+        return f"the agent does not accept a name that begins with a slash or has two in a row: {path!r}"
     if status == HTTPStatus.BAD_REQUEST and not text and not path.isprintable():
-        return f"this Consul does not accept a name with unprintable characters: {path!r}"
+        return f"the agent does not accept a name with unprintable characters: {path!r}"
     if status == HTTPStatus.NOT_FOUND and path.startswith("/v1/kv-expiry/"):
         return NO_EXPIRY
     if text.startswith("<"):

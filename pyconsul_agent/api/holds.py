@@ -405,7 +405,7 @@ class Hold(ABC):
         """
         entry = next((entry for entry in entries if entry.key == self.key), None)
         if entry is not None and not self._is_own_kind(entry):
-            raise LockConflict(f"the key {self.key} already exists for another use: its flags are {entry.flags}")
+            raise LockConflict(f"the key {self.key} is already used for something else: its flags are {entry.flags}")
         return entry
 
     def _is_own_kind(self, entry: Entry) -> bool:

@@ -153,7 +153,7 @@ class ThreadBlock:
         if not self._has_warned:
             self._has_warned = True
             LOG.warning(
-                "the block of the lost lock %s keeps running, because %s cannot be interrupted safely; "
+                "the lock %s was lost, but its block keeps running because %s cannot be interrupted safely; "
                 "check `lock.held` in the block",
                 self._key,
                 culprit,
@@ -181,7 +181,7 @@ def _interrupt_class(raised: deque[LockInterrupt]) -> type[LockInterrupt]:
     class Interrupt(LockInterrupt):
         @uninterrupted
         def __init__(self) -> None:
-            super().__init__("the lock of this block was lost")
+            super().__init__("the lock protecting this block was lost")
             raised.append(self)
 
     Interrupt.__name__ = Interrupt.__qualname__ = LockInterrupt.__name__

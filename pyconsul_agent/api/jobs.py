@@ -62,7 +62,7 @@ def check_callback(name: str, callback: F | None, caller: Caller) -> F | None:
     if callback is not None and not callable(callback):
         raise TypeError(f"{name} must be a function, not {type(callback).__name__}")
     if isinstance(caller, BlockingCaller) and inspect.iscoroutinefunction(callback):
-        raise TypeError(f"{name} of a sync.Consul must be a plain function, because no event loop would await it")
+        raise TypeError(f"{name} must be a plain function with sync.Consul, because no event loop would await it")
     return callback
 
 
@@ -73,12 +73,12 @@ async def call_back(caller: Caller, callback: Callable[..., object] | None, what
 
     async def warn_if_slow(own: Caller) -> None:
         await own.pause(SLOW_CALLBACK_S)
-        LOG.warning("%s has not returned after %g s, and later callbacks wait for it", what, SLOW_CALLBACK_S)
+        LOG.warning("%s has not returned after %g s and is delaying later callbacks", what, SLOW_CALLBACK_S)
 
     try:
         timer = Job(f"{what}: timer", caller, warn_if_slow)
     except RuntimeError as error:  # no thread can start, as in `atexit` on Python 3.12; the callback must still run
-        LOG.debug("%s runs without a timer: %s", what, error)
+        LOG.debug("running %s without the slow-callback timer: %s", what, error)
         timer = None
     try:
         result = callback(*arguments)

@@ -247,7 +247,7 @@ def _paged(call: Call[list[T]], limit: int | None, after: str, name: Callable[[T
 def _named(session: str) -> str:
     """Return the session ID. Raises ValueError if it is empty, because the write would then be unconditional."""
     if not session:
-        raise ValueError("a session is missing")
+        raise ValueError("the session ID must not be empty")
     return session
 
 

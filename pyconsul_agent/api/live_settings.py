@@ -70,7 +70,7 @@ class _LiveSettings(Generic[S]):
         Each change creates a new object, so hold on to one value for a consistent view throughout a request.
         """
         if self._value is None:
-            raise ConsulError(f"the settings {self._keys.folder} have not been read: use them in `async with`")
+            raise ConsulError(f"the settings under {self._keys.folder} have not been read: use them in `async with`")
         return self._value
 
     @property
@@ -114,7 +114,7 @@ class _LiveSettings(Generic[S]):
         if has_changed:
             self._value = value
         if self._error is not None:
-            LOG.info("the settings %s are current again", self._keys.folder)
+            LOG.info("the settings under %s are up to date again", self._keys.folder)
         self._error = None
         texts = {entry.key: entry.value.decode(errors="surrogateescape") for entry in entries}
         if self._copy is not None and texts != self._saved:
@@ -147,7 +147,7 @@ class _LiveSettings(Generic[S]):
         document, _ = saved
         try:
             if document["prefix"] != self._keys.folder:
-                raise ValueError(f"it has the keys of {document['prefix']}")
+                raise ValueError(f"it was saved for the prefix {document['prefix']}")
             entries = [Entry(key, text.encode(errors="surrogateescape"), 0) for key, text in document["keys"].items()]
             self._value = self._keys.validated(entries)
         except (ConfigError, *MALFORMED) as error:
@@ -157,7 +157,7 @@ class _LiveSettings(Generic[S]):
 
     def _note(self, error: ConsulError) -> None:
         if str(error) != str(self._error):
-            LOG.warning("the settings %s keep their last good value: %s", self._keys.folder, error)
+            LOG.warning("keeping the last good value of the settings under %s: %s", self._keys.folder, error)
         self._error = error
 
     async def _follow(self, caller: Caller) -> None:
@@ -176,12 +176,12 @@ class _LiveSettings(Generic[S]):
                 watch = None
                 await caller.pause(RETRY_S)
             except ConsulError as error:
-                LOG.info("the settings %s are no longer reloaded: %s", self._keys.folder, error)
+                LOG.info("the settings under %s are no longer being reloaded: %s", self._keys.folder, error)
                 return
 
     def _report_change(self) -> None:
         """Call `on_change` in a separate job, so that a slow callback does not block reloading."""
-        what, unreported = f"on_change of the settings {self._keys.folder}", self._unreported
+        what, unreported = f"the on_change callback for the settings under {self._keys.folder}", self._unreported
 
         async def report_all(caller: Caller) -> None:
             for value in unreported:
@@ -212,7 +212,7 @@ class LiveSettings(_LiveSettings[S]):
 
     async def __aenter__(self) -> Self:
         if self._job is not None:
-            raise RuntimeError(f"the settings {self._keys.folder} are already in use")
+            raise RuntimeError(f"the settings under {self._keys.folder} are already in use")
         self._is_closed, self._unreported = False, Newest()
         await self._load()
         self._start(self._follow)

@@ -94,7 +94,7 @@ class _Lock:
             if self._on_lost is not None:
                 self._on_lost()
         except Exception:  # the block must still be stopped and the session destroyed
-            LOG.exception("on_lost of the lock %s has failed", self.key)
+            LOG.exception("the on_lost callback for the lock %s has failed", self.key)
 
     def _check_acquired(self) -> None:
         if not self._pid:

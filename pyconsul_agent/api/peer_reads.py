@@ -35,8 +35,8 @@ def peer_reader(path: str, peer: str, read: Callable[[Any], T]) -> Callable[[Any
     def read_imported(value: Any) -> T:
         if not all(map(_peer_of, _rows_in(value))):
             text = (
-                f"the agent ignores peer={peer!r} at {path}, and has sent local rows. "
-                "Use an agent that supports this read for cluster peers, and presents no version before 1.13"
+                f"the agent ignores peer={peer!r} at {path} and returned local data instead. "
+                "Use an agent that supports this read for cluster peers and reports version 1.13 or later"
             )
             raise APIError(text, HTTPStatus.OK)
         return read(value)

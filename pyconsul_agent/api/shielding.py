@@ -44,7 +44,7 @@ async def shielded(caller: Caller, work: Coroutine[Any, Any, T], patience_s: flo
     if timer is not None:
         timer.cancel()
     if not task.cancelled() and task.exception() is not None:
-        LOG.info("a request of a cancelled task has failed: %r", task.exception())
+        LOG.info("a request failed after its task was cancelled: %r", task.exception())
     raise cancellation
 
 

@@ -23,9 +23,9 @@ async def targets(server: tuple[str, int], name: str) -> list[tuple[tuple[str, i
         async with timeout(ANSWER_S):
             answer = DNSRecord.parse(await _exchange(server, DNSRecord.question(name, "SRV").pack()))
     except (OSError, EOFError, DNSError) as error:
-        raise NoAnswer(f"DNS at {endpoint(*server)} does not answer: {str(error) or 'timed out'}") from error
+        raise NoAnswer(f"DNS at {endpoint(*server)} did not respond: {str(error) or 'timed out'}") from error
     if answer.header.rcode not in (RCODE.NOERROR, RCODE.NXDOMAIN):
-        raise ConsulError(f"DNS at {endpoint(*server)} answers {RCODE.get(answer.header.rcode)}")
+        raise ConsulError(f"DNS at {endpoint(*server)} responded with {RCODE.get(answer.header.rcode)}")
     hosts = {row.rname: row.rdata for row in answer.ar if row.rtype in (QTYPE.A, QTYPE.AAAA, QTYPE.CNAME)}
     records = [row.rdata for row in answer.rr if row.rtype == QTYPE.SRV]
     return [((str(hosts.get(each.target, each.target)).rstrip("."), each.port), each.weight) for each in records]

@@ -22,7 +22,7 @@ BLOCKING_S = 300.0
 """Consul's default `wait` for blocking queries."""
 JITTER = 17 / 16
 """The factor by which Consul's jitter can extend a blocking query's wait time."""
-CLOSED = "this Consul has been closed"
+CLOSED = "this Consul client has been closed"
 _UNSAFE = patterns.pattern(r"[^!-\"$-~]+")
 
 
@@ -47,7 +47,7 @@ class Reply:
             return json.loads(self.body)
         except (ValueError, RecursionError):
             shown = "it is a web page" if self.body.lstrip().startswith(b"<") else repr(self.body[:200])
-            raise APIError(f"no JSON in a response with status {self.status}: {shown}", self.status) from None
+            raise APIError(f"expected JSON in the response with status {self.status}: {shown}", self.status) from None
 
 
 class Transport(Protocol):
@@ -84,7 +84,7 @@ def reply_of(status: int, header: Callable[[str], str | None], body: bytes) -> R
 def sendable(target: str, body: bytes) -> str:
     """Validate a request and return its target with unsafe characters escaped. Raises ValueError or TypeError."""
     if not target.startswith("/"):
-        raise ValueError(f"a target must begin with a slash, as in /v1/kv/: {target}")
+        raise ValueError(f"the request target must begin with a slash, as in /v1/kv/: {target}")
     if target.startswith(ENDLESS):
         raise ValueError(f"{target} is an endless stream: read it with an HTTP client")
     if not isinstance(body, bytes):

@@ -68,7 +68,7 @@ class Txn:
     def check_session(cls, key: str, session: str) -> Self:
         """Fail the transaction unless the session has locked the key. Use this to write only while holding a lock."""
         if not session:  # with an empty session, the check would pass for an unlocked key
-            raise ValueError("a session is missing")
+            raise ValueError("the session ID must not be empty")
         return cls._kv("check-session", key, Session=session)
 
     @classmethod

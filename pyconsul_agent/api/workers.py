@@ -78,10 +78,12 @@ class Workers:
                     self._file = os.fstat(self._held)
                     return True
                 await caller.pause(LOOK_S)
-            raise TimeoutError(f"{self._path} stays locked")
+            raise TimeoutError(f"{self._path} is still locked by another process")
         except OSError as error:
             self._path = ""
-            LOG.warning("%s cannot detect other workers, and is deregistered when this one stops: %s", self._id, error)
+            LOG.warning(
+                "%s cannot detect other workers, so it will be deregistered when this one stops: %s", self._id, error
+            )
             return False
 
     def _clear_if_unused(self) -> None:

@@ -172,7 +172,7 @@ class Agent(AgentProperties):
         To recover, call `heal` and then `restart`.
         """
         if self._member.config.get("server") is False:
-            raise ConsulError(f"{self.name} is not a server: it has no raft log whose disk could be full")
+            raise ConsulError(f"{self.name} is not a server: a full disk can only be simulated on servers")
         await self._inject(
             f"fill the disk of {self.name}", partial(setattr, self._member.machine, "is_disk_full", True)
         )

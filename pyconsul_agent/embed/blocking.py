@@ -232,7 +232,7 @@ class Cluster(_Of[cluster.Cluster]):
 
     def _twin(self, one: Agent) -> agent.Agent:
         if one not in self.agents:
-            raise ValueError(f"not one of cluster.agents: {one!r}")
+            raise ValueError(f"the agent is not one of cluster.agents: {one!r}")
         return one.awaited
 
     def _same(self, twin: agent.Agent) -> Agent:

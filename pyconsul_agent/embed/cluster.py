@@ -211,7 +211,7 @@ class Cluster:
     def _names(self, agents: tuple[Agent, ...]) -> list[str]:
         for agent in agents:
             if agent not in self.agents:
-                raise ValueError(f"not one of cluster.agents: {agent!r}")
+                raise ValueError(f"the agent is not one of cluster.agents: {agent!r}")
         return [agent.name for agent in agents]
 
     async def _inject(self, fault: str, change: Callable[[], None]) -> None:
@@ -233,7 +233,9 @@ class Cluster:
             return await self._members[0].quickly(self._known())
         except TimeoutError:
             living = sum(agent.is_running for agent in self.agents)
-            raise ConsulError(f"no leader within {READY_S:g} s; {living} of {len(self.agents)} agents run") from None
+            raise ConsulError(
+                f"no leader within {READY_S:g} s; {living} of {len(self.agents)} agents are running"
+            ) from None
 
     async def _known(self) -> Agent:
         while True:

@@ -123,7 +123,7 @@ class Member:
         try:
             await self.quickly(instance.registered(token))
         except TimeoutError:
-            raise ConsulError(f"{self.name} has found no leader within {READY_S:g} s") from None
+            raise ConsulError(f"{self.name} found no leader within {READY_S:g} s") from None
         if instance.failure:
             raise ConsulError(instance.failure)
         self.running()
@@ -172,7 +172,7 @@ class Member:
 
 def _loop() -> TurnableLoop:
     loop = asyncio.get_running_loop()
-    assert isinstance(loop, TurnableLoop), "a thread of our own"
+    assert isinstance(loop, TurnableLoop), "must run on the agents' own event loop"
     return loop
 
 

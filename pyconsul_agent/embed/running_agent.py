@@ -38,7 +38,7 @@ class RunningAgent(Agent):
         connection = from_environment(environ, url)
         parts = urlsplit(connection.url)
         if connection.unix_path or not parts.hostname:
-            raise ConfigError(f"no URL with a host: {url}")
+            raise ConfigError(f"the Consul URL must include a host: {url}")
         self._scheme = parts.scheme
         self._http = Address(parts.hostname, parts.port or (443 if parts.scheme == "https" else 80))
         self._token = connection.token
@@ -124,15 +124,15 @@ class RunningAgent(Agent):
 
     async def advance(self, time: Duration) -> None:
         """Raise NotOurs, because an external agent's clock cannot be advanced."""
-        raise self._not_ours("given another time")
+        raise self._not_ours("fast-forwarded")
 
     async def _inject(self, fault: str, change: Callable[[], None]) -> None:
-        raise self._not_ours("given faults")
+        raise self._not_ours("used for fault injection")
 
     @property
     def requests(self) -> list[RecordedRequest]:
         """Raise NotOurs, because requests to an external agent are not recorded."""
-        raise self._not_ours("asked for its requests")
+        raise self._not_ours("asked for its recorded requests")
 
     def _not_ours(self, what: str) -> NotOurs:
         return NotOurs(f"{self.url} cannot be {what}: it does not run in this process")
@@ -169,4 +169,4 @@ class RunningAgent(Agent):
 
     @property
     def is_leader(self) -> bool:
-        raise self._not_ours("asked who leads")
+        raise self._not_ours("asked whether it is the leader")

@@ -66,14 +66,14 @@ class Credentials:
     async def start(self) -> None:
         """Load the credentials and start watching them for changes. Raises ConsulError."""
         if self._tasks:
-            raise ConsulError(f"the TLS of {self._service} is already open")
+            raise ConsulError(f"the TLS context manager for {self._service} is already open")
         watches = (self.roots, self.leaf, self._decisions)
         try:
             for watch in watches:
                 await watch.load()
         except APIError as error:
             hint = " (the token needs service:write for it)" if error.status == 403 else ""
-            raise APIError(f'no TLS for service "{self._service}": {error}{hint}', error.status) from None
+            raise APIError(f'cannot set up TLS for service "{self._service}": {error}{hint}', error.status) from None
         self._tasks = [asyncio.create_task(watch.follow(), name=f"TLS of {self._service}") for watch in watches]
 
     async def stop(self) -> None:
@@ -87,17 +87,17 @@ class Credentials:
     def require_started(self) -> None:
         """Raise ConsulError unless the watches are running."""
         if not self._tasks:
-            raise ConsulError(f"the TLS of {self._service} is used outside of its `with` block")
+            raise ConsulError(f"TLS for {self._service} cannot be used outside of its `with` block")
 
     def authenticate(self, certificate: Any, verified_by: Roots) -> Identity:
         """Return the identity in a certificate that OpenSSL verified against `verified_by`. Raises PeerRefused."""
         if failure := (self.roots.failure if self._tasks else "stopped"):
             raise PeerRefused(f"the roots are unknown: {failure}")
         if time.monotonic() - self.roots.answered_at > SILENCE_S_MAX:
-            raise PeerRefused(f"the roots are unknown: no answer from the agent for {SILENCE_S_MAX:g} s")
+            raise PeerRefused(f"the roots are unknown: no response from the agent for {SILENCE_S_MAX:g} s")
         roots = self.roots.value
         if not verified_by.certificates <= roots.certificates:
-            raise PeerRefused("a root was removed during the handshake")
+            raise PeerRefused("a CA root was removed during the handshake")
         peer = identity_of(certificate)
         if peer.trust_domain != roots.trust_domain:
             raise PeerRefused(f"{peer.uri} belongs to another trust domain")

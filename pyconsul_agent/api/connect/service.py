@@ -63,7 +63,7 @@ class ServiceTLS:
         If `service` is omitted, it is taken from each connection's host name, such as `db.service.consul`.
         """
         if datacenter and not service:
-            raise ValueError("a datacenter needs a service")
+            raise ValueError("the datacenter argument requires a service argument")
         own = self.identity
         expected = Identity(own.trust_domain, datacenter or own.datacenter, service) if service else None
         return ServiceContext(self._credentials, server_side=False, expected=expected)
@@ -117,5 +117,5 @@ class _MutualConnector(ServiceConnector):
         if not req.is_ssl():
             raise aiohttp.InvalidURL(req.url, "mutual TLS needs https://")
         if req.ssl is not True:
-            raise ValueError("`ssl=` of a request would replace mutual TLS")
+            raise ValueError("do not pass `ssl=` with a request: it would replace mutual TLS")
         return await super().connect(req, *arguments, **options)

@@ -126,7 +126,7 @@ class AiohttpTransport:
     ) -> Reply:
         """Send a request and return the response. `timeout` includes queueing and retries. Raises NoAnswer."""
         if asyncio.get_running_loop() is not self._loop:
-            raise ConsulError("this Consul is open in another event loop")
+            raise ConsulError("this Consul client is open in another event loop")
         delivery = Delivery(self._connection, self._lanes, method.upper(), sendable(target, body), timeout, token)
         if pause_s := delivery.poll_if_crowded():
             await sleep(pause_s)

@@ -70,8 +70,8 @@ class Delivery:
         """Return how much longer the request may wait for a free connection. Raises RequestTimeout."""
         left_s = (self._end or self._began + TURN_S) - boot_clock.now()
         if left_s <= 0:
-            busy = f"the {self.lane.size} connections for such requests were busy"
-            error = RequestTimeout(f"{self._url} does not answer: timed out unsent, {busy}")
+            busy = f"all {self.lane.size} connections for this type of request were busy"
+            error = RequestTimeout(f"{self._url} did not respond: timed out before sending because {busy}")
             error.method, error.target, error.outcome_unknown = self.method, self.target, False
             raise error
         return left_s
@@ -124,7 +124,7 @@ class Delivery:
         """Lower the watch limit. Long-lived watches from several processes can use up all of an agent's connections."""
         if self._lanes.halve_watches(now := boot_clock.now()):
             _warn(
-                "%s accepts no more connections from this host: for %d minutes this process keeps %d watches there",
+                "%s accepts no more connections from this host: for %d minutes, this process is limited to %d watches",
                 self._url,
                 HALVED_S // 60,
                 self._lanes.watches_max(now),

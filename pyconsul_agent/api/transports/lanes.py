@@ -43,7 +43,7 @@ class Limits:
     def __post_init__(self) -> None:
         for name, number in (("calls", self.calls), ("watches", self.watches)):
             if not isinstance(number, int) or number < 1:
-                raise ValueError(f"the limit of {name} must be a whole number above 0: {number!r}")
+                raise ValueError(f"the {name} limit must be a whole number above 0: {number!r}")
 
 
 class Turn(Protocol):
