@@ -113,7 +113,7 @@ def needs(permission: str, *, on: str = "") -> Access:
     """Require one permission, such as `service:write`. `on` is the name's path in the request, like `dir_ent.key`."""
     resource, _, level = permission.partition(":")
     if (resource in _WITH_NAME) != bool(on):
-        raise ValueError(f"{permission}: a name is {'missing' if resource in _WITH_NAME else 'too much'}")
+        raise ValueError(f"{permission}: a name is {'missing' if resource in _WITH_NAME else 'not allowed'}")
     question = getattr(Authorizer, f"{resource}_{level.replace('-', '_')}").__name__
     if not on:
         return Access(permission, allows=lambda authorizer, request: bool(getattr(authorizer, question)()))

@@ -77,9 +77,9 @@ def _reads_asked_gateway(authorizer: Authorizer, request: IntentionQueryRequest)
     return not entries or authorizer.service_read(entries[0].name)
 
 
-_CONFIG_ENTRY_WRITE = needs_what("service:write, intention:write or mesh:write, by kind", _writes_config_entry).judged(
-    "the same on the name as it is stored"
-)
+_CONFIG_ENTRY_WRITE = needs_what(
+    "service:write, intention:write or mesh:write, depending on the kind", _writes_config_entry
+).judged("the same permission on the stored entry's name")
 _READS_ANY_INTENTION = needs_what("intention:read on any service", lambda by, request: by.intentions.highest >= READ)
 _WRITES_ANY_INTENTION = needs_what("intention:write on any service", lambda by, request: by.intentions.highest >= WRITE)
 _WRITES_ANY_SERVICE = needs_what("service:write on any service", lambda by, request: by.services.highest >= WRITE)
@@ -109,12 +109,12 @@ METHODS: Mapping[str, Access] = {
     "ACL.GetPolicy": ANYONE,
     "ACL.List": ACL_WRITE,
     "ACL.Login": ANYONE.large(free_bytes=_FLAT_BYTES),
-    "ACL.Logout": VALID.judged("a token that came from a login"),
+    "ACL.Logout": VALID.judged("a token created by a login"),
     "ACL.PolicyBatchRead": ACL_READ,
     "ACL.PolicyDelete": ACL_WRITE,
     "ACL.PolicyList": ACL_READ,
     "ACL.PolicyRead": ACL_READ,
-    "ACL.PolicyResolve": VALID.judged("nothing for policies of the caller's token, else acl:read").large(
+    "ACL.PolicyResolve": VALID.judged("none for the caller's own policies, otherwise acl:read").large(
         free_bytes=_FLAT_BYTES
     ),
     "ACL.PolicySet": ACL_WRITE,
@@ -123,7 +123,7 @@ METHODS: Mapping[str, Access] = {
     "ACL.RoleDelete": ACL_WRITE,
     "ACL.RoleList": ACL_READ,
     "ACL.RoleRead": ACL_READ,
-    "ACL.RoleResolve": VALID.judged("nothing for roles of the caller's token, else acl:read").large(
+    "ACL.RoleResolve": VALID.judged("none for the caller's own roles, otherwise acl:read").large(
         free_bytes=_FLAT_BYTES
     ),
     "ACL.RoleSet": ACL_WRITE,
@@ -131,29 +131,33 @@ METHODS: Mapping[str, Access] = {
     "ACL.TokenClone": ACL_WRITE,
     "ACL.TokenDelete": ACL_WRITE.judged("any token but the caller's"),
     "ACL.TokenList": ACL_READ.filtered(visible),
-    "ACL.TokenRead": ANYONE.judged("nothing by secret; by accessor acl:read, the secret hidden without acl:write"),
+    "ACL.TokenRead": ANYONE.judged(
+        "none to read by secret ID; acl:read to read by accessor ID, plus acl:write to see the secret"
+    ),
     "ACL.TokenSet": ACL_WRITE,
     "Catalog.Deregister": VALID.judged("node:write, or service:write for a service and its checks"),
     "Catalog.GatewayServices": _SERVICE_READ.viewing(visible),
     "Catalog.ListDatacenters": ANYONE,
     "Catalog.ListNodes": _READ_FILTERED,
-    "Catalog.ListServices": _READ_FILTERED.judged("node:read on the instances that a filter or node-meta looks at"),
+    "Catalog.ListServices": _READ_FILTERED.judged("node:read on the instances examined by a filter or node-meta"),
     "Catalog.NodeServiceList": _READ_FILTERED,
     "Catalog.NodeServices": _READ_FILTERED,
-    "Catalog.Register": VALID.judged("node:write for the node, service:write on the service and what it was"),
+    "Catalog.Register": VALID.judged("node:write for the node, service:write on the service's new and old names"),
     "Catalog.ServiceList": _READ_FILTERED,
     "Catalog.ServiceNodes": _INSTANCES.hiding().viewing(visible),
     "Catalog.VirtualIPForService": _SERVICE_READ,
     "ConfigEntry.Apply": _CONFIG_ENTRY_WRITE,
     "ConfigEntry.Delete": _CONFIG_ENTRY_WRITE,
-    "ConfigEntry.Get": needs_what("service:read or intention:read on name, by kind", _reads_config_entry).viewing(),
+    "ConfigEntry.Get": needs_what(
+        "service:read or intention:read on name, depending on the kind", _reads_config_entry
+    ).viewing(),
     "ConfigEntry.List": _READ_FILTERED,
     "ConfigEntry.ListAll": _READ_FILTERED,
     "ConfigEntry.ResolveServiceConfig": needs("service:read", on="name"),
     "ConnectCA.ConfigurationGet": OPERATOR_WRITE,
     "ConnectCA.ConfigurationSet": OPERATOR_WRITE,
     "ConnectCA.Roots": ANYONE,
-    "ConnectCA.Sign": VALID.judged("service:write, or node:write, on whom the certificate is for"),
+    "ConnectCA.Sign": VALID.judged("service:write or node:write on the certificate's subject"),
     "ConnectCA.SignIntermediate": OPERATOR_WRITE,
     "Coordinate.ListDatacenters": ANYONE,
     "Coordinate.ListNodes": _READ_FILTERED,
@@ -183,18 +187,18 @@ METHODS: Mapping[str, Access] = {
     "Health.NodeChecks": _READ_FILTERED,
     "Health.ServiceChecks": _READ_FILTERED,
     "Health.ServiceNodes": _INSTANCES.hiding().viewing(visible),
-    "History.Changes": VALID.judged("of each row the right to read its subject; acl:read for actors"),
+    "History.Changes": VALID.judged("read access to each changed object; acl:read to see who changed it"),
     "History.Forget": needs("key:write", on="key"),
     "History.ForgetTree": needs("key:write-prefix", on="key"),
     "History.Head": VALID,
     "History.Keep": OPERATOR_WRITE,
     "History.Kept": OPERATOR_READ,
     "History.Rollback": needs("key:write-prefix", on="prefix"),
-    "Intention.Apply": _WRITES_ANY_INTENTION.judged("intention:write on the destination, and on what it was"),
+    "Intention.Apply": _WRITES_ANY_INTENTION.judged("intention:write on the new and old destinations"),
     "Intention.Check": needs_what("service:read on the destination", _reads_checked),
     "Intention.Get": _READS_ANY_INTENTION.judged("intention:read on source or destination"),
     "Intention.List": _READ_FILTERED,
-    "Intention.Match": needs_what("intention:read on every asked name", _reads_matched),
+    "Intention.Match": needs_what("intention:read on every requested name", _reads_matched),
     "Internal.AssignManualServiceVIPs": needs("mesh:write").judged("service:read to see which service lost an address"),
     "Internal.CatalogOverview": OPERATOR_READ,
     "Internal.EventFire": needs("event:write", on="name"),
@@ -204,7 +208,9 @@ METHODS: Mapping[str, Access] = {
     "Internal.GatewayServiceDump": _SERVICE_READ.viewing(visible),
     "Internal.IntentionUpstreams": _SERVICE_READ.viewing(visible),
     "Internal.IntentionUpstreamsDestination": _SERVICE_READ.viewing(visible),
-    "Internal.KeyringOperation": VALID.judged("keyring:read to list, else keyring:write; refused in other words"),
+    "Internal.KeyringOperation": VALID.judged(
+        "keyring:read to list, otherwise keyring:write; denials use a different message"
+    ),
     "Internal.MetricsHistory": OPERATOR_READ,
     "Internal.NodeDump": _READ_FILTERED,
     "Internal.NodeInfo": _READ_FILTERED,
@@ -212,7 +218,7 @@ METHODS: Mapping[str, Access] = {
     "Internal.ServiceDump": _READ_FILTERED,
     "Internal.ServiceGateways": _SERVICE_READ.viewing(visible),
     "Internal.ServiceTopology": _SERVICE_READ.viewing(visible),
-    "KVS.Apply": needs_what("key:write on dir_ent.key, for a tree key:write-prefix", _writes_key),
+    "KVS.Apply": needs_what("key:write on dir_ent.key, or key:write-prefix for a tree", _writes_key),
     "KVS.ApplyExpiring": needs_what("key:write on dir_ent.key", _writes_key),
     "KVS.Expiries": VALID.judged("key:read on each key"),
     "KVS.Get": needs_what("key:read on key", lambda by, request: may_get_key(by, request.key)),
@@ -240,10 +246,10 @@ METHODS: Mapping[str, Access] = {
     "Order.Finish": needs("node:write", on="node"),
     "Order.Give": VALID.judged("service:write on the service, or node:write for the whole node"),
     "Order.Take": needs("node:write", on="node"),
-    "PreparedQuery.Apply": VALID.judged("query:write on the new and the old name; without one, session:write"),
+    "PreparedQuery.Apply": VALID.judged("query:write on the new and old names; session:write if unnamed"),
     "PreparedQuery.Execute": ANYONE.judged("node:read and service:read on results, by the query's token if it has one"),
     "PreparedQuery.ExecuteRemote": ANYONE.judged("the same").large(free_bytes=_NESTED_BYTES),
-    "PreparedQuery.Explain": VALID.judged("query:read on the name of what was found").filtered(visible),
+    "PreparedQuery.Explain": VALID.judged("query:read on the name of the matching query").filtered(visible),
     "PreparedQuery.Get": VALID.judged("query:read on the name, if it has one").filtered(redacted_queries),
     "PreparedQuery.List": _READ_FILTERED,
     "Session.Apply": VALID.judged("session:write on the session's node"),
@@ -255,8 +261,8 @@ METHODS: Mapping[str, Access] = {
     "Status.Peers": ANYONE,
     "Status.Ping": ANYONE,
     "Status.RaftStats": ANYONE,
-    "Txn.Apply": VALID.judged("of each operation what it asks for alone").filtered(visible).large(*TXN_WRITES),
-    "Txn.Read": VALID.judged("of each operation what it asks for alone").filtered(visible).large(*TXN_READS),
+    "Txn.Apply": VALID.judged("each operation's own permissions").filtered(visible).large(*TXN_WRITES),
+    "Txn.Read": VALID.judged("each operation's own permissions").filtered(visible).large(*TXN_READS),
 }
 
 KEY_LIST_POLICY: Mapping[str, Access] = {

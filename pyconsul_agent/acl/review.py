@@ -33,7 +33,7 @@ def review(text: str, *, legacy: bool = False, stored: bool = False) -> list[str
         # compat: Consul 1.16 uses the last level, which silently overrides an earlier `deny`.
         raise RPCError(f"Invalid ACL rules: {next(twice)}")
     found = (
-        (f"{each}; the last counts" for each in twice),
+        (f"{each}; the last value is used" for each in twice),
         _ignored(odd),
         _repeated(rules),
         _not_lower_case(rules),
@@ -59,7 +59,7 @@ def _repeated(rules: Rules) -> Iterator[str]:
             winner = by_name[rule.name]
             for level, counts in ((rule.policy, winner.policy), (rule.intentions, winner.intentions)):
                 if level and level.lower() != counts.lower():
-                    yield f"{_named(kind, rule.name)} is given twice: {_shown(counts)} counts, not {_shown(level)}"
+                    yield f"{_named(kind, rule.name)} is given twice: {_shown(counts)} overrides {_shown(level)}"
 
 
 def _not_lower_case(rules: Rules) -> Iterator[str]:
@@ -71,7 +71,7 @@ def _not_lower_case(rules: Rules) -> Iterator[str]:
             for level in (rule.policy, rule.intentions):
                 if level != level.lower():
                     where = _named(kind, rule.name)
-                    yield f"{_shown(level)} in {where} loses to any other rule for it; write {_shown(level.lower())}"
+                    yield f"{_shown(level)} in {where} is overridden by any other rule; write {_shown(level.lower())}"
 
 
 def _suggestion(word: str, known: Iterable[str]) -> str:

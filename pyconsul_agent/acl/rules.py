@@ -132,7 +132,7 @@ def _shown(base: str, rule: Rule) -> str:
 
 def _decoded(text: str, legacy: bool, odd: ParseWarnings) -> Rules:
     if len(text) > CHARACTERS_MAX:
-        raise DecodeError(f"{len(text)} characters are too many, {CHARACTERS_MAX} are allowed")
+        raise DecodeError(f"the rules are {len(text)} characters long, but the limit is {CHARACTERS_MAX}")
     text = text.removeprefix("\ufeff")
     is_json = text.lstrip().startswith("{")
     reader = _Reader("" if is_json else text, odd)
@@ -231,7 +231,7 @@ def items_of_json(text: str) -> Sequence[Item]:
     except json.JSONDecodeError as error:
         raise DecodeError(f"At {error.lineno}:{error.colno}: {error.msg}") from None
     except (RecursionError, ValueError):
-        raise DecodeError("nested too deeply, or a number too long") from None
+        raise DecodeError("the rules are nested too deeply, or contain a number that is too long") from None
     return _flat(parsed, 0).items
 
 
@@ -242,7 +242,7 @@ def _pairs(members: list[tuple[str, Any]]) -> Block:
 def _flat(block: Block, depth: int) -> Block:
     """Flatten the members that contain only objects, as Consul's parser does."""
     if depth > DEPTH_MAX:
-        raise DecodeError("nested too deeply")
+        raise DecodeError("the rules are nested too deeply")
     return Block(
         tuple(
             Item(item.keys, _flat(item.value, depth + 1) if isinstance(item.value, Block) else item.value, 0)
@@ -254,7 +254,7 @@ def _flat(block: Block, depth: int) -> Block:
 
 def _taken_apart(item: Item, depth: int) -> Iterator[Item]:
     if depth > DEPTH_MAX:
-        raise DecodeError("nested too deeply")
+        raise DecodeError("the rules are nested too deeply")
     found = item.value
     if isinstance(found, Block) and found.items and all(isinstance(each.value, Block) for each in found.items):
         for member in found.items:

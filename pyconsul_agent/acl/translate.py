@@ -40,7 +40,7 @@ class _Line(Record, eq=False):
 def translate(text: str) -> str:
     """Return the rules with each named resource kind replaced by its `_prefix` variant. Raises DecodeError."""
     if len(text) > CHARACTERS_MAX:
-        raise DecodeError(f"{len(text)} characters are too many, {CHARACTERS_MAX} are allowed")
+        raise DecodeError(f"the rules are {len(text)} characters long, but the limit is {CHARACTERS_MAX}")
     text = text.removeprefix("\ufeff")
     if text.lstrip().startswith("{"):
         text = "\n".join(map(_hcl, items_of_json(text)))

@@ -135,7 +135,7 @@ def _audiences(claims: Mapping[str, Any], *, may_be_null: bool) -> list[str]:
     given = claims.get("aud", [])
     audiences = given if isinstance(given, list) else [given]
     if not all(isinstance(each, str) or (each is None and may_be_null) for each in audiences):
-        raise ValueError("failed to unmarshal claims: aud is neither text nor a list of texts")
+        raise ValueError("failed to unmarshal claims: aud must be a string or a list of strings")
     return [each or "" for each in audiences]
 
 
@@ -213,4 +213,4 @@ def _text(value: Any, source: str) -> str:
         return "true" if value else "false"
     if isinstance(value, int | float):
         return str(int(value))
-    raise ValueError(f"error converting claim {quote(source)} to string: it is neither text, number nor boolean")
+    raise ValueError(f"error converting claim {quote(source)} to string: it is not a string, number or boolean")
