@@ -20,19 +20,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the simulator and return its exit code, which is 0 if every seed passed."""
     parser = argparse.ArgumentParser(prog="python -m pyconsul_agent.simulate", description=__doc__)
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
-    parser.add_argument("--seeds", type=int, default=1, help="how many, counted up from the first")
-    parser.add_argument("--hours", type=float, default=0.0, help="go on with further seeds for so many simulated hours")
-    parser.add_argument("--shrink", action="store_true", help="find the fewest faults with which a failing seed fails")
-    parser.add_argument("--faults", type=_positions, help="perform only these of the drawn faults: 0,3,4")
+    parser.add_argument("--seeds", type=int, default=1, help="the number of consecutive seeds to run")
+    parser.add_argument("--hours", type=float, default=0.0, help="keep running seeds for this many simulated hours")
+    parser.add_argument("--shrink", action="store_true", help="reduce each failing seed to a minimal set of faults")
+    parser.add_argument("--faults", type=_positions, help="inject only the faults at these positions, such as 0,3,4")
     parser.add_argument("--profile", choices=[*sorted(PROFILES), RAFT], default="article")
     parser.add_argument("--history", metavar="FILE", help="write the last seed's operations as JSON lines")
-    parser.add_argument("--tls", action="store_true", help="with TLS everywhere; digests then differ from run to run")
-    parser.add_argument("-v", "--verbose", action="store_true", help="print drawn options and every agent's log")
-    parser.add_argument("-q", "--quiet", action="store_true", help="print failures and the closing line only")
+    parser.add_argument("--tls", action="store_true", help="enable TLS everywhere; digests then differ between runs")
+    parser.add_argument("-v", "--verbose", action="store_true", help="print the run's options and every agent's log")
+    parser.add_argument("-q", "--quiet", action="store_true", help="print only failures and the summary")
     given = parser.parse_args(arguments)
     if given.profile == RAFT:
         if given.shrink or given.faults is not None or given.history or given.tls:
-            parser.error(f"--profile {RAFT} draws no faults, keeps no history and has no TLS")
+            parser.error(f"--profile {RAFT} does not support --shrink, --faults, --history or --tls")
         return _raft_alone(given.seed, given.seeds, given.hours)
     profile = PROFILES[given.profile]
     began = processor_s()

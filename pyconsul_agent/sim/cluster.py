@@ -341,7 +341,7 @@ class Cluster:
         deadline = loop.time() + within_s
         while not holds():
             if loop.time() >= deadline:
-                raise Unmet(f"{what}: not within {within_s:g} s\n{self.describe()}")
+                raise Unmet(f"{what}: condition not met within {within_s:g} s\n{self.describe()}")
             await asyncio.sleep(POLL_S)
 
     async def ready(self, within_s: float = 60.0) -> Node:

@@ -82,7 +82,7 @@ def parse(data: bytes) -> Answer:
     """Parse a complete response that uses Content-Length or chunked encoding. Raises ValueError if it is truncated."""
     head, separator, body = data.partition(b"\r\n\r\n")
     if not separator:
-        raise ValueError("response cut off in its head")
+        raise ValueError("the response headers were cut off")
     lines = head.decode("latin-1").split("\r\n")
     status = int(lines[0].split(" ")[1])
     headers: dict[str, str] = {}
@@ -92,7 +92,7 @@ def parse(data: bytes) -> Answer:
     if headers.get("transfer-encoding") == "chunked":
         body = _unchunked(body)
     elif len(body) != int(headers.get("content-length", "0")):
-        raise ValueError("response cut off in its body")
+        raise ValueError("the response body was cut off")
     return Answer(status, headers, body)
 
 
@@ -102,7 +102,7 @@ def _unchunked(data: bytes) -> bytes:
         size, separator, data = data.partition(b"\r\n")
         count = int(size, 16) if separator else -1
         if count < 0 or data[count : count + 2] != b"\r\n":
-            raise ValueError("response cut off in its body")
+            raise ValueError("the response body was cut off")
         if not count:
             return body
         body += data[:count]

@@ -315,16 +315,16 @@ class SimLoop(asyncio.BaseEventLoop):
         """Do nothing, because there is no selector to produce events."""
 
     async def getaddrinfo(self, *args: Any, **options: Any) -> Any:
-        raise SimError("simulated code must resolve names by env.resolver")
+        raise SimError("simulated code must resolve names through env.resolver")
 
     async def create_server(self, *args: Any, **options: Any) -> Any:
-        raise SimError("simulated code must listen by env.net")
+        raise SimError("simulated code must listen through env.net")
 
     async def create_connection(self, *args: Any, **options: Any) -> Any:
-        raise SimError("simulated code must dial by env.net")
+        raise SimError("simulated code must dial through env.net")
 
     async def create_datagram_endpoint(self, *args: Any, **options: Any) -> Any:
-        raise SimError("simulated code must open sockets by env.net")
+        raise SimError("simulated code must open sockets through env.net")
 
 
 def settle(future: asyncio.Future[T], result: T | None, error: BaseException | None) -> None:

@@ -64,7 +64,7 @@ class SimProcess:
 
     def start(self) -> None:
         """Start the process. It must not be running already, and its host must be powered on."""
-        assert not self.running, f"{self.name} runs already"
+        assert not self.running, f"{self.name} is already running"
         self.lives += 1
         self._error = None
         self._owner = Owner(f"{self.name}#{self.lives}")
@@ -84,7 +84,7 @@ class SimProcess:
         else:
             self._error = task.exception()
             if self._error is not None:
-                self._world.report(f"process {owner.name} ended by {self._error!r}", self._error)
+                self._world.report(f"process {owner.name} failed with {self._error!r}", self._error)
         self.leftovers += [f"{owner.name}: task {left!r}" for left in owner.pending_tasks()]
         self.leftovers += [f"{owner.name}: {left!r}" for left in self._world.network.sockets_of(owner)]
         self._well.append(owner)

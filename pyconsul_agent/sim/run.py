@@ -264,9 +264,9 @@ class SeedRun:
             raise self.violations[0]
         for node in self.cluster.nodes.values():
             if any(node.exit_codes) and node.name not in self.driver.may_exit:
-                raise Violation(f"an agent ended by itself: {node.name}, exit codes {node.exit_codes}")
+                raise Violation(f"an agent exited unexpectedly: {node.name}, exit codes {node.exit_codes}")
         if self.cluster.complaints and not self.driver.may_exit:
-            raise Violation("an agent logged a defect: " + self.cluster.complaints[0])
+            raise Violation("an agent logged an internal error: " + self.cluster.complaints[0])
 
     # --- the scenario -----------------------------------------------------------------------------------------------
 
@@ -307,9 +307,11 @@ class SeedRun:
             await self._write_one(number)
         self._mark("written")
         # A server that was declared dead rejoins Raft once gossip finds it (push/pull runs every 30 s).
-        await self.cluster.until("all alive in all views", lambda: not self._disagreements(), AGREE_WITHIN_S)
+        await self.cluster.until(
+            "all agents see each other as alive", lambda: not self._disagreements(), AGREE_WITHIN_S
+        )
         self._mark("alive")
-        await self.cluster.until("all servers vote", self._all_vote, VOTE_WITHIN_S)
+        await self.cluster.until("all servers are voters", self._all_vote, VOTE_WITHIN_S)
         await self.cluster.until("equal applied indexes", self._equal, EQUAL_WITHIN_S)
         same_state.check(self._states())
         if self.drawn.seed % PATIENT_EVERY == 0:
@@ -325,7 +327,7 @@ class SeedRun:
             if done.outcome == "ok":
                 return
             await asyncio.sleep(0.2)
-        raise Unmet(f"write {number} of the liveness phase: {done}\n{self.cluster.describe()}")
+        raise Unmet(f"write {number} of the liveness phase failed: {done}\n{self.cluster.describe()}")
 
     async def _catalog_agrees(self) -> None:
         """Check that anti-entropy brings the catalog back in line with the agents within two rounds."""
@@ -365,7 +367,7 @@ class SeedRun:
 
     def _disagreements(self) -> list[str]:
         if not all(node.running for node in self.cluster.nodes.values()):
-            return ["somebody is down"]
+            return ["at least one agent is down"]
         return agreement.disagreements({name: node.statuses() for name, node in self.cluster.nodes.items()})
 
     def judge(self) -> None:

@@ -10,7 +10,7 @@ from pyconsul_agent.sim.history import Violation
 def disagreements(views: Mapping[str, Mapping[str, str]]) -> list[str]:
     """List the cases where an agent does not see another as alive. `views` maps each agent to its member statuses."""
     return [
-        f"{viewer} believes {name} {view.get(name, 'unknown')}"
+        f"{viewer} sees {name} as {view.get(name, 'unknown')}"
         for viewer, view in views.items()
         for name in views
         if view.get(name) != "alive"
@@ -23,4 +23,4 @@ def check_catalog(
     """Raise Violation if an agent's (service ID, tags) pairs differ from those in the catalog."""
     here, there = dict(local), dict(catalog)
     if here != there:
-        raise Violation(f"I14 anti-entropy: {node} has {here}, the catalog {there}")
+        raise Violation(f"I14 anti-entropy: {node} has {here}, but the catalog has {there}")

@@ -23,6 +23,6 @@ def check(history: History, restored: Sequence[float] = ()) -> None:
         took = operation.end - operation.begin
         ended_by_restore = any(operation.begin <= at <= operation.end for at in restored)
         if operation.header == operation.guard and took < wait - 1e-6 and not ended_by_restore:
-            raise Violation(f"I13 woken without a change: {operation}")
+            raise Violation(f"I13 blocking query woken without a change: {operation}")
         if took > wait * (1 + 1 / JITTER_FRACTION) + LATE_S:
-            raise Violation(f"I13 later than its deadline: {operation}")
+            raise Violation(f"I13 blocking query returned later than its deadline: {operation}")

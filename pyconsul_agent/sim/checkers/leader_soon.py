@@ -34,7 +34,7 @@ class LeaderSoon:
             self._there, self._since = there, now
         elif now - self._since > self._within_s:
             raise Violation(
-                f"no leader for {now - self._since:.1f} s while {', '.join(there)} run, a quorum of "
+                f"no leader for {now - self._since:.1f} s while {', '.join(there)} are running, a quorum of "
                 f"{[self._name(server.id) for server in voters(self._configuration)]} (entry {self._index})"
             )
 

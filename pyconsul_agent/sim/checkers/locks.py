@@ -36,7 +36,7 @@ def _check_holders(truth: AppliedLog) -> None:
             lock.holder, taken[key] = request.dir_ent.session, index
         elif request.op == "unlock" and applied.result is True:
             if lock.holder != request.dir_ent.session:
-                raise Violation(f"I12 released by another: {key} at {index}, held by {lock.holder or 'nobody'}")
+                raise Violation(f"I12 released by another session: {key} at {index}, held by {lock.holder or 'nobody'}")
             lock.holder = ""
         elif request.op == "delete":
             lock.holder = ""

@@ -15,10 +15,10 @@ def check(history: History) -> None:
         if operation.read is not None:
             newest = max((each[1] for each in before), default=0)
             if operation.index < newest:
-                raise Violation(f"P2 ModifyIndex goes back: {operation} after {newest}")
+                raise Violation(f"P2 ModifyIndex goes backwards: {operation} after {newest}")
             if operation.header < max(operation.index, 1):
                 raise Violation(f"P2 X-Consul-Index below ModifyIndex: {operation}")
         header = max((each[2] for each in before), default=0)
         if operation.header < header:
-            raise Violation(f"P2 X-Consul-Index goes back: {operation} after {header}")
+            raise Violation(f"P2 X-Consul-Index goes backwards: {operation} after {header}")
         reads.setdefault(operation.key, []).append((operation.end, operation.index, operation.header))

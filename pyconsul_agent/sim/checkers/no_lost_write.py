@@ -29,7 +29,7 @@ def _check_write(operation: Operation, found: list[Applied]) -> None:
         if not operation.applied_before < done[0].index <= operation.applied_after:
             raise Violation(f"I10 write outside its interval: {operation} at index {done[0].index}")
     elif operation.outcome == "fail" and done and not isinstance(done[0].result, Exception):
-        raise Violation(f"I10 refused write was done: {operation} at index {done[0].index}")
+        raise Violation(f"I10 refused write was applied: {operation} at index {done[0].index}")
 
 
 def _check_deletes(history: History, truth: AppliedLog) -> None:

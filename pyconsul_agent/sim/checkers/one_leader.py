@@ -15,4 +15,4 @@ class OneLeader:
         """Record an election. Raises Violation if the term already has a different leader."""
         other = self.leaders.setdefault(term, server)
         if other != server:
-            raise Violation(f"I1 one leader a term: {other} and {server} in term {term}")
+            raise Violation(f"I1 more than one leader was elected: {other} and {server} in term {term}")

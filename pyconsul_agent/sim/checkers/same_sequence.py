@@ -19,7 +19,7 @@ class SameSequence:
         """Check an entry that a server has applied. `life` is the server's start count. Raises Violation."""
         before = self._last.get((server, life), 0)
         if entry.index <= before:
-            raise Violation(f"I5 applied index goes back: {server} applies {entry.index} after {before}")
+            raise Violation(f"I5 applied index goes backwards: {server} applies {entry.index} after {before}")
         self._last[server, life] = entry.index
         content = hashlib.sha256(b"%d %d " % (entry.term, entry.type))
         for part in (entry.data or b"", entry.extensions or b""):

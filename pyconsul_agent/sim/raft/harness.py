@@ -195,7 +195,7 @@ class Simulation:
             done = Done(reverted=node.disk.initial())
         self.judge.stored(ready.entries)
         if received is not None:
-            require(received.index > node.machine.index, "state machine goes back", node.id, received.index)
+            require(received.index > node.machine.index, "state machine goes backwards", node.id, received.index)
             node.machine = received.copy()
             done = Done(installed=True, snapshot_id=f"s{received.index}")
         for effect in ready.after_sync:

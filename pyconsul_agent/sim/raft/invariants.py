@@ -108,7 +108,7 @@ class Disk(MutableRecord):
         """Perform the storage part of a Ready."""
         if ready.hard_state is not None:
             hard = ready.hard_state
-            require(hard.term >= self.hard.term, "I6 term goes back on disk", self.hard, hard)
+            require(hard.term >= self.hard.term, "I6 term goes backwards on disk", self.hard, hard)
             earlier = self.votes.setdefault(hard.vote_term, hard.voted_for)
             require(earlier == hard.voted_for, "I6 two votes in a term", hard, earlier)
             self.hard = hard
@@ -227,7 +227,7 @@ class InvariantChecker:
             return
         commit, applied = raft.commit_index, node.machine.index
         require(applied <= commit <= raft.last_index, "I5 order", node.id, applied, commit, raft.last_index)
-        require(commit >= node.seen[0] and applied >= node.seen[1], "I5 goes back", node.id, node.seen)
+        require(commit >= node.seen[0] and applied >= node.seen[1], "I5 index decreased", node.id, node.seen)
         node.seen = (commit, applied)
         if raft.role is not Role.LEADER:
             return
