@@ -181,7 +181,7 @@ async def test_a_forgotten_registration_is_made_again(running):
 
 async def test_what_is_wrong_is_told():
     async with Consul(f"http://{HOST}:1") as consul:
-        with pytest.raises(ConsulError, match=f"http://{HOST}:1 does not answer: "):
+        with pytest.raises(ConsulError, match=f"http://{HOST}:1 did not respond: "):
             await consul.kv.get("a")
     with pytest.raises(ConsulError, match="outside of `async with`"):
         await consul.kv.get("a")
@@ -201,7 +201,7 @@ async def test_what_is_wrong_is_told():
 
 async def test_a_server_that_is_no_consul_is_told(web):
     async with Consul(f"{HOST}:{web}") as consul:
-        with pytest.raises(APIError, match="no JSON in a response with status 200"):
+        with pytest.raises(APIError, match="expected JSON in the response with status 200"):
             await consul.kv.get("a")
 
 
@@ -211,7 +211,7 @@ async def test_a_leader_is_elected_and_no_other_key_is_overwritten(running):
             assert await consul.leader("jobs") == "host-1"
         assert await consul.leader("jobs") is None
         await consul.kv.put("settings", "precious")
-        with pytest.raises(ConsulError, match="already exists for another use"):
+        with pytest.raises(ConsulError, match="already used for something else"):
             await consul.lock("settings").__aenter__()
         assert await consul.kv.get("settings") == "precious"
 
@@ -255,7 +255,7 @@ async def test_instances_of_one_agent_are_found_by_dns_and_by_prepared_query(run
             assert {(row["host"], row["port"]) for row in await resolver.resolve(name)} == places
         with pytest.raises(OSError, match="no instance is passing"):
             await resolver.resolve("none.service.consul")
-        with pytest.raises(OSError, match=f"DNS at {HOST}:1 does not answer"):
+        with pytest.raises(OSError, match=f"DNS at {HOST}:1 did not respond"):
             await consul.resolver(dns=(HOST, 1)).resolve("web.service.consul")
 
 
@@ -278,7 +278,7 @@ async def test_tls_is_verified_both_ways(running, tmp_path, monkeypatch):
         for name, value, lack in (
             ("CONSUL_CACERT", files.ca, "certificate verify failed"),
             ("CONSUL_TLS_SERVER_NAME", SERVER, "mismatch"),
-            ("CONSUL_CLIENT_CERT", files.certificate, "does not answer"),
+            ("CONSUL_CLIENT_CERT", files.certificate, "did not respond"),
             ("CONSUL_CLIENT_KEY", files.key, "CONSUL_CLIENT_KEY"),
         ):
             with pytest.raises(ConsulError, match=lack):

@@ -197,7 +197,7 @@ async def test_the_last_known_instances_serve_for_an_hour_with_one_warning(consu
         clock(tables.OUTAGE_S - 10 * PATIENCE_S)
         assert [await call() for _ in range(3)] == [200] * 3
         clock(10 * PATIENCE_S)
-        assert "does not answer" in str(await fails(call))
+        assert "did not respond" in str(await fails(call))
         assert ["for up to 60 minutes" in record.getMessage() for record in caplog.records] == [True]
         await consul.restart()
         await consul.service("web", port=port)
@@ -349,7 +349,7 @@ async def test_no_call_overtakes_the_beginning_of_a_watch_of_changes(consul, is_
             await consul.kill()
         changes = client.watch_changes(prefix="app/", timeout=PATIENCE_S)
         if is_away:
-            with pytest.raises(ConsulError, match="does not answer"):
+            with pytest.raises(ConsulError, match="did not respond"):
                 await client.kv.entries("app/")
             await consul.restart()
         assert await client.kv.entries("app/") == []

@@ -132,7 +132,7 @@ async def test_a_burst_of_several_clients_shares_the_limit_and_delays_no_renewal
     for target in urgent:
         await one.ask("PUT", target)
     await one.ask("GET", "/v1/kv/a?index=1")
-    with pytest.raises(RequestTimeout, match="unsent, the 16 connections") as raised:
+    with pytest.raises(RequestTimeout, match="before sending because all 16 connections") as raised:
         await one.ask("PUT", "/v1/kv/release=a", timeout=0.05)
     assert not raised.value.outcome_unknown
     assert server.seen[Limits().calls :] == [*urgent, "/v1/kv/a?index=1"]
@@ -176,7 +176,7 @@ async def test_a_full_agent_halves_the_watches_of_a_process(connect, server, mon
     server.released.set()
     await asyncio.gather(*waiting)
     assert server.seen[-1] == "/v1/kv/held?index=5&wait=1ms"
-    assert "for 60 minutes this process keeps 2 watches" in caplog.records[0].getMessage()
+    assert "for 60 minutes, this process is limited to 2 watches" in caplog.records[0].getMessage()
 
 
 def test_the_watches_are_halved_in_steps_down_to_a_minimum_and_come_back():
@@ -317,5 +317,5 @@ def test_a_truncated_upload_is_no_loss_of_the_leader():
 
 
 def test_limits_are_above_zero():
-    with pytest.raises(ValueError, match="limit of calls"):
+    with pytest.raises(ValueError, match="calls limit"):
         Limits(calls=0)

@@ -101,8 +101,8 @@ def test_different_states_and_different_indexes_are_seen():
 def test_views_that_lack_somebody_or_believe_him_dead_disagree():
     all_alive = {"a": "alive", "b": "alive"}
     assert agreement.disagreements({"a": all_alive, "b": all_alive}) == []
-    assert agreement.disagreements({"a": all_alive, "b": {"b": "alive"}}) == ["b believes a unknown"]
-    assert agreement.disagreements({"a": {**all_alive, "b": "leaving"}, "b": all_alive}) == ["a believes b leaving"]
+    assert agreement.disagreements({"a": all_alive, "b": {"b": "alive"}}) == ["b sees a as unknown"]
+    assert agreement.disagreements({"a": {**all_alive, "b": "leaving"}, "b": all_alive}) == ["a sees b as leaving"]
 
 
 def test_a_catalog_that_differs_from_the_agent_is_seen():
@@ -136,7 +136,7 @@ def test_an_acknowledged_write_must_be_in_the_log_once_and_in_its_time():
 def test_a_refused_write_must_not_have_been_done():
     refused = operation("cas", 0, 1, key="a", value="1", outcome="fail", applied_before=4, applied_after=5)
     no_lost_write.check(history(refused), truth(kv(5, "cas", "a", "1", result=False)))
-    with pytest.raises(Violation, match="refused write was done"):
+    with pytest.raises(Violation, match="refused write was applied"):
         no_lost_write.check(history(refused), truth(kv(5, "cas", "a", "1", result=True)))
     accepted = replace(refused, outcome="ok")
     with pytest.raises(Violation, match="lost"):
@@ -269,11 +269,11 @@ def test_a_wait_ends_with_news_or_with_its_time():
 
 
 def test_a_wait_that_ends_early_without_news_is_seen_unless_a_snapshot_came_in():
-    with pytest.raises(Violation, match="I13 woken without a change"):
+    with pytest.raises(Violation, match="I13 blocking query woken without a change"):
         blocking.check(watched(1, 1.5, header=5), [0.9, 1.6])
     blocking.check(watched(1, 1.5, header=5), [1.2])
 
 
 def test_a_wait_that_does_not_end_in_time_is_seen():
-    with pytest.raises(Violation, match="I13 later than its deadline"):
+    with pytest.raises(Violation, match="I13 blocking query returned later than its deadline"):
         blocking.check(watched(1, 40, header=5))

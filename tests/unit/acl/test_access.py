@@ -47,7 +47,7 @@ def test_declarations_find_their_names_in_real_requests():
 def test_mistaken_declarations_fail_at_once():
     with pytest.raises(ValueError, match="service:read: a name is missing"):
         needs("service:read")
-    with pytest.raises(ValueError, match="operator:read: a name is too much"):
+    with pytest.raises(ValueError, match="operator:read: a name is not allowed"):
         needs("operator:read", on="name")
     with pytest.raises(AttributeError):
         needs("operator:list")

@@ -46,9 +46,9 @@ def test_a_rule_with_two_levels_is_refused_by_name_unless_it_is_stored(text, wor
             'key_prefix { policy = "deny" }',
             'a key_prefix block without a name is a rule for the name "policy"; write key_prefix "NAME" { ... }',
         ),
-        (rule("key", "a", "read") + rule("key", "a", "write"), 'key "a" is given twice: "write" counts, not "read"'),
+        (rule("key", "a", "read") + rule("key", "a", "write"), 'key "a" is given twice: "write" overrides "read"'),
         ('operator = "DENY"', 'operator = "DENY" has no effect; write "deny"'),
-        (rule("key", "a", "Deny"), '"Deny" in key "a" loses to any other rule for it; write "deny"'),
+        (rule("key", "a", "Deny"), '"Deny" in key "a" is overridden by any other rule; write "deny"'),
     ],
 )
 def test_what_has_another_effect_than_it_seems_is_named(text, warning):
@@ -76,7 +76,7 @@ def test_servers_refuse_and_warn_but_a_stored_policy_works_and_can_be_renamed(mo
         await api.ok("PUT /v1/snapshot", (await api.ask("GET /v1/snapshot")).body)
         assert await api.ok("PUT /v1/kv/a", token=secret) is True
         stored = await api.ok("GET /v1/acl/policy/name/server-1?warnings")
-        assert stored.pop("Warnings") == ['key "a" sets policy twice, to "deny" and to "write"; the last counts']
+        assert stored.pop("Warnings") == ['key "a" sets policy twice, to "deny" and to "write"; the last value is used']
         assert stored == await api.ok("GET /v1/acl/policy/name/server-1")
         await api.ok(f"PUT /v1/acl/policy/{stored['ID']}", {"Name": "renamed", "Rules": TWO_LEVELS})
         for line, body in (

@@ -76,7 +76,7 @@ def test_a_files_habits_do_not_change_its_meaning():
     ],
 )
 def test_texts_beyond_reason_are_refused_by_name(text, words):
-    words = words.replace("CHARACTERS", f"characters are too many, {CHARACTERS_MAX} are allowed")
+    words = words.replace("CHARACTERS", f"characters long, but the limit is {CHARACTERS_MAX}")
     with pytest.raises(RPCError, match=r"^Failed to parse ACL rules: ") as refused:
         parse_rules(text)
     assert words in str(refused.value)

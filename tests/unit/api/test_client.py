@@ -246,7 +246,7 @@ def test_a_subclass_keeps_its_own_members_that_are_named_like_groups():
 
 def test_the_frames_of_a_grpc_port_are_never_the_text_of_an_error():
     error = no_answer("http://host:8502", "GET", "/v1/kv/a", http.client.BadStatusLine("\0\0\x06\x04\0"))
-    assert str(error) == "http://host:8502 does not answer: that port does not speak HTTP/1"
+    assert str(error) == "http://host:8502 did not respond: that port does not speak HTTP/1"
 
 
 @pytest.mark.parametrize("number", [-1, 2**64, 1.5, True, [0], "x"])

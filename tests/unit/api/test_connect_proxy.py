@@ -200,7 +200,7 @@ async def test_the_command_registers_itself_and_leaves_at_a_signal(consul):
         ("proxy -service web -register", "only be specified with -service and -listen"),
         ("proxy -sidecar-for web -upstream db:1", "-upstream cannot be used with"),
         ("proxy -sidecar-for web", "connection refused"),
-        ("proxy -proxy-id web", "does not answer"),
+        ("proxy -proxy-id web", "did not respond"),
         ("expose", "via the -service flag"),
         ("expose -service web", "via the -ingress-gateway flag"),
         ("expose -service web -ingress-gateway in", "via the -port flag"),

@@ -111,7 +111,7 @@ def test_keys_that_the_token_may_not_read_are_an_error(version, rules, caplog):
             with pytest.raises(PermissionDenied, match="may not read"):
                 client.live_settings(Shop, "shop")
             client.settings_source(Settings, "shop")
-    assert "Settings may have defaults instead of its values" in caplog.text
+    assert "Settings may be using defaults instead of values" in caplog.text
 
 
 @pytest.mark.consul(acl=ACL)

@@ -178,7 +178,7 @@ for work in (for_loop, loop_at_the_start_of_a_try):
 def test_a_lost_lock_skips_no_handler_and_raises_when_its_block_ends(consul, python):
     done = run(python, LOOPS, consul.url)
     assert done.stdout == "for_loop True []\nloop_at_the_start_of_a_try True []\n", done.stderr
-    assert "the block of the lost lock inner keeps running" in done.stderr
+    assert "the lock inner was lost, but its block keeps running" in done.stderr
 
 
 TERMINATED = """

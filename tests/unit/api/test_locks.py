@@ -89,9 +89,9 @@ def test_the_keys_are_those_of_the_go_client_and_are_cleaned_up(consul):
 def test_another_use_or_limit_is_a_conflict(consul):
     client = consul.client
     with client.semaphore("a", 2, interrupt=False), client.lock("b/.lock", interrupt=False):
-        with pytest.raises(LockConflict, match="another use"):
+        with pytest.raises(LockConflict, match="used for something else"):
             client.lock("a/.lock", interrupt=False).acquire()
-        with pytest.raises(LockConflict, match="another use"):
+        with pytest.raises(LockConflict, match="used for something else"):
             client.semaphore("b", 2, interrupt=False).acquire()
         with pytest.raises(LockConflict, match=r"semaphore limit conflict \(lock: 2, local: 3\)"):
             client.semaphore("a", 3, interrupt=False).acquire()

@@ -255,7 +255,7 @@ def test_a_release_is_no_loss_and_a_failing_callback_is_only_logged(consul, capl
     with pytest.raises(LockLost), lock:
         lose(lock)
         work()
-    assert "on_lost of the lock job has failed" in caplog.messages
+    assert "the on_lost callback for the lock job has failed" in caplog.messages
 
 
 def test_a_callback_that_would_never_be_awaited_is_refused(consul):

@@ -217,7 +217,7 @@ async def test_an_outage_is_logged_once_though_the_cache_answers_between_failure
 
 async def test_a_silent_agent_ends_handshakes(db, monkeypatch):
     monkeypatch.setattr(credentials, "SILENCE_S_MAX", 0)
-    with pytest.raises(PeerRefused, match="no answer from the agent"):
+    with pytest.raises(PeerRefused, match="no response from the agent"):
         shake(db.client_context("db"), db.server_context())
 
 

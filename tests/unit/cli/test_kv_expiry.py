@@ -31,13 +31,13 @@ def test_the_command_and_the_client_set_an_expiry():
 
 def test_the_command_fails_at_an_agent_that_would_ignore_the_expiry():
     code, _, err, _ = ask(["kv", "put", "-expire-after=30s", "a", "v"], agent_without_expiry)
-    assert code == 1 and "keys cannot expire through this agent" in err
+    assert code == 1 and "this agent does not support key expiry" in err
 
 
 def test_the_client_fails_at_an_agent_that_would_ignore_the_expiry():
     with (
         server(agent_without_expiry) as address,
         sync.Consul(address) as client,
-        pytest.raises(APIError, match="keys cannot expire through this agent"),
+        pytest.raises(APIError, match="this agent does not support key expiry"),
     ):
         client.kv.put("a", "v", expire_after="30s")

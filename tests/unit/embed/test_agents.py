@@ -62,7 +62,7 @@ async def test_a_start_that_fails_says_why():
             await Agent(client_addr=host).start()
     with pytest.raises(ConsulError, match="invalid config key colour"):
         await Agent(colour="blue").start()
-    with pytest.raises(ConsulError, match="client-1 has found no leader within 60 s"):
+    with pytest.raises(ConsulError, match="client-1 found no leader within 60 s"):
         await Agent(server=False, node_name="client-1").start()
     with pytest.raises(ConsulError, match="has not been started"):
         await Agent().kv.get("a")

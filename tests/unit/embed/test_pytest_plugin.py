@@ -166,13 +166,13 @@ def test_cluster(consul_cluster):
         running.kv.put("mine", "kept")
         outcome, output = tests(code, "--consul-url", running.url)
         assert outcome == {"passed": 1, "skipped": 2}, output
-        assert "cannot be given another time: it does not run in this process" in output
+        assert "cannot be fast-forwarded: it does not run in this process" in output
         assert [entry.key for entry in running.kv.entries()] == ["mine"]
         assert running.send("GET", "/v1/agent/services").json().keys() == {"old"}
         gone = running.url
     outcome, output = tests(code, "--consul-url", gone)
     assert outcome == {"error": 2, "skipped": 1}, output
-    assert f"{gone} does not answer" in output
+    assert f"{gone} did not respond" in output
 
 
 def test_a_fixture_of_the_project_with_the_same_name_is_left_alone(tests):
@@ -361,7 +361,7 @@ def test_the_presented_version_is_chosen_and_named_in_the_header(tests, options,
     ("options", "text"),
     [
         (["--consul-version=1.15"], "cannot be '1.15'. Must be one of 1.10.11, 1.16.4, 1.22"),
-        (["--consul-version=1.22", "--consul-url=http://127.0.0.1:1"], "cannot change the Consul at --consul-url"),
+        (["--consul-version=1.22", "--consul-url=http://127.0.0.1:1"], "cannot be combined with --consul-url"),
     ],
     ids=["unknown", "running"],
 )

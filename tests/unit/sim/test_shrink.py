@@ -88,4 +88,4 @@ def test_the_raft_profile_runs_seeds_of_the_cores_and_tells_the_failed_ones(monk
 def test_the_raft_profile_takes_no_option_that_it_would_ignore(option, capsys):
     with pytest.raises(SystemExit):
         simulate.main(["--profile", "raft", *option])
-    assert "draws no faults" in capsys.readouterr().err
+    assert "does not support --shrink" in capsys.readouterr().err
