@@ -129,7 +129,7 @@ def remote(uri="https://keys.example/jwks", **cluster):
         (provider(ClockSkewSeconds=-1), "ClockSkewSeconds is negative"),
         (provider(CacheConfig={"Size": 2**32}), "CacheConfig.Size is too large"),
         (provider({"Local": {"JWKS": "e30="}}), 'no list of "keys"'),
-        (provider({"Local": {"JWKS": "/w=="}}), "not JSON"),
+        (provider({"Local": {"JWKS": "/w=="}}), "not base64-encoded UTF-8 JSON"),
         (provider(remote("/keys")), "URI must begin with"),
         (provider(remote("https://keys.example:99999/")), "out of range"),
         (provider(remote(DiscoveryType="EDS")), "use STRICT_DNS"),
