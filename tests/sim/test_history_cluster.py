@@ -73,6 +73,15 @@ def test_a_new_leader_reads_and_rolls_back_with_the_journal_of_another_server(fr
     simulate(scenario)
 
 
+def test_concurrent_requests_cannot_drop_each_others_prefixes_without_consent():
+    async def scenario(site):
+        api = await site.server()
+        requests = [api.ask(f"PUT {KEPT}", {"Prefixes": [prefix]}) for prefix in ("a/", "b/", "c/", "d/")]
+        assert sorted(response.status for response in await asyncio.gather(*requests)) == [200, 409, 409, 409]
+
+    simulate(scenario)
+
+
 def test_one_request_changes_the_kept_values_on_all_servers_and_lasts():
     async def scenario(site):
         first = await site.server(history={"kv_prefixes": ["old/"]})

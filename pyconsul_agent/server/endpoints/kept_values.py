@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 
 from pyconsul_agent.env.log import Log
@@ -47,6 +48,7 @@ class KeptValuesSetting:
         self._config = config or NO_JOURNAL
         self._log = log
         self._unconfirmed = unconfirmed
+        self._changing = asyncio.Lock()
 
     def endpoints(self) -> list[Endpoint]:
         """Return the methods of this service."""
@@ -69,12 +71,14 @@ class KeptValuesSetting:
         wanted = Setting() if request.reset else Setting(FROM_COMMAND, prefixes)
         # An earlier change that adds a prefix may be in the log but not applied yet. Compared with the older setting,
         # this request would appear to drop nothing, and would erase that prefix's values without consent.
-        await self._proposer.barrier()
-        before, after = self._current(), wanted.effective(self._config)
-        dropped = tuple(prefix for prefix in before.prefixes if not prefix.startswith(after.prefixes))
-        if dropped and not request.erase:
-            return KeptPrefixes(prefixes=before.prefixes, source=before.source, would_erase=dropped)
-        await propose(self._proposer, CommandType.SYSTEM_METADATA, wanted.command())
+        # The barrier covers that case. The lock covers two requests that pass the barrier before either has proposed.
+        async with self._changing:
+            await self._proposer.barrier()
+            before, after = self._current(), wanted.effective(self._config)
+            dropped = tuple(prefix for prefix in before.prefixes if not prefix.startswith(after.prefixes))
+            if dropped and not request.erase:
+                return KeptPrefixes(prefixes=before.prefixes, source=before.source, would_erase=dropped)
+            await propose(self._proposer, CommandType.SYSTEM_METADATA, wanted.command())
         shown = [prefix.decode(errors="replace") for prefix in after.prefixes]
         self._log.info("changed which values the journals keep", prefixes=str(shown), actor=current_actor() or UNKNOWN)
         pending = await self._unconfirmed(request.token)
