@@ -257,12 +257,7 @@ class Simulation:
             target.tokens[token] = (source, life, request.sequence, request.message)
             if stream is not None:
                 target.streams[token] = stream
-            target_life = target.life
             target.raft.receive(token, request.message, self.now)
-
-            def lost() -> None:
-                if target.life != target_life or token in target.tokens:
-                    self._replier(source, life, request.sequence, None)()
 
             # Time out the call in case its reply is lost. Any later reply is ignored.
             self.at(self.CALL_TIMEOUT_S, lambda: self._replier(source, life, request.sequence, None)())
