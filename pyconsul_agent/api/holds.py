@@ -60,6 +60,10 @@ DELAYED_S = 1.0
 """The pause between attempts during an outage or a lock delay."""
 
 
+class WrongKeyFlags(LockConflict):
+    """The key exists, but its flags show that it is not the expected kind of lock or semaphore."""
+
+
 @dataclass(frozen=True, slots=True)
 class Terms:
     """Settings for acquiring and holding a lock."""
@@ -405,7 +409,7 @@ class Hold(ABC):
         """
         entry = next((entry for entry in entries if entry.key == self.key), None)
         if entry is not None and not self._is_own_kind(entry):
-            raise LockConflict(f"the key {self.key} is already used for something else: its flags are {entry.flags}")
+            raise WrongKeyFlags(f"the key {self.key} is already used for something else: its flags are {entry.flags}")
         return entry
 
     def _is_own_kind(self, entry: Entry) -> bool:

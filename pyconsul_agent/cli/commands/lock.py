@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.caller import Background, BlockingCaller, finish
-from pyconsul_agent.api.errors import LockConflict, LockTimeout, RequestFailed
-from pyconsul_agent.api.holds import Hold, LockHold, Terms
+from pyconsul_agent.api.errors import LockTimeout, RequestFailed
+from pyconsul_agent.api.holds import Hold, LockHold, Terms, WrongKeyFlags
 from pyconsul_agent.api.kv_calls import KV_PATH
 from pyconsul_agent.api.semaphores import SEMAPHORE_KEY, SemaphoreHold
 from pyconsul_agent.api.sessions import SESSION
@@ -146,7 +146,7 @@ class _Run:
         return 0
 
     def _explained(self, error: ConsulError) -> str:
-        if isinstance(error, LockConflict) and "another use" in str(error):
+        if isinstance(error, WrongKeyFlags):
             return f"Existing key does not match {'lock' if isinstance(self._hold, LockHold) else 'semaphore'} use"
         method, target = (error.method, error.target) if isinstance(error, RequestFailed) else ("", "")
         step = next((text for verb, part, text in FAILED_STEPS if verb == method and part in target), "")
