@@ -38,7 +38,7 @@ def test_a_value_that_comes_byte_by_byte_ends_with_its_last_byte(value):
 def test_limits_hold_to_the_byte_and_to_the_value(items):
     data = msgpack.pack(items)
     assert scanned(data, bytes_max=len(data), items_max=1 + len(items)) == len(data)
-    with pytest.raises(DecodeError, match="over"):
+    with pytest.raises(DecodeError, match="exceeds"):
         scanned(data, bytes_max=len(data) - 1)
     with pytest.raises(DecodeError, match="values"):
         scanned(data, items_max=len(items))
