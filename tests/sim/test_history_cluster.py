@@ -76,6 +76,7 @@ def test_a_new_leader_reads_and_rolls_back_with_the_journal_of_another_server(fr
 def test_concurrent_requests_cannot_drop_each_others_prefixes_without_consent():
     async def scenario(site):
         api = await site.server()
+        await joined(site, api, "second")  # a commit now takes a round trip, so the requests overlap
         requests = [api.ask(f"PUT {KEPT}", {"Prefixes": [prefix]}) for prefix in ("a/", "b/", "c/", "d/")]
         assert sorted(response.status for response in await asyncio.gather(*requests)) == [200, 409, 409, 409]
 
