@@ -39,6 +39,14 @@ def test_a_lost_lock_ends_the_whole_group_with_exit_code_3(consul):
     assert (command.returncode, errors.splitlines()[-1]) == (3, "Lock lost: it was released or deleted")
 
 
+@pytest.mark.parametrize(("holders", "kind"), [(1, "lock"), (2, "semaphore")])
+def test_an_ordinary_key_is_refused_with_consuls_error(consul, holders, kind):
+    consul.kv.put("job/.lock", "a setting")
+    code, _, errors = command_line(str(consul.http), "lock", f"-n={holders}", "job", "true")
+    assert code == 1
+    assert f"Existing key does not match {kind} use" in errors
+
+
 def test_the_group_ends_when_the_command_is_killed(consul):
     with holding(consul, "-n=2") as command:
         command.kill()
