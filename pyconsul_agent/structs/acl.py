@@ -1,4 +1,4 @@
-"""Rows of the ACL tables: tokens, policies, roles, binding rules, auth methods, and the tokens of before 1.4."""
+"""Rows of the ACL tables: tokens, policies, roles, binding rules, auth methods, and legacy pre-1.4 tokens."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ class ACLRolePolicyLink(GoStruct):
 
 
 class ACLServiceIdentity(GoStruct):
-    """Grants the rights that a service and its sidecar need, in some datacenters or in all."""
+    """An identity that grants the permissions a service and its sidecar need, in some or all datacenters."""
 
     service_name: str = wire("ServiceName", default="")
     datacenters: tuple[str, ...] | None = wire("Datacenters", default=None, json_omit=True)
 
 
 class ACLNodeIdentity(GoStruct):
-    """Grants the rights that a node's agent needs, in one datacenter."""
+    """An identity that grants the permissions a node's agent needs in one datacenter."""
 
     node_name: str = wire("NodeName", default="")
     datacenter: str = wire("Datacenter", default="")
@@ -69,12 +69,12 @@ class ACLTemplatedPolicy(GoStruct):
 
     @property
     def variable(self) -> str:
-        """The name that goes into the template; empty without one."""
+        """The name that is substituted into the template, or an empty string if there is none."""
         return "" if self.template_variables is None else self.template_variables.name
 
 
 class ACLToken(GoStruct):
-    """A token: callers present its `secret_id`, and `accessor_id` names it without giving its rights."""
+    """An ACL token. Callers present its `secret_id`; `accessor_id` identifies it without granting any access."""
 
     accessor_id: str = wire("AccessorID", default="")
     secret_id: str = wire("SecretID", default="")
@@ -97,7 +97,7 @@ class ACLToken(GoStruct):
 
 
 class ACLTokenListStub(GoStruct):
-    """A token as lists show it."""
+    """The summary of a token that list endpoints return."""
 
     accessor_id: str = wire("AccessorID", default="")
     secret_id: str = wire("SecretID", default="")
@@ -132,7 +132,7 @@ class ACLPolicy(GoStruct):
 
 
 class ACLPolicyListStub(GoStruct):
-    """A policy as lists show it, without its rules."""
+    """The summary of a policy that list endpoints return, without its rules."""
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")
@@ -159,7 +159,7 @@ class ACLRole(GoStruct):
 
 
 class ACLBindingRule(GoStruct):
-    """Gives a role or an identity to those logins of an auth method that its selector matches."""
+    """A rule that grants a role or an identity to auth method logins that match its selector."""
 
     id: str = wire("ID", default="")
     description: str = wire("Description", default="")
@@ -187,7 +187,7 @@ class ACLAuthMethod(GoStruct):
 
 
 class ACLAuthMethodListStub(GoStruct):
-    """An auth method as lists show it, without its configuration."""
+    """The summary of an auth method that list endpoints return, without its configuration."""
 
     name: str = wire("Name", default="")
     type: str = wire("Type", default="")

@@ -61,7 +61,10 @@ BUILTIN_POLICIES = {policy.id: policy for policy in (MANAGEMENT_POLICY, READ_ONL
 
 
 def covers(rules: str, builtin: ACLPolicy) -> bool:
-    """Return whether `rules` match a built-in policy of this or a later version, by containing every line of 1.10's."""
+    """Return whether `rules` match a built-in policy from this or a later Consul version.
+
+    They match if they contain every line of the Consul 1.10 policy.
+    """
     level = "read" if builtin.id == READ_ONLY_POLICY.id else "write"
     lines = iter(rules.splitlines())
     return all(line in lines for line in _everything(level).splitlines()) and '"deny"' not in rules

@@ -1,4 +1,4 @@
-"""The configurations of auth methods, and the identity fields that they give a login."""
+"""Auth method configurations, and the identity fields that each method extracts from a login."""
 
 from __future__ import annotations
 

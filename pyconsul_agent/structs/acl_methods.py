@@ -1,6 +1,6 @@
-"""The RPC methods of ACLs: the part of `structs.methods` that only agents with ACLs on read.
+"""The ACL RPC methods, which only agents with ACLs enabled need.
 
-Making so many forms takes a good part of an agent's start.
+They are separate from `structs.methods` because creating their many struct classes slows down agent startup.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ class ACLAuthMethodSetRequest(WriteRequest):
 
 
 class ACLAuthorizationRequest(GoStruct):
-    """One access to authorize: a resource type, a name (`segment`) and an access level."""
+    """A permission to check: a resource type, a resource name (`segment`) and an access level."""
 
     resource: str = wire("Resource", default="")
     segment: str = wire("Segment", default="", json_omit=True)
@@ -68,7 +68,7 @@ class ACLAuthorizationRequest(GoStruct):
 
 
 class ACLAuthorizationResponse(GoStruct):
-    """One access with its decision."""
+    """A permission that was checked, and whether it is granted."""
 
     resource: str = wire("Resource", default="")
     segment: str = wire("Segment", default="", json_omit=True)
@@ -117,7 +117,7 @@ class ACLBindingRuleSetRequest(WriteRequest):
 
 
 class ACLBootstrapParams(GoStruct):
-    """The body of `/v1/acl/bootstrap`; before 1.13 there was none."""
+    """The request body of `/v1/acl/bootstrap`. The endpoint took no body before Consul 1.13."""
 
     bootstrap_secret: str = wire("BootstrapSecret", default="")
 
@@ -227,7 +227,7 @@ class ACLPolicySetRequest(WriteRequest):
 
 
 class ACLReplicationStatus(GoStruct):
-    """How far a secondary datacenter has copied the primary's ACLs."""
+    """The progress of ACL replication from the primary datacenter to a secondary datacenter."""
 
     enabled: bool = wire("Enabled", default=False)
     running: bool = wire("Running", default=False)
@@ -334,7 +334,7 @@ class ACLTokenDeleteRequest(WriteRequest):
 
 BY_SECRET = "secret"  # noqa: S105  (a kind of ID)
 BY_ACCESSOR = "accessor"
-"""How a request names a token: its `token_id_type`."""
+"""A value of `token_id_type`, which specifies how a request identifies a token."""
 
 
 class ACLTokenGetRequest(QueryOptions):

@@ -1,4 +1,4 @@
-"""A policy of ACLs after parsing, as servers send it to resolve tokens of before 1.4."""
+"""Parsed ACL policies, in the format that servers send when resolving legacy pre-1.4 tokens."""
 
 from __future__ import annotations
 
@@ -6,42 +6,42 @@ from pyconsul_agent.structs.base import GoStruct, wire
 
 
 class AgentRule(GoStruct):
-    """The access to the agent API of a node (Consul's `acl.AgentRule`)."""
+    """A rule that controls access to a node's agent API (Consul's `acl.AgentRule`)."""
 
     node: str = wire("Node", default="")
     policy: str = wire("Policy", default="")
 
 
 class EventRule(GoStruct):
-    """The access to user events of a name (Consul's `acl.EventRule`)."""
+    """A rule that controls access to user events by name (Consul's `acl.EventRule`)."""
 
     event: str = wire("Event", default="")
     policy: str = wire("Policy", default="")
 
 
 class KeyRule(GoStruct):
-    """The access to a key or a prefix of keys (Consul's `acl.KeyRule`)."""
+    """A rule that controls access to a key or key prefix (Consul's `acl.KeyRule`)."""
 
     prefix: str = wire("Prefix", default="")
     policy: str = wire("Policy", default="")
 
 
 class NodeRule(GoStruct):
-    """The access to a node in the catalog (Consul's `acl.NodeRule`)."""
+    """A rule that controls access to a node in the catalog (Consul's `acl.NodeRule`)."""
 
     name: str = wire("Name", default="")
     policy: str = wire("Policy", default="")
 
 
 class PreparedQueryRule(GoStruct):
-    """The access to prepared queries of a name (Consul's `acl.PreparedQueryRule`)."""
+    """A rule that controls access to prepared queries by name (Consul's `acl.PreparedQueryRule`)."""
 
     prefix: str = wire("Prefix", default="")
     policy: str = wire("Policy", default="")
 
 
 class ServiceRule(GoStruct):
-    """The access to a service, and to its intentions (Consul's `acl.ServiceRule`)."""
+    """A rule that controls access to a service and its intentions (Consul's `acl.ServiceRule`)."""
 
     name: str = wire("Name", default="")
     policy: str = wire("Policy", default="")
@@ -49,7 +49,7 @@ class ServiceRule(GoStruct):
 
 
 class SessionRule(GoStruct):
-    """The access to the sessions of a node (Consul's `acl.SessionRule`)."""
+    """A rule that controls access to a node's sessions (Consul's `acl.SessionRule`)."""
 
     node: str = wire("Node", default="")
     policy: str = wire("Policy", default="")

@@ -1,4 +1,4 @@
-"""Rules of API gateways that both the leader and the agents apply: which listener takes which route."""
+"""Rules for matching API gateway routes to listeners, shared by the leader and the agents."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ def services_of(route: Route) -> list[HTTPService | TCPService]:
 
 
 def names_listener(parent: ResourceReference, gateway: str, listener: APIGatewayListener) -> bool:
-    """Return whether a parent of a route refers to this listener. Without a section, it refers to all of them."""
+    """Return whether a route's parent reference selects this listener.
+
+    A reference without a section name selects all listeners.
+    """
     return parent.kind in ("", API_GATEWAY) and parent.name == gateway and parent.section_name in ("", listener.name)
 
 
@@ -38,6 +41,6 @@ def _covers(allowed: str, host: str) -> bool:
     if allowed == WILDCARD:
         return True
     if allowed.startswith("*."):
-        # compat: Consul compares only the end of the text, so its `*.example.com` also takes `badexample.com`.
+        # compat: Consul compares only the suffix, so there `*.example.com` also matches `badexample.com`.
         return f".{host}".endswith(allowed.removeprefix(WILDCARD))
     return host == allowed

@@ -1,4 +1,4 @@
-"""The key of an enrolled cluster's backups, and the calls that read and replace it."""
+"""The encryption key for an enrolled cluster's backups, and the RPCs that read and replace it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from pyconsul_agent.structs.methods import Method
 
 
 class BackupKey(GoStruct):
-    """The key that servers encrypt backups to. Keys are in hex. Of two records, the higher `version` is current."""
+    """The key that servers use to encrypt backups.
+
+    Keys are hex-encoded. The record with the highest `version` is current.
+    """
 
     cluster: str = wire("Cluster", default="")
     version: int = wire("Version", default=0)

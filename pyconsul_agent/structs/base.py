@@ -1,26 +1,26 @@
-"""`GoStruct`, the declaration of its fields, and the few Go types that Python has no equal for.
+"""Defines `GoStruct`, its field declarations, and the few Go types that have no Python equivalent.
 
-A struct field is declared once as `name: type = wire("GoName", default)`. The Go name is its spelling on the wire
-(msgpack and, unless the JSON codec says otherwise, JSON); declaration order is Go's, which is the order of JSON.
-Types and their zero values, as Go has them:
+A struct field is declared once as `name: type = wire("GoName", default)`. The Go name is used on the wire, in msgpack
+and, unless the JSON codec overrides it, in JSON. Fields are declared in Go's order, which is also their order in JSON.
+Annotations map to Go types and zero values as follows:
 
 | annotation                     | Go                         | zero   |
 |--------------------------------|----------------------------|--------|
 | `str`                          | string (text)              | `""`   |
 | `bytes`                        | string of any bytes (keys) | `b""`  |
-| `bytes | None`                 | []byte, nil kept apart     | `None` |
+| `bytes | None`                 | []byte, nil != empty       | `None` |
 | `int` / `float` / `bool`       | any integer / float64      | 0      |
 | `Float32`                      | float32                    | 0      |
 | `Duration`                     | time.Duration, nanoseconds | 0      |
 | `GoTime`                       | time.Time                  | year 1 |
-| `tuple[T, ...] | None`         | []T, nil kept apart        | `None` |
-| `Mapping[str, T] | None`       | map[string]T, nil apart    | `None` |
+| `tuple[T, ...] | None`         | []T, nil != empty          | `None` |
+| `Mapping[str, T] | None`       | map[string]T, nil != empty | `None` |
 | a struct / `struct | None`     | T / *T                     | T() / `None` |
 | `Any`                          | interface{}                | `None` |
 
 Files and HTTP bodies that users write are read into the same fields (`wire.go.mapstructure` and
-`wire.go.gojson_reader`). The key in files is the attribute's name, the name in bodies is the Go name.
-Where that is not all, the field says so:
+`wire.go.gojson_reader`). By default, files use the attribute name and HTTP bodies use the Go name. Field metadata can
+change this:
 
 | metadata      | meaning                                                                                     |
 |---------------|---------------------------------------------------------------------------------------------|
@@ -44,13 +44,13 @@ from typing import Any, NewType, TypeVar, cast, dataclass_transform
 from pyconsul_agent.record import Field, Record, field, fields
 
 Duration = NewType("Duration", int)
-"""A span of time in whole nanoseconds, as Go's time.Duration travels."""
+"""A duration in whole nanoseconds, which is how Go's time.Duration is encoded."""
 
 Float32 = NewType("Float32", float)
-"""A number that travels in four bytes."""
+"""A float that is encoded in single precision (four bytes)."""
 
 NUMBER_POINTERS: tuple[Any, ...] = (int | None, Duration | None)
-"""Optional numbers. Where empty fields are left out, a zero of these stays."""
+"""The optional number types. A zero of these types is encoded even where empty fields are omitted."""
 
 ClassT = TypeVar("ClassT")
 
@@ -146,7 +146,7 @@ def equal_but_for_indexes(one: ClassT, other: ClassT) -> bool:
 
 
 OWN_FORMS: set[type] = set()
-"""Structs that travel as a raw string with msgpack of their own inside; `wire.config_entry` knows what is in it."""
+"""Structs that are encoded as a raw string containing nested msgpack. `wire.config_entry` has their codecs."""
 OWN_FORMS_PLUGIN = "pyconsul_agent.wire.config_entry"
 """The codec module for `OWN_FORMS`. It depends on the general codec, which therefore imports it lazily by name."""
 
@@ -158,19 +158,22 @@ def own_form(cls: type[ClassT]) -> type[ClassT]:
 
 
 class Open(GoStruct):
-    """A struct that keeps the fields of later versions that it does not know, and sends them on unchanged."""
+    """A struct that preserves unknown fields from later versions and re-encodes them unchanged."""
 
     unknown: Any = wire("", default=None, json_hidden=True, omit_zero=True, own=True, key="")
     """The unpacked values of unknown fields by name, or None if none of them is set."""
 
 
 class Deferred:
-    """A module that only annotations name. It is imported when a codec first resolves them, not at the start."""
+    """A lazy reference to a module that is used only in annotations.
+
+    The module is imported when a codec first resolves the annotations, rather than at startup.
+    """
 
     def __init__(self, module: str) -> None:
         self._module = module
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # inspection, as by doctest
+        if name.startswith("_"):  # introspection, for example by doctest
             raise AttributeError(name)
         return getattr(import_module(self._module), name)

@@ -1,4 +1,4 @@
-"""Rows of the catalog: nodes, services and what a service declares about its proxy."""
+"""Catalog rows: nodes, services and their proxy settings."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Node(GoStruct):
 
 
 class Weights(GoStruct):
-    """An instance's weight in DNS SRV answers and load balancing, by its health."""
+    """An instance's weight in DNS SRV answers and load balancing, for each health status."""
 
     passing: int = wire("Passing", default=0, unset=1)
     warning: int = wire("Warning", default=0, unset=1)
@@ -72,7 +72,7 @@ class ExposePath(GoStruct):
 
 
 class ExposeConfig(GoStruct):
-    """The paths that a proxy exposes; with `checks`, also those of the service's checks."""
+    """The paths that a proxy exposes. If `checks` is set, the service's health check paths are exposed too."""
 
     checks: bool = wire("Checks", default=False, json_omit=True)
     paths: tuple[ExposePath, ...] | None = wire("Paths", default=None, json_omit=True)
@@ -151,7 +151,7 @@ class ConnectProxyConfig(GoStruct):
 
 
 class PeeringServiceMeta(GoStruct):
-    """How to call a service of the mesh that was imported from a cluster peer."""
+    """The connection details of a mesh service that was imported from a cluster peer."""
 
     sni: tuple[str, ...] | None = wire("SNI", default=None, json_omit=True)
     spiffe_id: tuple[str, ...] | None = wire("SpiffeID", default=None, json_omit=True)
@@ -159,7 +159,7 @@ class PeeringServiceMeta(GoStruct):
 
 
 class ServiceConnect(GoStruct):
-    """The `connect` block of a service: native support of the mesh, or a sidecar to register."""
+    """The `connect` block of a service: native mesh support, or a sidecar to register."""
 
     native: bool = wire("Native", default=False, json_omit=True)
     sidecar_service: ServiceDefinition | None = wire("SidecarService", default=None, json_omit=True, snake=True)
@@ -259,7 +259,7 @@ class ServiceNode(GoStruct):
 
 
 class ServiceName(GoStruct):
-    """The name of a service, where Consul has a struct for it."""
+    """A service name, wrapped in a struct to match Consul's wire format."""
 
     name: str = wire("Name", default="")
 

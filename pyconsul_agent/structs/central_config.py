@@ -1,4 +1,4 @@
-"""Merges proxy-defaults and service-defaults into a proxy or gateway. Its own values win."""
+"""Merges proxy-defaults and service-defaults into a proxy or gateway, whose own settings take precedence."""
 
 from __future__ import annotations
 
@@ -50,10 +50,11 @@ def request_for(service: NodeService) -> ServiceConfigRequest:
 def merged_proxy(
     own: ConnectProxyConfig, central: ServiceConfigResponse, *, inherit_gateway: bool = False, as_maps: bool = True
 ) -> ConnectProxyConfig:
-    """The proxy as it is to run. With `inherit_gateway`, its upstreams have the form of 1.16.
+    """Return the effective proxy configuration, with the central defaults merged in.
 
-    There, those without a gateway mode get the proxy's. compat: in an agent's registrations of 1.10 they do not.
-    Without `as_maps` central settings stay structs, as in a server's answer: their unset fields are null over RPC.
+    With `inherit_gateway`, upstreams without a gateway mode inherit the proxy's mode, as in Consul 1.16. compat: in
+    Consul 1.10 agent registrations they do not. Unless `as_maps` is set, central settings remain structs, as in a
+    server's response, so their unset fields are null over RPC.
     """
     proxy = _proxy(own, central)
     configs = _by_name(central)
@@ -65,7 +66,10 @@ def merged_proxy(
 
 
 def with_gateway_modes(configs: Configs, own: MeshGatewayConfig, central: ServiceConfigResponse) -> Configs:
-    """Return the 1.16 form, in which upstreams inherit the central gateway mode, and the wildcard also the proxy's."""
+    """Fill in the mesh gateway modes of upstreams as Consul 1.16 does.
+
+    Upstreams inherit the central mode. The wildcard upstream also inherits the proxy's mode.
+    """
     gateway = central.mesh_gateway if central.mesh_gateway.mode else (central.proxy_config or {}).get("mesh_gateway")
     inherited = {"mesh_gateway": gateway} if gateway else {}
     wildcard = configs.get(ANY, {}) | ({"mesh_gateway": own} if own.mode else {})
@@ -111,7 +115,7 @@ def _access_logs(own: AccessLogsConfig, central: AccessLogsConfig) -> AccessLogs
 def _upstreams(proxy: ConnectProxyConfig, central: Configs, *, inherit_gateway: bool) -> tuple[Upstream, ...] | None:
     """Merge central settings into the upstreams.
 
-    A transparent proxy also gets those that are only defined centrally.
+    A transparent proxy also gets the upstreams that are only defined centrally.
     """
     rows = list(proxy.upstreams or ())
     for place, own in enumerate(rows):

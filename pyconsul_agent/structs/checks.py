@@ -1,7 +1,7 @@
 """Definitions of health checks, and the table of their kinds.
 
-A kind is one row of `KINDS`: its name, the fields of `CheckType` that ask for it, and what may be wrong with them. A
-new kind is its fields and its row here, and `agent/checks/<name>.py` with its `probe`. Error texts are Consul's.
+Each kind is a row of `KINDS` with its name, the `CheckType` fields that select it, and a validator. To add a kind, add
+its fields and row here, and create `agent/checks/<name>.py` with a `probe` function. Error texts are Consul's.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ class Expectation(GoStruct):
 
 
 class CheckType(GoStruct):
-    """How a check is run: the fields of all kinds, of which those that are set decide its kind."""
+    """The settings for running a check.
+
+    It has the fields of all check kinds; the fields that are set determine the kind.
+    """
 
     check_id: str = wire("CheckID", default="", key="id")
     name: str = wire("Name", default="")
@@ -66,7 +69,10 @@ class CheckType(GoStruct):
     )
     output_max_size: int = wire("OutputMaxSize", default=0)
     tcp_use_tls: bool = later("TCPUseTLS", default=False, snake=True)
-    """A field of current Consul. Like the following ones, it is not in 1.10, so pyconsul sends it only if it is set."""
+    """Whether a TCP check uses TLS.
+
+    Consul 1.10 lacks this field and the following ones, so they are sent only if set.
+    """
     h2ping_use_tls: bool = wire("H2PingUseTLS", default=True, omit_true=True, own=True, snake=True)
     failures_before_warning: int = later("FailuresBeforeWarning", default=0)
     udp: str = later("UDP", default="")
@@ -79,9 +85,9 @@ class CheckType(GoStruct):
 
 
 class CheckDefinition(CheckType):
-    """Consul's `CheckDefinition`: a check that is registered on its own, for the node or for a service of it.
+    """A standalone check definition for the node or one of its services (Consul's `CheckDefinition`).
 
-    It inherits, so that a new kind of check has its fields in one place.
+    It inherits from `CheckType`, so the fields of a new check kind are declared only once.
     """
 
     check_id: str = wire("ID", default="", key="id")
@@ -117,8 +123,8 @@ _UNIT = patterns.pattern(r"[A-Za-z0-9_][A-Za-z0-9:_.\\@-]{0,250}")
 class Kind(Record):
     """One kind of check.
 
-    A definition may ask for several kinds. What runs is the first of them in `KINDS`; what its row says under `Type` is
-    the one with the lowest `type_rank`.
+    A definition may select several kinds. The first one in `KINDS` is run, and the one with the lowest `type_rank` is
+    reported as `Type` in the catalog.
     """
 
     name: str
@@ -144,11 +150,11 @@ KINDS = (
     Kind("http", ("http",), type_rank=1),
     Kind("tcp", ("tcp",), type_rank=3),
     Kind("grpc", ("grpc",), type_rank=0),
-    Kind("docker", ("docker_container_id",), repeats=False, type_rank=5),  # the command in it is what repeats
+    Kind("docker", ("docker_container_id",), repeats=False, type_rank=5),  # the interval belongs to its script
     Kind("script", ("script_args",), runs_code=True, type_rank=6),
     Kind("h2ping", ("h2ping",), type_rank=7),
     ALIAS,
-    # Consul 1.10 does not have these: UDP came with 1.13, the others are ours.
+    # Consul 1.10 lacks these kinds. UDP was added in 1.13, and the others are pyconsul extensions.
     Kind("udp", ("udp",)),
     Kind("os_service", ("os_service",), problem=_unit_problem),
     Kind("python", ("python",), runs_code=True, problem=_python_problem),

@@ -1,8 +1,8 @@
-"""The numbers of the replicated log's commands, which are also those of a snapshot's records. Nobody else has them.
+"""The type numbers of Raft log commands and snapshot records. They are defined only here.
 
-A command is its number as one byte, then its request. Numbers are Consul's; a new command is a new member here, a
-handler in `fsm/apply.py` and, if it adds a kind of rows, a record in `fsm/snapshot.py`. Its names for
-metrics and for `snapshot inspect` are in `telemetry/server_meters.py` and `wire/snapshot_records.py`.
+A command is encoded as a one-byte type number followed by its request. The numbers match Consul's. To add a command,
+add a member here, a handler in `fsm/apply.py` and, if it introduces a new row type, a record in `fsm/snapshot.py`. Its
+names for metrics and `snapshot inspect` go in `telemetry/server_meters.py` and `wire/snapshot_records.py`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import enum
 
 
 class CommandType(enum.IntEnum):
-    """What a command does, or what a record of a snapshot holds."""
+    """The type of a Raft log command or snapshot record."""
 
     REGISTER = 0
     DEREGISTER = 1
@@ -25,15 +25,15 @@ class CommandType(enum.IntEnum):
     TXN = 8
     AUTOPILOT = 9
     AREA = 10
-    """Enterprise's network areas."""
+    """Network areas, a Consul Enterprise feature."""
     ACL_BOOTSTRAP = 11
     INTENTION = 12
     CONNECT_CA = 13
     """A CA command. As a snapshot record, it holds a root certificate."""
     CONNECT_CA_PROVIDER = 14
-    """Used only as a snapshot record."""
+    """The state of the CA provider. Used only as a snapshot record."""
     CONNECT_CA_CONFIG = 15
-    """Used only as a snapshot record."""
+    """The CA configuration. Used only as a snapshot record."""
     INDEX = 16
     """Used only as a snapshot record, for a row of the index table."""
     ACL_TOKEN_SET = 17
@@ -53,7 +53,7 @@ class CommandType(enum.IntEnum):
     FEDERATION_STATE = 30
     SYSTEM_METADATA = 31
     SERVICE_VIRTUAL_IP = 32
-    """This one and those below came after Consul 1.10."""
+    """A service's virtual IP. This type and the following ones were added after Consul 1.10."""
     FREE_VIRTUAL_IP = 33
     KIND_SERVICE_NAMES = 34
     PEERING_WRITE = 35

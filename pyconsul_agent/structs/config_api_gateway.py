@@ -1,4 +1,4 @@
-"""Config entries of API gateways: their listeners, routes and certificates, and what the leader has bound."""
+"""API gateway config entries: listeners, routes, certificates, and the bindings that the leader computes."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from pyconsul_agent.structs.base import Duration, GoTime, Open, later, own_form,
 from pyconsul_agent.structs.config_entry import UpstreamLimits
 
 HEADERS_KB_MAX = 8192
-"""The most that Envoy accepts as `MaxRequestHeadersKB`."""
+"""The largest `MaxRequestHeadersKB` value that Envoy accepts."""
 HIDDEN_KEY = "<hidden>"
-"""Stands for the private key of an inline certificate in a response to a token that may not read it."""
+"""The placeholder for an inline certificate's private key when the caller's token is not allowed to read it."""
 
 
 class ResourceReference(Open):
@@ -34,7 +34,7 @@ class Condition(Open):
 
 
 class Status(Open):
-    """The conditions that the leader has noted on an entry."""
+    """The status conditions that the leader has recorded for a config entry."""
 
     conditions: tuple[Condition, ...] | None = wire("Conditions", default=None)
 
@@ -60,7 +60,7 @@ class APIGatewayListener(Open):
 
 
 class APIGatewayConfigEntry(Open):
-    """The entry `api-gateway`: a gateway's listeners."""
+    """The `api-gateway` config entry, which defines a gateway's listeners."""
 
     KIND: ClassVar[str] = "api-gateway"
 
@@ -85,7 +85,7 @@ class BoundAPIGatewayListener(Open):
 
 @own_form
 class BoundAPIGatewayConfigEntry(Open):
-    """The entry `bound-api-gateway`, in which the leader notes what is attached to a gateway."""
+    """The `bound-api-gateway` config entry, where the leader records a gateway's bound routes and certificates."""
 
     KIND: ClassVar[str] = "bound-api-gateway"
 
@@ -100,7 +100,7 @@ class BoundAPIGatewayConfigEntry(Open):
 
 
 class InlineCertificateConfigEntry(Open):
-    """The entry `inline-certificate`: a certificate and its private key for listeners."""
+    """The `inline-certificate` config entry: a certificate and its private key for listeners."""
 
     KIND: ClassVar[str] = "inline-certificate"
 
@@ -115,7 +115,7 @@ class InlineCertificateConfigEntry(Open):
 
 
 class FileSystemCertificateConfigEntry(Open):
-    """The entry `file-system-certificate`: the paths of a certificate and its key on the gateway's machine."""
+    """The `file-system-certificate` config entry: the paths of a certificate and its key on the gateway's machine."""
 
     KIND: ClassVar[str] = "file-system-certificate"
 
@@ -176,7 +176,7 @@ class URLRewrite(Open):
 
 
 class RetryFilter(Open):
-    """When and how often a gateway repeats a failed request."""
+    """When and how often a gateway retries a failed request."""
 
     num_retries: int = wire("NumRetries", default=0, bits=32)
     retry_on: tuple[str, ...] | None = wire("RetryOn", default=None)
@@ -185,7 +185,7 @@ class RetryFilter(Open):
 
 
 class TimeoutFilter(Open):
-    """How long a request may take in all, and how long it may be idle."""
+    """The total timeout and the idle timeout of a request."""
 
     request_timeout: Duration = wire("RequestTimeout", default=Duration(0))
     idle_timeout: Duration = wire("IdleTimeout", default=Duration(0))
@@ -222,7 +222,7 @@ class HTTPService(Open):
 
 
 class HTTPRouteRule(Open):
-    """Sends the requests that match to services, after its filters."""
+    """A rule that applies filters to matching requests and routes them to services."""
 
     filters: HTTPFilters = wire("Filters", default=HTTPFilters())
     response_filters: HTTPResponseFilters = later("ResponseFilters", default=HTTPResponseFilters())
@@ -231,7 +231,7 @@ class HTTPRouteRule(Open):
 
 
 class HTTPRouteConfigEntry(Open):
-    """The entry `http-route`: rules for the HTTP listeners of API gateways."""
+    """The `http-route` config entry: rules for the HTTP listeners of API gateways."""
 
     KIND: ClassVar[str] = "http-route"
     PROTOCOL: ClassVar[str] = "http"
@@ -255,7 +255,7 @@ class TCPService(Open):
 
 
 class TCPRouteConfigEntry(Open):
-    """The entry `tcp-route`: the service behind TCP listeners of API gateways."""
+    """The `tcp-route` config entry: the service behind TCP listeners of API gateways."""
 
     KIND: ClassVar[str] = "tcp-route"
     PROTOCOL: ClassVar[str] = "tcp"

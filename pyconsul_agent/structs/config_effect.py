@@ -1,4 +1,4 @@
-"""Finds the parts of config entries that are stored without effect here, and those that Consul 1.10 lacks."""
+"""Finds config entry features that pyconsul stores but ignores, and features that Consul 1.10 lacks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ AFTER_1_16 = {
     ("HTTPRouteRule", "ResponseFilters"): "gateway_filters",
     ("HTTPService", "ResponseFilters"): "gateway_filters",
 }
-"""Fields that Consul 1.16 lacks, with the row of `Presented` that each needs."""
+"""Fields that Consul 1.16 lacks, with the `Presented` feature flag that each requires."""
 
 
 def unserved(entry: ConfigEntry) -> list[str]:
@@ -60,7 +60,7 @@ def later_part(entry: ConfigEntry) -> str:
 
 
 def needed_row(entry: ConfigEntry) -> tuple[str, str] | None:
-    """Return the latest row of `Presented` that every server needs to hold an entry, and the part that needs it."""
+    """Return the newest `Presented` feature that all servers need to store an entry, and the part that requires it."""
     return max(_needed_rows(entry), key=lambda needed: introduced_in(needed[0]), default=None)
 
 

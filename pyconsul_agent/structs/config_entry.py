@@ -1,4 +1,4 @@
-"""Config entries other than those of the discovery chain: defaults of services and proxies, the mesh, gateways."""
+"""Config entries outside the discovery chain: service and proxy defaults, mesh settings and gateways."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ else:
 
 
 class UpstreamLimits(Open):
-    """A proxy's limits of connections and requests to one upstream."""
+    """A proxy's connection and request limits for one upstream."""
 
     max_connections: int | None = wire("MaxConnections", default=None, json_omit=True)
     max_pending_requests: int | None = wire("MaxPendingRequests", default=None, json_omit=True)
@@ -29,7 +29,7 @@ class UpstreamLimits(Open):
 
 
 class PassiveHealthCheck(Open):
-    """When a proxy stops using an upstream's instance that keeps failing (outlier detection)."""
+    """Outlier detection settings, which control when a proxy stops using a failing upstream instance."""
 
     interval: Duration = wire("Interval", default=Duration(0), json_omit=True)
     max_failures: int = wire("MaxFailures", default=0, json_omit=True, bits=32)
@@ -39,7 +39,7 @@ class PassiveHealthCheck(Open):
 
 
 class WholePassiveHealthCheck(PassiveHealthCheck):
-    """The form that Consul 1.16 sends inside an upstream's `Config`: unset fields are there, as nil."""
+    """A passive health check as Consul 1.16 sends it in an upstream's `Config`, with unset fields encoded as nil."""
 
     enforcing_consecutive_5xx: int | None = wire("EnforcingConsecutive5xx", default=None, json_omit=True, bits=32)
     max_ejection_percent: int | None = wire("MaxEjectionPercent", default=None, json_omit=True, bits=32)
@@ -62,14 +62,14 @@ class UpstreamConfig(Open):
 
 
 class UpstreamConfiguration(Open):
-    """The defaults for a service's upstreams, and overrides for single ones."""
+    """The defaults for a service's upstreams, and overrides for individual upstreams."""
 
     overrides: tuple[UpstreamConfig, ...] | None = wire("Overrides", default=None, json_omit=True)
     defaults: UpstreamConfig | None = wire("Defaults", default=None, json_omit=True)
 
 
 class ServiceConfigEntry(Open):
-    """The entry `service-defaults`: the protocol and proxy settings of one service."""
+    """The `service-defaults` config entry: the protocol and proxy settings of one service."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -95,13 +95,16 @@ class ServiceConfigEntry(Open):
 
 @own_form
 class ProxyConfigEntry(Open):
-    """The entry `proxy-defaults`: settings for all proxies."""
+    """The `proxy-defaults` config entry: settings for all proxies."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
     config: Mapping[str, Any] | None = wire("Config", default=None)
     logged_protocol: str | None = later("Protocol", default=None, json_hidden=True, keep_empty=True, key="")
-    """Only in the log: what Consul 1.16 takes for the protocol while it validates the change. 1.10 has none."""
+    """The protocol that Consul 1.16 assumes when it validates the change.
+
+    This field appears only in the Raft log, and Consul 1.10 does not have it.
+    """
     mode: str = wire("Mode", default="", json_omit=True)
     transparent_proxy: TransparentProxyConfig = wire("TransparentProxy", default=TransparentProxyConfig())
     mutual_tls_mode: str = later("MutualTLSMode", default="")
@@ -126,7 +129,7 @@ class TransparentProxyMeshConfig(Open):
 
 
 class MeshConfigEntry(Open):
-    """The entry `mesh`: settings of the whole mesh."""
+    """The `mesh` config entry: settings of the whole mesh."""
 
     transparent_proxy: TransparentProxyMeshConfig = wire("TransparentProxy", default=TransparentProxyMeshConfig())
     allow_enabling_permissive_mutual_tls: bool = later("AllowEnablingPermissiveMutualTLS", default=False)
@@ -151,7 +154,7 @@ class GatewayTLSConfig(Open):
 
 
 class IngressServiceConfig(Open):
-    """An ingress gateway's default limits towards its services."""
+    """An ingress gateway's default limits for connections to its services."""
 
     max_connections: int = wire("MaxConnections", default=0, bits=32)
     max_pending_requests: int = wire("MaxPendingRequests", default=0, bits=32)
@@ -160,7 +163,7 @@ class IngressServiceConfig(Open):
 
 
 class IngressService(Open):
-    """A service on an ingress listener, and the hosts that lead to it."""
+    """A service on an ingress listener, and the hosts that are routed to it."""
 
     name: str = wire("Name", default="")
     hosts: tuple[str, ...] | None = wire("Hosts", default=None)
@@ -184,7 +187,7 @@ class IngressListener(Open):
 
 
 class IngressGatewayConfigEntry(Open):
-    """The entry `ingress-gateway`: listeners that let outside traffic into the mesh."""
+    """The `ingress-gateway` config entry: listeners that let outside traffic into the mesh."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -198,7 +201,7 @@ class IngressGatewayConfigEntry(Open):
 
 
 class LinkedService(Open):
-    """A service behind a terminating gateway, and the TLS with which the gateway calls it."""
+    """A service behind a terminating gateway, and the TLS settings that the gateway uses to connect to it."""
 
     name: str = wire("Name", default="", json_omit=True)
     disable_auto_host_rewrite: bool = later("DisableAutoHostRewrite", default=False)
@@ -209,7 +212,7 @@ class LinkedService(Open):
 
 
 class TerminatingGatewayConfigEntry(Open):
-    """The entry `terminating-gateway`: services outside the mesh that a gateway stands for."""
+    """The `terminating-gateway` config entry: services outside the mesh that a gateway represents."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")

@@ -1,4 +1,4 @@
-"""The config entry `jwt-provider`: the issuer and keys of tokens that intentions may require."""
+"""The `jwt-provider` config entry: the issuer and keys of tokens that intentions may require."""
 
 from __future__ import annotations
 
@@ -16,28 +16,28 @@ class LocalJWKS(Open):
 
 
 class RetryPolicyBackOff(Open):
-    """The first and the longest pause between fetches of a key set."""
+    """The initial and maximum delay between attempts to fetch a key set."""
 
     base_interval: Duration = wire("BaseInterval", default=Duration(0), json_omit=True)
     max_interval: Duration = wire("MaxInterval", default=Duration(0), json_omit=True)
 
 
 class JWKSRetryPolicy(Open):
-    """How a failed fetch of a key set is repeated."""
+    """The retry policy for fetching a key set."""
 
     num_retries: int = wire("NumRetries", default=0, json_omit=True)
     retry_policy_back_off: RetryPolicyBackOff | None = wire("RetryPolicyBackOff", default=None, json_omit=True)
 
 
 class JWKSTLSCertProviderInstance(Open):
-    """Envoy's certificate provider that has the CA of the key set's server."""
+    """The Envoy certificate provider that supplies the CA for the JWKS server."""
 
     instance_name: str = wire("InstanceName", default="", json_omit=True)
     certificate_name: str = wire("CertificateName", default="", json_omit=True)
 
 
 class JWKSTLSCertTrustedCA(Open):
-    """The CA of the key set's server: in a file, a variable, or inline."""
+    """The CA for the JWKS server, given as a file, an environment variable or inline data."""
 
     filename: str = wire("Filename", default="", json_omit=True)
     environment_variable: str = wire("EnvironmentVariable", default="", json_omit=True)
@@ -101,7 +101,7 @@ class JWTLocationCookie(Open):
 
 
 class JWTLocation(Open):
-    """One place of a request where a token is looked for."""
+    """A location in a request where Envoy looks for a JWT."""
 
     header: JWTLocationHeader | None = wire("Header", default=None, json_omit=True)
     query_param: JWTLocationQueryParam | None = wire("QueryParam", default=None, json_omit=True)
@@ -122,7 +122,7 @@ class JWTCacheConfig(Open):
 
 
 class JWTProviderConfigEntry(Open):
-    """The entry `jwt-provider`: an issuer, its keys, and where requests carry its tokens."""
+    """The `jwt-provider` config entry: an issuer, its keys, and where requests carry its tokens."""
 
     KIND: ClassVar[str] = "jwt-provider"
 

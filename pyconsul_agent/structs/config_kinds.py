@@ -101,7 +101,7 @@ class Rights(enum.Enum):
 
 
 class EntryKind(Record):
-    """One kind of config entry. Code that a plain start does not need is given by name, and loaded at its first use."""
+    """One kind of config entry. Code that is not needed at startup is referenced by name and loaded on first use."""
 
     name: str
     form: type[ConfigEntry] | str
@@ -112,7 +112,7 @@ class EntryKind(Record):
     related: Callable[[Any], set[str]] | None = None
     """Returns the names of the services that an entry refers to."""
     needs: str = ""
-    """The row of `Presented` that every server needs to store the kind. Empty for the kinds of Consul 1.10."""
+    """The `Presented` feature that every server needs to store this kind. Empty for Consul 1.10 kinds."""
     has_kind_field: bool = True
     written_by_users: bool = True
     """False if only the leader writes entries of this kind."""
@@ -271,7 +271,7 @@ _ROWS = (
 KINDS = {row.name: row for row in _ROWS}
 
 REFERENCE_KINDS = tuple(row.name for row in _ROWS if not row.needs)
-"""The kinds of Consul 1.10, which every server can store."""
+"""The config entry kinds that exist in Consul 1.10, which every server can store."""
 
 _KIND_OF = {row.form: row.name for row in _ROWS if isinstance(row.form, type)}
 
@@ -289,7 +289,10 @@ def form_of(kind: str) -> type[ConfigEntry] | None:
 
 
 def rights_of(kind: str) -> Rights:
-    """Return the permissions of a kind. A kind that only a later Consul server knows counts as part of the mesh."""
+    """Return the ACL permissions that a kind requires.
+
+    Unknown kinds from later Consul versions require mesh permissions.
+    """
     return KINDS[kind].rights if kind in KINDS else Rights.OF_MESH
 
 

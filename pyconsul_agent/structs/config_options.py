@@ -37,7 +37,7 @@ CIPHER_SUITES = {
     "TLS_RSA_WITH_AES_128_CBC_SHA": "AES128-SHA",
     "TLS_RSA_WITH_AES_256_CBC_SHA": "AES256-SHA",
 }
-"""The values of `CipherSuites`, each with the name that Envoy and OpenSSL have for it."""
+"""Maps each valid `CipherSuites` value to its Envoy and OpenSSL name."""
 
 
 class DestinationConfig(Open):
@@ -71,7 +71,7 @@ class RequestNormalizationMeshConfig(Open):
     headers_with_underscores_action: str = wire("HeadersWithUnderscoresAction", default="", json_omit=True)
 
     def problem(self) -> str | None:
-        """Name an action that Envoy does not have. None if both are valid."""
+        """Return an error message if either action is unknown to Envoy, or None if both are valid."""
         for name, action, known in (
             ("PathWithEscapedSlashesAction", self.path_with_escaped_slashes_action, ESCAPED_SLASHES_ACTIONS),
             ("HeadersWithUnderscoresAction", self.headers_with_underscores_action, UNDERSCORES_ACTIONS),

@@ -1,4 +1,4 @@
-"""Config entries of cluster peering."""
+"""Config entries for cluster peering."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class ServiceConsumer(Open):
 
 
 class ExportedService(Open):
-    """A service and those to whom it is exported."""
+    """An exported service and its consumers."""
 
     name: str = wire("Name", default="")
     namespace: str = wire("Namespace", default="", json_omit=True)
@@ -25,7 +25,7 @@ class ExportedService(Open):
 
 
 class ExportedServicesConfigEntry(Open):
-    """The entry `exported-services`: the services that cluster peers may use."""
+    """The `exported-services` config entry: the services that cluster peers may use."""
 
     KIND: ClassVar[str] = "exported-services"
 
@@ -45,7 +45,7 @@ class SamenessGroupMember(Open):
 
 
 class SamenessGroupConfigEntry(Open):
-    """The entry `sameness-group`: partitions and peers whose services of one name count as the same."""
+    """The `sameness-group` config entry: partitions and peers whose same-named services are interchangeable."""
 
     KIND: ClassVar[str] = "sameness-group"
 

@@ -24,7 +24,7 @@ else:
 
 
 class ServiceID(GoStruct):
-    """Names an upstream service in requests for central configuration."""
+    """Identifies an upstream service in requests for central configuration."""
 
     id: str = wire("ID", default="")
 
@@ -37,7 +37,7 @@ class OpaqueUpstreamConfig(GoStruct):
 
 
 class NamedUpstreamConfig(GoStruct):
-    """`OpaqueUpstreamConfig` of Consul 1.16."""
+    """The Consul 1.16 variant of `OpaqueUpstreamConfig`."""
 
     upstream: PeeredServiceName = wire("Upstream", default=PeeredServiceName())
     config: Mapping[str, Any] | None = wire("Config", default=None)
@@ -102,7 +102,10 @@ class ServiceConfigRequest(QueryOptions):
     upstream_ids: tuple[ServiceID, ...] | None = wire("UpstreamIDs", default=None)
     upstreams: tuple[str, ...] | None = wire("Upstreams", default=None)
     upstream_service_names: tuple[PeeredServiceName, ...] | None = later("UpstreamServiceNames", default=None)
-    """None only if the sender lacks this field, which determines the reply format that it can read."""
+    """The upstreams to resolve.
+
+    None means that the sender's version lacks this field, which determines the reply format that it can read.
+    """
 
 
 @own_form
@@ -113,14 +116,14 @@ class ServiceConfigResponse(QueryMeta):
     upstream_configs: Mapping[str, Mapping[str, Any] | None] | None = wire("UpstreamConfigs", default=None)
     upstream_id_configs: tuple[OpaqueUpstreamConfig, ...] | None = wire("UpstreamIDConfigs", default=None)
     named_upstream_configs: tuple[NamedUpstreamConfig, ...] | None = later("NamedUpstreamConfigs", default=None)
-    """Travels as `UpstreamConfigs`, which is a list in Consul 1.16."""
+    """The upstream settings in the Consul 1.16 list format. Encoded under the name `UpstreamConfigs`."""
     mesh_gateway: MeshGatewayConfig = wire("MeshGateway", default=MeshGatewayConfig())
     expose: ExposeConfig = wire("Expose", default=ExposeConfig())
     transparent_proxy: TransparentProxyConfig = wire("TransparentProxy", default=TransparentProxyConfig())
     mode: str = wire("Mode", default="")
     mutual_tls_mode: str = later("MutualTLSMode", default="")
     destination: config_options.DestinationConfig | None = later("Destination", default=None)
-    """Consul sends an empty one for a service that is no destination."""
+    """The service's `Destination` block. Consul sends an empty block if the service is not a destination."""
     access_logs: AccessLogsConfig = later("AccessLogs", default=AccessLogsConfig())
     meta: Mapping[str, str] | None = later("Meta", default=None)
     envoy_extensions: tuple[EnvoyExtension, ...] | None = later("EnvoyExtensions", default=None)

@@ -78,7 +78,7 @@ class ServiceRoute(Open):
 
 
 class ServiceRouterConfigEntry(Open):
-    """The entry `service-router`: routes a service's HTTP requests by the first match."""
+    """The `service-router` config entry: routes a service's HTTP requests by the first match."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -102,7 +102,7 @@ class ServiceSplit(Open):
 
 
 class ServiceSplitterConfigEntry(Open):
-    """The entry `service-splitter`: divides a service's requests by weight."""
+    """The `service-splitter` config entry: divides a service's requests by weight."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -145,20 +145,20 @@ class ServiceResolverFailover(Open):
 
 
 class RingHashConfig(Open):
-    """The size of the ring of the load balancer `ring_hash`."""
+    """The ring size settings for the `ring_hash` load balancer."""
 
     minimum_ring_size: int = wire("MinimumRingSize", default=0, json_omit=True)
     maximum_ring_size: int = wire("MaximumRingSize", default=0, json_omit=True)
 
 
 class LeastRequestConfig(Open):
-    """How many instances the load balancer `least_request` compares."""
+    """The number of instances that the `least_request` load balancer compares."""
 
     choice_count: int = wire("ChoiceCount", default=0, json_omit=True, bits=32)
 
 
 class CookieConfig(Open):
-    """The cookie that a proxy sets to keep a client at one instance."""
+    """The cookie that a proxy sets to pin a client to one instance."""
 
     session: bool = wire("Session", default=False, json_omit=True)
     ttl: Duration = wire("TTL", default=Duration(0), json_omit=True)
@@ -185,7 +185,7 @@ class LoadBalancer(Open):
 
 
 class ServiceResolverConfigEntry(Open):
-    """The entry `service-resolver`: subsets, redirect, failover and load balancing of a service."""
+    """The `service-resolver` config entry: subsets, redirect, failover and load balancing of a service."""
 
     connect_timeout: Duration = wire("ConnectTimeout", default=Duration(0), json_omit=True, json_duration=True)
     request_timeout: Duration = later("RequestTimeout", default=Duration(0), json_duration=True)

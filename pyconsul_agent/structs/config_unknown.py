@@ -1,4 +1,4 @@
-"""A config entry of a kind that came after Consul 1.16."""
+"""A config entry whose kind was added after Consul 1.16."""
 
 from __future__ import annotations
 

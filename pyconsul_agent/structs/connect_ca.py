@@ -1,4 +1,4 @@
-"""The certificate authority of Connect: roots, configuration, the state of the built-in provider, certificates."""
+"""Data types of the Connect CA: roots, configuration, built-in provider state and certificates."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pyconsul_agent.structs.requests import QueryMeta, WriteRequest
 NOT_INITIALIZED = "CA has not finished initializing"
 RATE_LIMITED = "Rate limit reached, try again later"
 SEALED_ID = "pyconsul-sealed-v1"
-"""The provider state in which an archive of `snapshot save` holds the CA, encrypted."""
+"""The ID of the provider state record that contains the encrypted CA in a `snapshot save` archive."""
 
 
 def trust_domain(cluster_id: str) -> str:
@@ -42,7 +42,7 @@ class CARoot(GoStruct):
 
 
 class CAConfiguration(GoStruct):
-    """The CA's provider and its settings; `cluster_id` gives the trust domain."""
+    """The CA's provider and its settings; `cluster_id` determines the trust domain."""
 
     cluster_id: str = wire("ClusterID", default="", json_hidden=True)
     provider: str = wire("Provider", default="")
@@ -65,7 +65,7 @@ class CAConsulProviderState(GoStruct):
 
 
 class CARequest(WriteRequest):
-    """A change of the CA's roots, configuration or provider state."""
+    """A request to change the CA's roots, configuration or provider state."""
 
     op: str = wire("Op", default="")
     datacenter: str = wire("Datacenter", default="")
@@ -76,7 +76,7 @@ class CARequest(WriteRequest):
 
 
 class CALeafRequest(WriteRequest):
-    """The log's command whose index numbers a leaf certificate."""
+    """The Raft command that allocates an index for a leaf certificate."""
 
     op: str = wire("Op", default="")
     datacenter: str = wire("Datacenter", default="")
@@ -117,7 +117,7 @@ class IssuedCert(GoStruct):
 
 
 class SignedResponse(GoStruct):
-    """The reply of auto-encrypt: an agent's certificate, and the roots that it is to trust."""
+    """The auto-encrypt response: an agent's certificate and the root certificates that it should trust."""
 
     issued_cert: IssuedCert = wire("IssuedCert", default=IssuedCert())
     connect_ca_roots: IndexedCARoots = wire("ConnectCARoots", default=IndexedCARoots())

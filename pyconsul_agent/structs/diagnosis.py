@@ -1,6 +1,6 @@
 """The reply of /v1/status/diagnosis: the problems found in an agent or its cluster.
 
-Ours: Consul has nothing like it.
+This endpoint is a pyconsul extension.
 """
 
 from __future__ import annotations
@@ -9,7 +9,10 @@ from pyconsul_agent import patterns
 from pyconsul_agent.structs.base import GoStruct, later, wire
 
 CRITICAL, WARNING, UNKNOWN = SEVERITIES = ("critical", "warning", "unknown")
-"""The severities, which mean: it is broken, it will break, and it could not be observed."""
+"""The finding severities.
+
+Critical means that something is broken, warning that it will break, and unknown that it could not be checked.
+"""
 ERROR_CLASS = patterns.pattern(r"(?<=\()(?:DialRefused|NetTimeout|ConnectionLost|\w+Error): ")
 """Matches the error class that precedes a dial failure in a `Reason`, which is meant for the log."""
 

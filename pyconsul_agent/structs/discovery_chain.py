@@ -1,4 +1,4 @@
-"""The compiled discovery chain of a service, and how to ask for it."""
+"""The compiled discovery chain of a service, and the RPC types for requesting it."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class DiscoveryGraphNode(GoStruct):
 
 
 class DiscoveryTarget(GoStruct):
-    """A set of instances that a chain ends at: a service's subset in one datacenter."""
+    """A final destination of a discovery chain: a subset of a service's instances in one datacenter."""
 
     connect_timeout: Duration = wire("ConnectTimeout", default=Duration(0), json_omit=True, json_duration=True)
     id: str = wire("ID", default="", json_omit=True)
@@ -106,7 +106,10 @@ class DiscoveryChainRequest(QueryOptions):
     evaluate_in_datacenter: str = wire("EvaluateInDatacenter", default="")
     evaluate_in_namespace: str = wire("EvaluateInNamespace", default="")
     evaluate_in_partition: str | None = later("EvaluateInPartition", default=None)
-    """None if the sender has no partitions. Otherwise it gets the chain in the form of Consul 1.16."""
+    """The partition to evaluate the chain in, or None if the sender does not support partitions.
+
+    If set, the chain is returned in the Consul 1.16 format.
+    """
     override_mesh_gateway: MeshGatewayConfig = wire("OverrideMeshGateway", default=MeshGatewayConfig())
     override_protocol: str = wire("OverrideProtocol", default="")
     override_connect_timeout: Duration = wire("OverrideConnectTimeout", default=Duration(0))

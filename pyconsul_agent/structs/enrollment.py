@@ -1,9 +1,9 @@
 """Data types of enrollment, by which machines get credentials: stored rows, files, RPC requests and replies.
 
-Ours; only enrolled agents import it.
+Enrollment is a pyconsul extension, and only enrolled agents import this module.
 
-See docs/internals/decisions/0018-enrollment.md.
-Certificates and private keys are PEM, a fingerprint is the SHA-256 of a public key in hex, times are Unix seconds.
+See docs/internals/decisions/0018-enrollment.md. Certificates and private keys are PEM, a fingerprint is the SHA-256 of
+a public key in hex, and times are Unix seconds.
 """
 
 from __future__ import annotations
@@ -17,33 +17,33 @@ from pyconsul_agent.structs.requests import WriteRequest
 
 SERVER, CLIENT = "server", "client"
 CONSUL, HTTPS = "consul", "https"
-"""The roles of those who hold credentials: a Consul client agent, and a remote user."""
+"""The roles for which credentials can be issued: a Consul client agent and a remote user."""
 AUDIENCE = "pyconsul://server/"
 """The prefix of the URI that names, by fingerprint, the server that a request is meant for."""
 CREDENTIALS_AUDIENCE = "credentials"
-"""In place of a server's fingerprint, in the certificate requests of `cluster credentials`."""
+"""The audience that `cluster credentials` uses in certificate requests instead of a server's fingerprint."""
 SHUT, SPREAD, SWITCH, DROP = "shut", "spread", "switch", "drop"
-"""The stages of a rotation, in their order."""
+"""The stages of a key rotation, in order."""
 NODE_NAME = patterns.pattern(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 """The valid names of enrolled nodes. They are restricted because the name becomes part of the token's rules."""
 JOIN_TOKEN_TTL_S_MAX = 10 * 365 * 86400
 GENERATION_TAG = "enrolled"
-"""The gossip tag with the generation of the trust that a machine has stored."""
+"""The gossip tag that advertises which generation of the cluster's trust record a machine has stored."""
 PROOF_TAG = "proof"
-"""The gossip tag of a machine whose release signs a server's nonce. It is set together with GENERATION_TAG."""
+"""The gossip tag that advertises support for signing a server's nonce. It is set together with GENERATION_TAG."""
 EPHEMERAL = "ephemeral"
-"""Like a role, the first label of a name in the certificate of an ephemeral machine."""
+"""The marker for an ephemeral machine. Like a role, it is the first label of a name in the machine's certificate."""
 RETIRE_AFTER_S_MIN, RETIRE_AFTER_S_MAX = 1, 365 * 86400
 NEXT_KEY_FILE = "enrollment.next-key"
-"""The new private key of a retired ephemeral machine, until it is enrolled."""
+"""The file that stores a retired ephemeral machine's new private key until the machine has re-enrolled."""
 UNDECIDED = "it is not certain yet that the machine is gone"
-"""Part of the error that a caller should retry: gossip needs a few seconds to notice a crash."""
+"""The error text that tells a caller to retry, because gossip takes a few seconds to detect a crash."""
 FORMAT = 1
-"""The newest format of `enrollment.json` and of the trust that this release reads: see `wire.enrollment`."""
+"""The newest format of `enrollment.json` and the trust record that this release can read. See `wire.enrollment`."""
 
 
 class Authority(GoStruct):
-    """A CA of the agents. Clients do not get `key`."""
+    """A CA that signs agent certificates. Client agents do not receive `key`."""
 
     certificate: str = wire("Certificate", default="")
     key: str = wire("Key", default="", secret=True)
@@ -55,9 +55,12 @@ class Takeover(GoStruct):
     authority: str = wire("Authority", default="")
     """The fingerprint of the CA with which the new cluster started."""
     recovery: str = wire("Recovery", default="")
-    """After `operator recover`, a digest of the servers that went on. Empty after `-restore`."""
+    """After `operator recover`, a digest of the servers that survived. Empty after `-restore`."""
     began: int = wire("Began", default=0)
-    """The time of the restore, or of the last `cluster takeover`. A machine that has had a leader since then stays."""
+    """The time of the restore, or of the last `cluster takeover`.
+
+    A machine that has had a leader since then stays in its current cluster.
+    """
     found_down: bool = wire("FoundDown", default=False)
     """Whether the earlier servers' hosts reported that no quorum was running. A timeout does not count."""
     confirmed: int = wire("Confirmed", default=0)
@@ -65,7 +68,7 @@ class Takeover(GoStruct):
     earlier_servers: tuple[str, ...] = wire("EarlierServers", default=())
     """The fingerprints of the earlier servers that have not been removed."""
     barred: tuple[str, ...] = wire("Barred", default=())
-    """Names that the cluster did not know when they were removed, in lower case."""
+    """The lowercase names of removed machines that were unknown to the cluster at the time of removal."""
 
 
 class Trust(GoStruct):
@@ -80,9 +83,9 @@ class Trust(GoStruct):
     begins: int = wire("Begins", default=0)
     """The start of validity for all of the cluster's certificates."""
     authorities: tuple[Authority, ...] = wire("Authorities", default=())
-    """The CAs. The first one signs, and the last one is the newest."""
+    """The cluster's CAs. The first one signs certificates, and the last one is the newest."""
     succession: tuple[str, ...] = wire("Succession", default=())
-    """The first CA, and each later one signed by the one that signed at that time."""
+    """The chain of CA certificates: the first CA, then each later CA signed by the CA that was active at the time."""
     gossip_keys: tuple[str, ...] = wire("GossipKeys", default=(), secret=True)
     """The gossip keys in hex. The first one encrypts, and the last one is the newest."""
     seeds: tuple[str, ...] = wire("Seeds", default=(), secret=True)
@@ -94,20 +97,20 @@ class Trust(GoStruct):
     """The names of the machines whose removal is under way."""
     stage: str = wire("Stage", default="")
     removal: str = wire("Removal", default="")
-    """SERVER or CLIENT while the rotation is that of a removal."""
+    """The removed machine's role (SERVER or CLIENT), if the current rotation was triggered by a removal."""
     restored: int = wire("Restored", default=0)
-    """The generation with which `-init -restore` or `operator recover` last began the cluster anew."""
+    """The generation at which `-init -restore` or `operator recover` last reinitialized the cluster."""
     takeover: Takeover = wire("Takeover", default=Takeover())
     admin_salt: str = wire("AdminSalt", default="", secret=True, json_omit=True)
-    """Changed by `cluster rotate admin`. With the last seed, it determines `admin.token`."""
+    """The salt that, together with the latest seed, determines `admin.token`. `cluster rotate admin` changes it."""
     horizon: int = wire("Horizon", default=0, json_omit=True)
     """The generation that last dropped old keys from `removed`; 0 if none did."""
     lasting: tuple[str, ...] = wire("Lasting", default=(), json_omit=True)
-    """The keys in `removed` that are not dropped: those of servers and of `cluster credentials`."""
+    """The keys in `removed` that are never pruned: server keys and keys issued by `cluster credentials`."""
 
 
 class Machine(GoStruct):
-    """An enrolled machine, with the fingerprint of its key and the ID of the token that it came with."""
+    """An enrolled machine, with the fingerprint of its key and the ID of the join token that it used."""
 
     name: str = wire("Name", default="")
     role: str = wire("Role", default="")
@@ -117,7 +120,7 @@ class Machine(GoStruct):
     holds: str = wire("Holds", default="", json_omit=True)
     """For credentials only: a digest of the cluster secrets in their files. `ends` is when those files expire."""
     signs_nonce: bool = wire("SignsNonce", default=False, json_omit=True)
-    """Whether it has signed a server's nonce. From then on, a request without one may be a replay."""
+    """Whether the machine has ever signed a server's nonce. If so, a request without a nonce may be a replay."""
     retire_after_s: int = wire("RetireAfter", default=0, json_omit=True)
     """How long an ephemeral machine may be absent. 0 for all other machines."""
     last_contact: int = wire("LastContact", default=0, json_omit=True)
@@ -129,12 +132,12 @@ class Machine(GoStruct):
 
 
 class Departures(GoStruct):
-    """What remains of the retired machines. Unlike a change of the trust, a change of it is sent to no client."""
+    """A summary of the retired machines. Unlike the cluster's trust record, it is never sent to client agents."""
 
     count: int = wire("Count", default=0)
-    """Grows with each retirement and each ephemeral token, so that a restored state can be recognized as older."""
+    """A counter that increases with each retirement and each ephemeral token, to detect a restored older state."""
     names: tuple[str, ...] = wire("Names", default=())
-    """The last names that an operator has retired, in lower case."""
+    """The lowercase names of the machines that an operator retired most recently."""
     gossip_key: str = wire("GossipKey", default="")
     """A digest of the newest gossip key that a retired machine may know."""
 
@@ -148,13 +151,16 @@ class StoredJoinToken(GoStruct):
     ends: int = wire("Ends", default=0)
     uses_max: int = wire("UsesMax", default=0)
     spent: int = wire("Spent", default=0, json_omit=True)
-    """Uses that no machine's row records any more. An ephemeral token gets its uses back instead."""
+    """The number of token uses that are no longer recorded in a machine row.
+
+    An ephemeral token regains these uses instead.
+    """
     retire_after_s: int = wire("RetireAfter", default=0, json_omit=True)
-    """Greater than 0 for an ephemeral token."""
+    """How long a machine enrolled with this token may be absent. Greater than 0 only for ephemeral tokens."""
 
 
 class Grant(GoStruct):
-    """The credentials and trust that one machine holds."""
+    """The credentials and the copy of the cluster's trust record that are issued to one machine."""
 
     role: str = wire("Role", default="")
     certificate: str = wire("Certificate", default="")
@@ -168,7 +174,10 @@ class Grant(GoStruct):
 
 
 class Identity(GoStruct):
-    """`enrollment.json`. `founding`: this server has made the trust, and has not seen it in the state yet."""
+    """The contents of `enrollment.json`.
+
+    `founding` is set if this server created the cluster's trust record and has not yet seen it in the replicated state.
+    """
 
     format: int = wire("Format", default=FORMAT)
     name: str = wire("Name", default="")
@@ -179,10 +188,10 @@ class Identity(GoStruct):
     join_tokens: tuple[StoredJoinToken, ...] = wire("JoinTokens", default=())
     """The join tokens from `cluster prepare`, which a founding server writes to the state."""
     restored_from: str = wire("RestoredFrom", default="")
-    """The archive of `-restore`."""
+    """The backup archive that was passed to `-restore`."""
     is_trial: bool = wire("Trial", default=False, json_omit=True)
     is_recovering: bool = wire("Recovering", default=False, json_omit=True)
-    """Whether the survivors of `operator recover` have yet to agree on a trust and store it in the state."""
+    """Whether the survivors of `operator recover` have yet to agree on a trust record and replicate it."""
 
 
 class Span(GoStruct):
@@ -196,16 +205,16 @@ class Span(GoStruct):
 
 
 class Greeting(GoStruct):
-    """The information that a server gives to any caller."""
+    """The information that a server returns to any caller."""
 
     succession: tuple[str, ...] = wire("Succession", default=())
     now: int = wire("Now", default=0)
     begins: int = wire("Begins", default=0)
-    """The `begins` of the server's trust, which distinguishes two clusters created from one `init.secret`."""
+    """The `begins` value of the server's trust record, which distinguishes clusters created from one `init.secret`."""
     restored: int = wire("Restored", default=0)
     has_leader: bool = wire("Leader", default=False)
     nonce: str = wire("Nonce", default="")
-    """Valid for one request on this connection. Servers of 0.3.0 send none of the fields from here on."""
+    """A nonce that is valid for one request on this connection. 0.3.0 servers omit this and the following fields."""
     takeover: Takeover = wire("Takeover", default=Takeover())
     has_followers: bool = wire("Followers", default=False)
     """Whether any machine has joined this cluster since its restore."""
@@ -213,9 +222,10 @@ class Greeting(GoStruct):
 
 
 class GrantRequest(GoStruct):
-    """A request for a grant.
+    """A machine's request for its credentials and the cluster's trust record (a `Grant`).
 
-    `generation` is the machine's; with `wait_ms`, only a newer grant within that time is wanted.
+    `generation` is the generation that the machine already has. If `wait_ms` is set, the server waits up to that long
+    for a newer one.
     """
 
     name: str = wire("Name", default="")
@@ -225,12 +235,12 @@ class GrantRequest(GoStruct):
     generation: int = wire("Generation", default=0)
     wait_ms: int = wire("Wait", default=0)
     objects: bool = wire("Objects", default=False)
-    """Instead of asking for a grant, reports to a restored server that the earlier cluster is alive."""
+    """If set, the request reports to a restored server that the earlier cluster is alive, and asks for no grant."""
     recovery: str = wire("Recovery", default="")
-    """Set by a survivor of `operator recover` that asks another one: see `Takeover.recovery`."""
+    """The recovery digest, sent between servers that survived `operator recover`. See `Takeover.recovery`."""
     voucher: str = wire("Voucher", default="", secret=True)
     promotes: bool = wire("Promotes", default=False)
-    """Set by an enrolled client that brings a join token for servers."""
+    """Whether an enrolled client is presenting a server join token in order to become a server."""
 
 
 class GrantReply(GoStruct):
@@ -240,7 +250,7 @@ class GrantReply(GoStruct):
     refusal: str = wire("Refusal", default="")
     is_removed: bool = wire("Removed", default=False)
     is_retired: bool = wire("Retired", default=False)
-    """The machine is ephemeral, and should enroll again with a new key."""
+    """Whether the machine is a retired ephemeral machine, which should enroll again with a new key."""
 
 
 GREET = Method("Enrollment.Greet", Empty, Greeting)
@@ -263,7 +273,7 @@ class AdmitRequest(WriteRequest):
 
 
 class OperatorRequest(WriteRequest):
-    """`subject` is a role, the ID of a token, a node's name, or what is to be rotated."""
+    """An operator's enrollment request. `subject` is a role, a token ID, a node name or the secret to rotate."""
 
     subject: str = wire("Subject", default="")
     ttl_s: int = wire("TTL", default=0)
@@ -274,7 +284,10 @@ class OperatorRequest(WriteRequest):
 
 
 class Credentials(GoStruct):
-    """The content of the files of `cluster credentials`. The gossip key, in base64, and tokens are for agents."""
+    """The contents of the files that `cluster credentials` writes.
+
+    The base64 gossip key and the tokens are only for agents.
+    """
 
     datacenter: str = wire("Datacenter", default="")
     domain: str = wire("Domain", default="")
@@ -306,7 +319,11 @@ class JoinTokens(GoStruct):
 
 
 class MachineProgress(GoStruct):
-    """`is_current`: it has stored the newest generation. Credentials have `ends`, and are current until then."""
+    """One machine's progress in a key rotation.
+
+    `is_current` is true if the machine has stored the newest generation. Issued credentials are current until they
+    expire at `ends`.
+    """
 
     name: str = wire("Name", default="")
     role: str = wire("Role", default="")
@@ -338,19 +355,22 @@ class RemovalPlan(GoStruct):
 
 
 class Progress(GoStruct):
-    """`exposed_tokens`: at a server's removal, the descriptions of the operator's own tokens by their accessors."""
+    """The progress of a key rotation or a machine's removal.
+
+    When a server is removed, `exposed_tokens` maps the accessor IDs of operator-created tokens to their descriptions.
+    """
 
     generation: int = wire("Generation", default=0)
     stage: str = wire("Stage", default="")
     machines: tuple[MachineProgress, ...] = wire("Machines", default=())
     exposed_tokens: Mapping[str, str] | None = wire("ExposedTokens", default=None)
     replaces_backup_key: bool = wire("ReplacesBackupKey", default=False)
-    """Only a leader of release 0.3.0 sets it."""
+    """Whether the backup key is being replaced. Only a 0.3.0 leader sets this field."""
     knew_backup_key: bool = wire("KnewBackupKey", default=False)
     revoked_tokens: tuple[str, ...] = wire("RevokedTokens", default=())
     """The IDs of the join tokens that were still valid before this removal."""
     exposed_peerings: tuple[str, ...] = wire("ExposedPeerings", default=())
-    """At a server's removal, the names of the peerings whose secrets it knew."""
+    """The names of the peerings whose secrets were known to the removed server."""
 
 
 PROGRESS = Method("Enrollment.Progress", OperatorRequest, Progress)
@@ -363,6 +383,9 @@ ISSUE = Method("Enrollment.Issue", OperatorRequest, Credentials, write=True)
 ADMIT = Method("Enrollment.Admit", AdmitRequest, GrantReply, write=True)
 TOKEN_CREATE = Method("Enrollment.TokenCreate", OperatorRequest, JoinTokenInfo, write=True)
 EPHEMERAL_TOKEN_CREATE = Method("Enrollment.EphemeralTokenCreate", OperatorRequest, JoinTokenInfo, write=True)
-"""A method of its own, because a leader of 0.3.0 would ignore `RetireAfter` and create an ordinary token."""
+"""The RPC that creates an ephemeral join token.
+
+It is a separate method because a 0.3.0 leader would ignore `RetireAfter` and create an ordinary token.
+"""
 TOKEN_LIST = Method("Enrollment.TokenList", OperatorRequest, JoinTokens)
 TOKEN_REVOKE = Method("Enrollment.TokenRevoke", OperatorRequest, JoinTokenInfo, write=True)

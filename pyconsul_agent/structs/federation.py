@@ -29,10 +29,10 @@ class FederationStateRequest(WriteRequest):
 
 
 class FederationStateQuery(QueryOptions):
-    """Consul's `FederationStateQuery`.
+    """A request for a datacenter's federation state (Consul's `FederationStateQuery`).
 
-    compat: its names are the wrong way round (measured with 1.8.7): `Datacenter` is whose state is asked for, and
-    `TargetDatacenter` where the call goes, which every other request calls `Datacenter`.
+    compat: the field names are swapped (observed with 1.8.7). `Datacenter` is the datacenter whose state is requested.
+    `TargetDatacenter` is where the call is routed, which every other request calls `Datacenter`.
     """
 
     datacenter: str = wire("TargetDatacenter", default="")

@@ -1,7 +1,7 @@
 """Rewrites `Contains` and `IgnoreCase` of intentions as regular expressions, for agents that do not know them.
 
 Consul 1.16 drops both fields when it decodes an intention. Its sidecars would then skip a `Contains` condition, which
-widens a permission that allows, and compare by case, which narrows one that denies.
+widens an allow permission, and compare case-sensitively, which narrows a deny permission.
 """
 
 from __future__ import annotations
@@ -21,15 +21,21 @@ from pyconsul_agent.structs.intention import (
 )
 
 ANY_BYTES = r"\C*"
-"""RE2's `.` does not match a byte that is not UTF-8, so one such byte in a header would evade a denial."""
+"""A pattern that matches any bytes.
+
+RE2's `.` does not match invalid UTF-8, so a single invalid byte in a header would bypass a deny rule.
+"""
 TEXT_CHARACTERS_MAX = 64
-"""Envoy's default limit for the size of an expression allows no more. A rejected listener would keep its old rules."""
+"""The maximum text length that fits within Envoy's default regex size limit.
+
+If Envoy rejected the listener, it would keep using the old rules.
+"""
 
 Source = TypeVar("Source", Intention, SourceIntention)
 
 
 def for_earlier_agents(source: Source) -> Source:
-    """Return an intention that decides alike without the two fields, or a denial if there is no such intention."""
+    """Return an equivalent intention without `Contains` and `IgnoreCase`, or a deny intention if none exists."""
     if not later_header_field(source.permissions or ()):
         return source
     try:

@@ -1,4 +1,4 @@
-"""Rows and views of health: checks, and instances with their checks."""
+"""Health data types: checks, and service instances joined with their checks."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from pyconsul_agent.structs.checks import Expectation
 from pyconsul_agent.structs.slices import HoldsRows
 
 EXTERNAL_NODE, EXTERNAL_PROBE = "external-node", "external-probe"
-"""The marks in the metadata of a node without an agent."""
+"""The node metadata keys that mark an external node, which has no agent."""
 EXTERNAL_CHECKS = b"_external-checks/"
-"""Prefix of the keys of the agents that run the checks of such nodes."""
+"""The KV prefix used by the agents that run checks for external nodes."""
 
 
 class HealthCheckDefinition(GoStruct):
@@ -48,7 +48,7 @@ class HealthCheckDefinition(GoStruct):
     session_name: str = later("SessionName", default="")
     expect: Expectation | None = later("Expect", default=None)
     success_before_passing: int = later("SuccessBeforePassing", default=0)
-    """Never stored, like the next two fields. The leader decodes it only to reject it."""
+    """A threshold that the catalog never stores, like the next two fields. The leader decodes it only to reject it."""
     failures_before_warning: int = later("FailuresBeforeWarning", default=0)
     failures_before_critical: int = later("FailuresBeforeCritical", default=0)
 
@@ -122,16 +122,16 @@ class ServiceInfo(GoStruct):
 
 
 def of_peer(rows: Sequence[CheckServiceNode], peer: str) -> Sequence[CheckServiceNode]:
-    """Return the rows of a reply, unless they are local although `peer` was asked for.
+    """Return the rows of a reply, discarding local rows if the request was for `peer`.
 
-    Servers before Consul 1.13 ignore the name of a peer.
+    Servers before Consul 1.13 ignore the peer name.
     """
     is_local = bool(rows) and rows[0].service is not None and not rows[0].service.peer_name
     return () if peer and is_local else rows
 
 
 def best_address(instance: CheckServiceNode, *, wan: bool) -> tuple[str, int]:
-    """Return the host and port of an instance. With `wan`, those for callers at other sites."""
+    """Return the host and port of an instance. With `wan`, prefer the address for callers in other datacenters."""
     node, service = instance.node or Node(), instance.service or NodeService()
     host, port = service.address or node.address, service.port
     if wan and (tagged := (service.tagged_addresses or {}).get("wan")):

@@ -1,4 +1,4 @@
-"""Requests and replies of the journal of changes. Consul has none of this."""
+"""Requests and replies for the change journal, a pyconsul extension."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ UNKNOWN, HIDDEN = "unknown", "hidden"
 """Placeholders for actors that are not reported."""
 LIMIT_DEFAULT, LIMIT_MAX = 1000, 10_000
 FROM_COMMAND, FROM_DEFAULT, FROM_CONFIGURATION = "command", "default", "configuration"
-"""Where the prefixes come from under which a server keeps values."""
+"""The possible sources of the list of key prefixes for which a server retains old values."""
 
 
 class Change(GoStruct, HoldsValue):
@@ -44,9 +44,12 @@ class Change(GoStruct, HoldsValue):
     previous_session: str = wire("PreviousSession", default="", omit_zero=True)
     output: str = wire("Output", default="", omit_zero=True)
     fields: bytes = wire("Fields", default=b"", omit_zero=True)
-    """JSON."""
+    """The details of the change, encoded as JSON."""
     type: str = wire("Type", default="", omit_zero=True)
-    """Of a config entry, whose values are encoded `ConfigEntryResponse`s, or of an ACL object."""
+    """The type of the changed config entry or ACL object.
+
+    A config entry's values are encoded `ConfigEntryResponse`s.
+    """
     name: str = wire("Name", default="", omit_zero=True)
     id: str = wire("ID", default="", omit_zero=True)
 
@@ -59,7 +62,7 @@ class ChangesRequest(QueryOptions):
     """Whether all changes after `after` are required. Otherwise the reply has whatever the journal contains."""
     after: int = wire("After", default=0)
     before: int = wire("Before", default=0)
-    """Only changes below this index; such a call never waits. 0: up to the present."""
+    """If nonzero, return only changes below this index, and never block. 0 means no upper bound."""
     rest: bytes = wire("Rest", default=b"")
     """If set, request only the keys after this one that commit `after` deleted."""
     kinds: tuple[str, ...] | None = wire("Kinds", default=None)
@@ -88,21 +91,21 @@ class IndexedChanges(QueryMeta):
     more: bool = wire("More", default=False)
     """Whether a limit truncated the response."""
     rest: bytes = wire("Rest", default=b"")
-    """Set when commit `index` is cut short: the `rest` of the next request."""
+    """If commit `index` was truncated, the cursor to pass as `rest` in the next request."""
     since_index: int = wire("SinceIndex", default=0)
     since_time: GoTime = wire("SinceTime", default=GoTime())
     gone: str = wire("Gone", default="")
     """Why the journal cannot guarantee all changes after the requested index. `index` is then the current one."""
     disabled: bool = wire("Disabled", default=False)
-    """This server keeps no journal."""
+    """Whether the change journal is disabled on this server."""
     history: str = wire("History", default="")
     unattributed: bool = wire("Unattributed", default=False)
     knows_actors: bool = wire("KnowsActors", default=False)
-    """False from a release that ignores the selectors introduced with actors."""
+    """Whether the server supports the filters that were added with actor tracking. Older releases ignore them."""
 
 
 class RollbackRequest(WriteRequest):
-    """Asks to make the keys under `prefix` what they were at `index`."""
+    """A request to restore the keys under `prefix` to their state at `index`."""
 
     datacenter: str = wire("Datacenter", default="")
     prefix: bytes = wire("Prefix", default=b"")
@@ -110,11 +113,15 @@ class RollbackRequest(WriteRequest):
     history: str = wire("History", default="")
     dry_run: bool = wire("DryRun", default=False)
     planned_at: int = wire("PlannedAt", default=0)
-    """Refuse if a key under the prefix was written after this index; 0: after the call's own plan."""
+    """The index of the plan.
+
+    The rollback fails if a key under the prefix was written after this index. If 0, the call uses the index of its own
+    plan.
+    """
 
 
 class RollbackStep(GoStruct, HoldsValue):
-    """What is done to one key."""
+    """The action that a rollback takes on one key."""
 
     key: bytes = wire("Key", default=b"")
     action: str = wire("Action", default="")
@@ -136,7 +143,7 @@ class RollbackReply(GoStruct, HoldsRows):
 
 
 class ForgetRequest(WriteRequest):
-    """Asks all journals to erase the values of a key, or in `History.ForgetTree` of all keys with this prefix."""
+    """A request to erase a key's values from all journals. For `History.ForgetTree`, the key is a prefix."""
 
     datacenter: str = wire("Datacenter", default="")
     key: bytes = wire("Key", default=b"")
@@ -150,7 +157,10 @@ class ForgetReply(GoStruct):
 
 
 class KeepRequest(WriteRequest):
-    """Sets the prefixes under which all journals keep values. `reset` leaves that to each server's configuration."""
+    """A request to set the key prefixes for which all journals retain values.
+
+    `reset` reverts to each server's own configuration.
+    """
 
     datacenter: str = wire("Datacenter", default="")
     prefixes: tuple[bytes, ...] | None = wire("Prefixes", default=None)
@@ -160,7 +170,10 @@ class KeepRequest(WriteRequest):
 
 
 class KeptPrefixes(QueryMeta):
-    """The prefixes under which values are kept. If `would_erase` has any, a change was refused because of them."""
+    """The key prefixes for which values are retained.
+
+    If `would_erase` is not empty, a change was refused because it would erase values under those prefixes.
+    """
 
     prefixes: tuple[bytes, ...] | None = wire("Prefixes", default=None)
     source: str = wire("Source", default="")
@@ -169,13 +182,16 @@ class KeptPrefixes(QueryMeta):
 
 
 class JournalHeadRequest(WriteRequest):
-    """Waits a moment until the server has erased the values that the entries up to `erased_through` forget."""
+    """A request for a server's journal position.
+
+    The server waits briefly until it has completed the erasures requested by log entries up to `erased_through`.
+    """
 
     erased_through: int = wire("ErasedThrough", default=0)
 
 
 class JournalHead(GoStruct):
-    """Where one server's journal is, and whether it has erased what was asked for."""
+    """The position of one server's journal, and whether the requested erasures are complete."""
 
     index: int = wire("Index", default=0)
     history: str = wire("History", default="")

@@ -1,6 +1,6 @@
 """Data types of intentions, the rules for which service may connect to which.
 
-As rows of their own (before 1.9) and as service-intentions entries.
+They are stored as service-intentions config entries or, before Consul 1.9, as individual rows.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class IntentionHTTPHeaderPermission(Open):
 
     @property
     def comparisons(self) -> int:
-        """How many ways to compare the value are set. A valid condition has one."""
+        """The number of match operators that are set. A valid condition has exactly one."""
         return sum(map(bool, (self.present, self.exact, self.prefix, self.suffix, self.contains, self.regex)))
 
 
@@ -99,7 +99,7 @@ class SourceIntention(Open):
 
 
 class ServiceIntentionsConfigEntry(Open):
-    """The entry `service-intentions`: all intentions of one destination."""
+    """The `service-intentions` config entry: all intentions of one destination."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -112,7 +112,7 @@ class ServiceIntentionsConfigEntry(Open):
 
 
 class IntentionMutation(GoStruct):
-    """A change of one source, which the state machine makes in its destination's entry."""
+    """A change to one source, which the state machine applies to the destination's config entry."""
 
     id: str = wire("ID", default="")
     destination: ServiceName = wire("Destination", default=ServiceName())
@@ -121,7 +121,7 @@ class IntentionMutation(GoStruct):
 
 
 class IntentionDecisionSummary(GoStruct):
-    """Whether intentions allow a connection, and what kind of intention decided."""
+    """Whether intentions allow a connection, and what kind of intention made the decision."""
 
     default_allow: bool = wire("DefaultAllow", default=False)
     allowed: bool = wire("Allowed", default=False)
@@ -139,7 +139,7 @@ def enforced(rows: Iterable[Intention]) -> list[Intention]:
 
 
 def understood(row: Intention) -> Intention:
-    """Return the intention, or a denial in its place if it has a field that may be a condition and is unknown."""
+    """Return the intention, or a deny intention if it has an unknown field that might be a condition."""
     if row.unknown or any(map(_has_unknown, row.permissions or ())):
         return _denial(row)
     return row
@@ -161,7 +161,7 @@ def _denying(row: Intention) -> Intention:
 
 
 def needs_jwt(item: Intention | IntentionPermission) -> bool:
-    """Return whether it has a JWT requirement of its own that is not empty."""
+    """Return whether the intention or permission has its own non-empty JWT requirement."""
     return item.jwt is not None and bool(item.jwt.providers or item.jwt.unknown)
 
 
@@ -172,19 +172,22 @@ def required_providers(rows: Iterable[Intention]) -> set[str]:
 
 
 def local_sources(rows: Iterable[Intention]) -> list[Intention]:
-    """Return the intentions of local callers for a proxy that checks JWTs. One with an unknown condition denies."""
+    """Return the intentions of local callers for a proxy that checks JWTs.
+
+    An intention with an unknown condition denies access.
+    """
     return [understood(row) for row in rows if not (row.source_peer or row.source_sameness_group)]
 
 
 def _has_unknown(permission: IntentionPermission) -> bool:
     http = permission.http or IntentionHTTPPermission()
-    # A server that does not know a comparison, such as `Contains` at Consul 1.16, returns the header without any.
+    # A server that does not know a match operator, such as `Contains` in Consul 1.16, returns the header without one.
     is_incomplete = any(not header.comparisons for header in http.header or ())
     return is_incomplete or any(each.unknown for each in (permission, http, *(http.header or ())))
 
 
 def later_header_field(permissions: Iterable[IntentionPermission]) -> str:
-    """Name the first field of a header condition that is set and that Consul 1.16 lacks. Empty if there is none."""
+    """Return the name of the first header condition field that is set but unknown to Consul 1.16, or "" if none."""
     for permission in permissions:
         for header in (permission.http.header if permission.http else None) or ():
             if header.contains or header.ignore_case:

@@ -15,10 +15,13 @@ class IntentionListRequest(QueryOptions):
 
 
 class IntentionMatchEntry(GoStruct):
-    """A service whose intentions are asked for."""
+    """A service whose intentions are requested."""
 
     partition: str | None = later("Partition", default=None)
-    """None if the sender does not know peers and JWTs. It then gets the intentions as `enforced` makes them."""
+    """The service's partition, or None if the sender does not support peers and JWTs.
+
+    Such a sender receives intentions filtered through `enforced`.
+    """
     namespace: str = wire("Namespace", default="")
     name: str = wire("Name", default="")
     knows_header_fields: bool = later("KnowsHeaderFields", default=False)
@@ -26,14 +29,14 @@ class IntentionMatchEntry(GoStruct):
 
 
 class IntentionQueryMatch(GoStruct):
-    """Asks for the intentions that match services, as sources or as destinations."""
+    """A query for the intentions that match services, as sources or as destinations."""
 
     type: str = wire("Type", default="")
     entries: tuple[IntentionMatchEntry, ...] | None = wire("Entries", default=None)
 
 
 class IntentionQueryCheck(GoStruct):
-    """Asks whether a source may connect to a destination."""
+    """A query that checks whether a source may connect to a destination."""
 
     source_ns: str = wire("SourceNS", default="")
     source_name: str = wire("SourceName", default="")
@@ -43,7 +46,7 @@ class IntentionQueryCheck(GoStruct):
 
 
 class IntentionQueryExact(GoStruct):
-    """Names one intention by its source and destination."""
+    """Identifies one intention by its source and destination."""
 
     source_ns: str = wire("SourceNS", default="")
     source_name: str = wire("SourceName", default="")
@@ -53,7 +56,7 @@ class IntentionQueryExact(GoStruct):
 
 
 class IntentionQueryRequest(QueryOptions):
-    """Arguments of the reads of intentions: an ID, or one of `match`, `check` and `exact`."""
+    """Arguments of intention queries: an ID, or one of `match`, `check` and `exact`."""
 
     datacenter: str = wire("Datacenter", default="")
     intention_id: str = wire("IntentionID", default="")

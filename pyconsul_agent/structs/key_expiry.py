@@ -1,4 +1,4 @@
-"""Records for keys that expire. Consul has none of these."""
+"""Data types for expiring keys, a pyconsul extension."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class ExpiringEntry(DirEntry):
 
 
 class KeyExpiryRequest(QueryOptions):
-    """Asks when one key expires, or with `recurse` the keys with that prefix."""
+    """A request for the expiry time of one key or, with `recurse`, of all keys with that prefix."""
 
     datacenter: str = wire("Datacenter", default="")
     key: bytes = wire("Key", default=b"")
@@ -31,7 +31,7 @@ class KeyExpiryRequest(QueryOptions):
 
 
 class KeyExpiry(GoStruct):
-    """When a key expires. `expires_at` is an estimate by the clock of the server that responds."""
+    """When a key expires. `expires_at` is estimated using the responding server's clock."""
 
     key: bytes = wire("Key", default=b"")
     expire_after: Duration = wire("ExpireAfter", default=Duration(0))

@@ -27,7 +27,7 @@ from pyconsul_agent.version import VersionGate
 T = TypeVar("T")
 
 IGNORED = ("udp", "os_service", "tcp_use_tls", "h2ping_use_tls")
-"""Fields of a check's definition that are dropped without a refusal, as 1.10 does."""
+"""Check definition fields that are silently dropped, as in Consul 1.10."""
 THRESHOLDS = ("success_before_passing", "failures_before_warning", "failures_before_critical")
 """Fields of a check's definition that no version stores."""
 OF_PROXY = ("access_logs", "envoy_extensions", "mutual_tls_mode")
@@ -39,7 +39,7 @@ ROWS: Mapping[str, str] = {
     **dict.fromkeys(IGNORED, "check_definitions"),
     **dict.fromkeys((*OF_PROXY, *OF_UPSTREAM), "later_entries"),
 }
-"""The row of `Presented` that each such field needs."""
+"""The `Presented` feature flag that each newer catalog field requires."""
 
 PLACES: Mapping[type, tuple[str, ...]] = {
     RegisterRequest: ("locality", "service", "check", "checks"),
@@ -60,7 +60,7 @@ PLACES: Mapping[type, tuple[str, ...]] = {
 
 
 def unavailable(item: Any, gate: VersionGate, ignored: tuple[str, ...] = IGNORED + THRESHOLDS) -> str | None:
-    """Return why the first field that is set but cannot be stored is refused, or None if there is no such field."""
+    """Return an error message for the first field that is set but cannot be stored, or None if there is none."""
     for each in item if isinstance(item, tuple) else (item,):
         for name in PLACES[type(each)]:
             if not (inner := getattr(each, name)) or name in ignored:

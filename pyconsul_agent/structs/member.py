@@ -8,21 +8,30 @@ from collections.abc import Mapping
 from pyconsul_agent.record import Record, field
 
 OURS = "pyconsul"
-"""The tag with our release. Earlier releases have "1" there, on servers that present a later version, or no tag."""
+"""The gossip tag that contains the pyconsul release.
+
+Earlier releases set it to "1" on servers that present a later Consul version, and otherwise omit it.
+"""
 ABILITIES = "pyconsul_can"
-"""The tag in which a server lists, with commas, what it can do that 0.3.0 cannot. Lists of members never show it."""
+"""The gossip tag with a server's comma-separated capabilities added after 0.3.0. It is hidden from member lists."""
 KEY_EXPIRY = "expiry"
 HISTORY_PREFIXES = "prefixes"
-"""Its journal follows the cluster's setting of kept prefixes, and can forget a prefix."""
+"""Capability: the server's journal uses the cluster-wide list of retained prefixes, and can erase a whole prefix."""
 ON_DEMAND_VIRTUAL_IPS = "vips"
-"""It supports virtual IPs whatever version it presents, and enables them at the first use of transparent mode."""
+"""Capability: the server supports virtual IPs regardless of the Consul version that it presents.
+
+It enables them when transparent mode is first used.
+"""
 MESH_FIELDS = "meshfields"
-"""It stores and enforces `later_mesh_fields`, `gateway_filters` and `file_system_certificates` of `Presented`."""
+"""Capability: the server stores and enforces the newer mesh features.
+
+These are `later_mesh_fields`, `gateway_filters` and `file_system_certificates` in `Presented`.
+"""
 SERVER_ABILITIES = (KEY_EXPIRY, HISTORY_PREFIXES, ON_DEMAND_VIRTUAL_IPS, MESH_FIELDS)
 
 
 class MemberStatus(enum.IntEnum):
-    """Serf's view of a member; the numbers travel in RPC and the old CLI protocol."""
+    """A member's status in serf. The numeric values are sent over RPC and the legacy CLI protocol."""
 
     NONE = 0
     ALIVE = 1
@@ -37,7 +46,7 @@ class MemberStatus(enum.IntEnum):
 
 
 class Member(Record, kw_only=True):
-    """One member. `protocol_*` are memberlist's versions, `delegate_*` serf's."""
+    """A member of a gossip pool. `protocol_*` are memberlist protocol versions, and `delegate_*` are serf versions."""
 
     name: str
     address: str
@@ -59,7 +68,7 @@ def release_of(member: Member) -> str:
 
 
 class MemberEventKind(enum.Enum):
-    """What happened to members; the value is the word in log lines (`serf: EventMemberJoin: n ip`)."""
+    """The kind of membership event. The value appears in log lines (`serf: EventMemberJoin: n ip`)."""
 
     JOIN = "Join"
     LEAVE = "Leave"

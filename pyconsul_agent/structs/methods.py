@@ -1,8 +1,8 @@
-"""Every RPC method that an agent of this project calls or serves: one row each, with all that is known of it.
+"""The table of all RPC methods that an agent calls or serves, with one row per method.
 
-Callers need a method's types; a server's dispatch (`server/dispatch.py`) needs where it is answered and on what terms;
-its meter, what is counted. A reply without content is `Empty` (an empty map on the wire). Source: Consul 1.10.11,
-measured.
+Each row has the request and reply types for callers, the routing rules for `server/dispatch.py`, and the metric to
+record. A reply without content is `Empty` (an empty map on the wire). The table is based on the observed behavior of
+Consul 1.10.11.
 """
 
 from __future__ import annotations
@@ -150,16 +150,16 @@ class Where(enum.Enum):
     """The server that handles a method."""
 
     FORWARD = "F"
-    """This server if it is the leader or stale reads are allowed, or else the leader.
+    """Handled locally if this server is the leader or stale reads are allowed, and otherwise by the leader.
 
-    Other datacenters are reached by WAN.
+    Requests for other datacenters are forwarded over the WAN.
     """
     PRIMARY = "P"
-    """As FORWARD, but in the primary datacenter whatever the request names."""
+    """Like FORWARD, but always handled in the primary datacenter, regardless of the datacenter in the request."""
     LOCAL = "L"
-    """Whichever server gets the call."""
+    """Handled by whichever server receives the call."""
     DATACENTER = "D"
-    """Any server of the named datacenter; never forwarded to the leader."""
+    """Handled by any server in the requested datacenter, and never forwarded to the leader."""
 
 
 _UNSHARED = ("Internal.EventFire", "PreparedQuery.Execute", "ACL.Bootstrap")
@@ -167,7 +167,7 @@ _UNSHARED = ("Internal.EventFire", "PreparedQuery.Execute", "ACL.Bootstrap")
 
 
 class Method(Record, Generic[RequestT, ReplyT]):
-    """A row of the table: the name on the wire, the types that travel under it, and how a server treats it."""
+    """An RPC method: its wire name, its request and reply types, and how a server handles it."""
 
     name: str
     request: type[RequestT]
@@ -186,7 +186,7 @@ class Method(Record, Generic[RequestT, ReplyT]):
     reads_peers: bool = False
     """Whether `peer_name` in the request selects the rows that were imported from that cluster peer."""
     is_read: bool = False
-    """Whether it takes `QueryOptions`: such calls are counted as queries, and tried again when a leader is lost."""
+    """Whether the method takes `QueryOptions`. Such calls are counted as queries, and retried if the leader is lost."""
     is_shared: bool = False
     """Whether identical calls may share one reply."""
 
@@ -236,7 +236,7 @@ FEDERATION_STATE_LIST_MESH_GATEWAYS = Method(
 )
 HEALTH_CHECKS_IN_STATE = Method("Health.ChecksInState", ChecksInStateRequest, IndexedHealthChecks, reads_peers=True)
 HEALTH_EXTERNAL_CHECKS = Method("Health.ExternalChecks", NodeSpecificRequest, IndexedExternalChecks)
-"""A pyconsul extension."""
+"""Lists external checks and the agents that run them. This method is a pyconsul extension."""
 HEALTH_NODE_CHECKS = Method("Health.NodeChecks", NodeSpecificRequest, IndexedHealthChecks, reads_peers=True)
 HEALTH_SERVICE_CHECKS = Method("Health.ServiceChecks", ServiceSpecificRequest, IndexedHealthChecks, reads_peers=True)
 HEALTH_SERVICE_NODES = Method("Health.ServiceNodes", ServiceSpecificRequest, IndexedCheckServiceNodes, reads_peers=True)
@@ -247,7 +247,7 @@ HISTORY_KEEP = Method("History.Keep", KeepRequest, KeptPrefixes, write=True, is_
 HISTORY_KEPT = Method("History.Kept", DCSpecificRequest, KeptPrefixes, is_ours=True)
 HISTORY_HEAD = Method("History.Head", JournalHeadRequest, JournalHead, where=Where.LOCAL)
 HISTORY_ROLLBACK = Method("History.Rollback", RollbackRequest, RollbackReply, write=True, is_ours=True)
-"""All `History` methods are pyconsul extensions."""
+"""Rolls keys back to an earlier index. All `History` methods are pyconsul extensions."""
 INTENTION_APPLY = Method("Intention.Apply", IntentionRequest, str, where=Where.PRIMARY, write=True)
 INTENTION_CHECK = Method("Intention.Check", IntentionQueryRequest, IntentionQueryCheckResponse)
 INTENTION_GET = Method("Intention.Get", IntentionQueryRequest, IndexedIntentions)
@@ -270,7 +270,7 @@ INTERNAL_KEYRING_OPERATION = Method(
     "Internal.KeyringOperation", KeyringRequest, KeyringResponses, where=Where.LOCAL, write=True
 )
 INTERNAL_METRICS_HISTORY = Method("Internal.MetricsHistory", DCSpecificRequest, MetricsHistory, may_be_stale=False)
-"""A pyconsul extension."""
+"""Returns the recent metrics history. This method is a pyconsul extension."""
 INTERNAL_NODE_DUMP = Method("Internal.NodeDump", DCSpecificRequest, IndexedNodeDump, reads_peers=True)
 INTERNAL_NODE_INFO = Method("Internal.NodeInfo", NodeSpecificRequest, IndexedNodeDump, reads_peers=True)
 INTERNAL_PEERED_UPSTREAMS = Method("Internal.PeeredUpstreams", DCSpecificRequest, IndexedPeeredServiceList)
@@ -280,12 +280,12 @@ INTERNAL_SERVICE_TOPOLOGY = Method("Internal.ServiceTopology", ServiceSpecificRe
 KVS_APPLY = Method("KVS.Apply", KVSRequest, bool, write=True, metric="kvs.apply")
 KVS_APPLY_EXPIRING = Method("KVS.ApplyExpiring", KVSRequest, bool, write=True, metric="kvs.apply", is_ours=True)
 KVS_EXPIRIES = Method("KVS.Expiries", KeyExpiryRequest, IndexedKeyExpiries, is_ours=True)
-"""This method and `KVS_APPLY_EXPIRING` are pyconsul extensions."""
+"""Returns the expiry times of keys. This method and `KVS_APPLY_EXPIRING` are pyconsul extensions."""
 KVS_GET = Method("KVS.Get", KeyRequest, IndexedDirEntries)
 KVS_LIST = Method("KVS.List", KeyRequest, IndexedDirEntries)
 KVS_LIST_KEYS = Method("KVS.ListKeys", KeyListRequest, IndexedKeyList)
 KVS_PAGE = Method("KVS.Page", KeyPageRequest, KeyPage)
-"""A pyconsul extension."""
+"""Returns one page of a KV listing. This method is a pyconsul extension."""
 NOTIFICATION_TEST = Method("Notification.Test", NotificationTestRequest, NotificationTest, write=True, is_ours=True)
 ORDER_FINISH = Method("Order.Finish", OrderReport, Empty, write=True, is_ours=True)
 ORDER_GIVE = Method("Order.Give", OrderRequest, OrderOutcome, write=True, is_ours=True)
@@ -301,7 +301,7 @@ OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS = Method(
 )
 OPERATOR_RAFT_REMOVE_PEER_BY_ID = Method("Operator.RaftRemovePeerByID", RaftRemovePeerRequest, Empty, write=True)
 OPERATOR_RAFT_TRANSFER_LEADER = Method("Operator.RaftTransferLeader", TransferLeaderRequest, Empty, write=True)
-"""A pyconsul extension. Consul uses gRPC for this."""
+"""Transfers Raft leadership. This method is a pyconsul extension; Consul uses gRPC instead."""
 OPERATOR_SERVER_HEALTH = Method("Operator.ServerHealth", DCSpecificRequest, AutopilotHealthReply, may_be_stale=False)
 OPERATOR_USAGE = Method("Operator.Usage", OperatorUsageRequest, Usage)
 PEERING_DELETE = Method("Peering.Delete", PeeringRequest, Empty, write=True)

@@ -1,6 +1,6 @@
 """Data types of the metrics history: the last hour of an agent's commit time, leader and loop lag.
 
-Ours: Consul has nothing like it.
+The metrics history is a pyconsul extension.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from pyconsul_agent.structs.base import GoStruct, wire
 class MetricsPoint(GoStruct):
     """One interval of the metrics; `time` is its start in Unix seconds.
 
-    Commits are measured only while the agent leads. `leader` and `term` are as of the interval's end: the name is empty
-    while there is no leader, and a client agent knows neither.
+    Commits are measured only while the agent is the leader. `leader` and `term` are as of the interval's end: the name
+    is empty while there is no leader, and a client agent knows neither.
     """
 
     time: int = wire("Time", default=0)
@@ -25,7 +25,7 @@ class MetricsPoint(GoStruct):
 
 
 class MetricsHistory(GoStruct):
-    """The points of one agent, oldest first."""
+    """One agent's metrics data points, oldest first."""
 
     node: str = wire("Node", default="")
     points: tuple[MetricsPoint, ...] = wire("Points", default=())

@@ -26,7 +26,7 @@ class Receiver(Record, kw_only=True):
 
 
 class Problem(GoStruct):
-    """Something that is wrong. `kind` is `SERVICE`, `NODE` or `FINDING`."""
+    """A problem to send notifications about. `kind` is `SERVICE`, `NODE` or `FINDING`."""
 
     kind: str = wire("Kind", default="")
     name: str = wire("Name", default="")
@@ -36,7 +36,7 @@ class Problem(GoStruct):
     summary: str = wire("Summary", default="")
     details: tuple[str, ...] = wire("Details", default=())
     services: tuple[str, ...] = wire("Services", default=())
-    """The services that it affects."""
+    """The services that the problem affects."""
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -45,7 +45,10 @@ class Problem(GoStruct):
 
 
 class Incident(GoStruct):
-    """A problem that one receiver must be told about. It is stored in Raft until its end has been delivered."""
+    """A problem that must be reported to one receiver.
+
+    It is stored in Raft until the receiver has been notified of its resolution.
+    """
 
     id: str = wire("ID", default="")
     problem: Problem = wire("Problem", default=Problem())

@@ -61,11 +61,11 @@ class Peer(Record, kw_only=True):
 
 
 CA_REPLACEMENT = "ca-replacement"
-"""The family of the lifetime that ends when an enrolled cluster replaces its CA."""
+"""The `Lifetime.family` value for the period that ends when an enrolled cluster replaces its CA."""
 
 
 class Lifetime(Record):
-    """When a certificate is valid, in seconds since 1970. `family` begins the kinds of its findings."""
+    """A certificate's validity period, in Unix seconds. `family` is the prefix of the related finding kinds."""
 
     family: str
     what: str
@@ -75,7 +75,7 @@ class Lifetime(Record):
 
 
 class JudgedServer(Record):
-    """A server of the raft configuration as the leader has just seen it: why it is silent, or how it lags."""
+    """The leader's latest view of a Raft server: why it is not responding, or how far it lags behind."""
 
     name: str
     is_voter: bool
@@ -84,7 +84,7 @@ class JudgedServer(Record):
 
 
 class BrokenLink(Record):
-    """A connection to a server port that fails, by the names of the two nodes."""
+    """A failing connection to a server port, identified by the names of the two nodes."""
 
     source: str
     target: str
@@ -92,22 +92,25 @@ class BrokenLink(Record):
 
 
 class BackupStatus(Record, kw_only=True):
-    """The backups of an enrolled server. `age_s` is that of the newest verified one, `failure` of the last attempt."""
+    """The backup status of an enrolled server.
+
+    `age_s` is the age of the newest verified backup, and `failure` is the error from the last attempt.
+    """
 
     age_s: float | None = None
     is_overdue: bool = False
     failure: str = ""
     copy_problem: str = ""
-    """Why the copies in S3 fail or are overdue."""
+    """The reason why uploads to S3 are failing or overdue."""
 
 
 class TakeoverStatus(Record, kw_only=True):
-    """What a machine knows of a takeover after a restore or a recovery that has not completed."""
+    """A machine's view of an unfinished takeover after a restore or recovery."""
 
     is_unconfirmed: bool = False
     """Whether this server was restored, and may not take over the earlier machines yet."""
     absent_clients: tuple[str, ...] = ()
-    """The enrolled clients that this restored server is still calling."""
+    """The enrolled clients that this restored server is still trying to contact."""
     rival: str = ""
     """How this restored server knows that the earlier cluster is running too."""
     waits_for: str = ""
@@ -125,16 +128,19 @@ class ServerObservations(Record, kw_only=True):
     failure_tolerance: int | None = None
     """Autopilot's failure tolerance, if this server is the leader."""
     broken_links: tuple[BrokenLink, ...] = ()
-    """This server's broken links. On the leader, those of all servers."""
+    """This server's failing connections. On the leader, this includes the failing connections of all servers."""
     commit_stalled_s: float = 0.0
     commit_slow_s: float = 0.0
-    """Like `commit_stalled_s`, 0 unless this server is the leader and its commits are delayed that much."""
+    """The commit latency in seconds, if this server is the leader and commits are slow.
+
+    Otherwise it is 0, like `commit_stalled_s`.
+    """
     elections: int = 0
     """The length of the current series of elections."""
     is_stray: bool = False
-    """Whether it has given way to another cluster."""
+    """Whether this server has stepped aside in favor of another cluster."""
     foreign_servers: tuple[str, ...] = ()
-    """The names of the servers that it has recently refused, or been refused by, because their logs differ."""
+    """The names of the servers that recently rejected this server, or were rejected by it, over mismatched logs."""
     divergence: tuple[str, ...] = ()
     journal_fails: bool = False
     lacks_connect_ca: bool = False
@@ -143,12 +149,18 @@ class ServerObservations(Record, kw_only=True):
     """The nodes with checks that no agent runs, and the reasons."""
     peerings: tuple[Peering, ...] = ()
     unknown_peers: Mapping[str, str] = field(default_factory=dict)
-    """Names of peers that no peering has, each with what uses it. This and `peerings` are empty unless it leads."""
+    """Maps each peer name that has no peering to the configuration that refers to it.
+
+    This field and `peerings` are empty unless this server is the leader.
+    """
     peering_port_problem: str = ""
 
 
 class ProxyFault(Record):
-    """Why an Envoy at this agent lacks some or all of its configuration. `kind` is that of the finding."""
+    """The reason why an Envoy proxy on this agent lacks some or all of its configuration.
+
+    `kind` is the finding kind.
+    """
 
     kind: str
     proxy: str
@@ -165,15 +177,15 @@ class Observations(Record, kw_only=True):
     peers: tuple[Peer, ...] = ()
     server: ServerObservations = field(default_factory=ServerObservations)
     leaderless: str = ""
-    """The reason why the agent knows no leader."""
+    """The reason why the agent has no known leader."""
     call_errors: Mapping[str, str] = field(default_factory=dict)
     """The RPC errors by server, if none of the called servers responded."""
     broken_client_links: tuple[BrokenLink, ...] = ()
-    """From a client to the servers that it avoids, while another server responds."""
+    """A client agent's failing connections to servers that it is avoiding while another server responds."""
     has_leader_report: bool = True
-    """Whether this agent leads, or has a recent report from a server that does."""
+    """Whether this agent is the leader or has a recent report from the leader."""
     join_error: str = ""
-    """The error of the last join, while the agent knows no live member."""
+    """The error from the last join attempt, if the agent knows of no live member."""
     name_taken_by: str = ""
     wrong_keys: Mapping[str, str] = field(default_factory=dict)
     """Hosts whose gossip cannot be read here, and why."""
@@ -187,7 +199,7 @@ class Observations(Record, kw_only=True):
     has_synced: bool = True
     node_denied: bool = False
     coordinate_denied: bool = False
-    """Whether its present token was denied the last update of its coordinate."""
+    """Whether the agent's last coordinate update was denied with its current token."""
     refusals: Mapping[str, str] = field(default_factory=dict)
     """The registrations that the servers reject, with their responses."""
     disk: tuple[int, int] | None = None
@@ -209,14 +221,14 @@ class Observations(Record, kw_only=True):
     limits_reached: tuple[str, ...] = ()
     """The configuration keys of the limits that have recently refused a request."""
     failing_recursors: Mapping[str, str] = field(default_factory=dict)
-    """The last errors, by address."""
+    """The most recent error from each failing DNS recursor, by address."""
     proxy_faults: tuple[ProxyFault, ...] = ()
     failing_receivers: Mapping[str, str] = field(default_factory=dict)
     """The receivers of notifications that have not accepted a message, and why."""
     loop_late_s: float = 0.0
     reload_error: str = ""
     config_error: str = ""
-    """Why a start would refuse the configuration files as they are now."""
+    """The error that the current configuration files would cause at the next startup."""
     renewal_error: str = ""
     unseen: tuple[str, ...] = ()
-    """What could not be observed."""
+    """Descriptions of anything that the agent was unable to check."""

@@ -41,7 +41,7 @@ class AutopilotServerHealth(GoStruct):
 
 
 class AutopilotHealthReply(GoStruct):
-    """The health of all servers, and how many may fail without a loss of the quorum."""
+    """The health of all servers, and how many may fail without losing quorum."""
 
     healthy: bool = wire("Healthy", default=False)
     failure_tolerance: int = wire("FailureTolerance", default=0)
@@ -64,14 +64,14 @@ class AutopilotServer(GoStruct):
 
 
 class AutopilotStability(GoStruct):
-    """Whether a server is healthy, and since when that has not changed (Consul's `raft-autopilot.ServerHealth`)."""
+    """Whether a server is healthy, and when its health last changed (Consul's `raft-autopilot.ServerHealth`)."""
 
     healthy: bool = wire("Healthy", default=False)
     stable_since: GoTime = wire("StableSince", default=GoTime())
 
 
 class AutopilotServerStats(GoStruct):
-    """A server's last contact with the leader, and the end of its log (Consul's `raft-autopilot.ServerStats`)."""
+    """A server's last contact with the leader, and its last log position (Consul's `raft-autopilot.ServerStats`)."""
 
     last_contact: Duration = wire("LastContact", default=Duration(0))
     last_term: int = wire("LastTerm", default=0)
@@ -118,7 +118,7 @@ class RaftConfigurationResponse(GoStruct):
 
 
 class ServerEvidence(GoStruct):
-    """What a pyconsul server adds to its `RaftStats`. Consul ignores it."""
+    """Extra diagnostics that a pyconsul server adds to its `RaftStats`. Consul ignores them."""
 
     durable_index: int = wire("DurableIndex", default=0)
     links: Mapping[str, str] | None = wire("Links", default=None)
@@ -127,7 +127,7 @@ class ServerEvidence(GoStruct):
 
 
 class RaftStats(GoStruct):
-    """A server's last contact with the leader and the end of its log, as it reports them to autopilot."""
+    """A server's last contact with the leader and its last log position, as it reports them to autopilot."""
 
     last_contact: str = wire("LastContact", default="")
     last_term: int = wire("LastTerm", default=0)

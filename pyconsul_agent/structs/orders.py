@@ -39,7 +39,10 @@ class Order(GoStruct):
     action: str = wire("Action", default="")
     service_id: str = wire("ServiceID", default="")
     service_name: str = wire("ServiceName", default="")
-    """The service that the caller may write. The agent refuses the order if the ID now belongs to another."""
+    """The service that the caller is authorized to write.
+
+    The agent refuses the order if the ID now belongs to a different service.
+    """
     reason: str = wire("Reason", default="")
 
 

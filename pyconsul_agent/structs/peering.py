@@ -13,13 +13,13 @@ from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 
 DEFAULT_PORT = 8503
 PORT_TAG = "grpc_tls_port"
-"""Names the port at which a server accepts peers, in gossip and in the metadata of the service `consul`."""
+"""The key for a server's peering port, in its gossip tags and in the `consul` service's metadata."""
 MESH_GATEWAY_KIND = "mesh-gateway"
 SIDECAR_SUFFIX = "-sidecar-proxy"
-"""A service of the mesh is exported a second time, under a name with this suffix."""
+"""The suffix of the additional name under which a mesh service is exported."""
 DISABLED = "peering must be enabled to use this endpoint"
 TOKEN_REFUSED = "a new peering token must be generated"  # noqa: S105  (an error message)
-"""The start of the error for a token that its cluster has refused. HTTP gives it the status 403."""
+"""The error prefix for a peering token that the issuing cluster rejected. The HTTP API maps it to status 403."""
 
 
 class PeeringState(enum.IntEnum):
@@ -43,7 +43,7 @@ class RemoteInfo(GoStruct):
 
 
 class StreamStatus(GoStruct):
-    """What the leader knows about a peering's stream."""
+    """The status of a peering's stream, as seen by the leader."""
 
     imported_services: tuple[str, ...] | None = wire("ImportedServices", default=None)
     exported_services: tuple[str, ...] | None = wire("ExportedServices", default=None)
@@ -66,7 +66,7 @@ class Peering(GoStruct):
     meta: Mapping[str, str] | None = wire("Meta", default=None, json_omit=True)
     state: int = wire("State", default=0)
     peer_id: str = wire("PeerID", default="", json_omit=True)
-    """The acceptor's ID of this peering. Only the dialer has it, and the next three fields."""
+    """The ID of this peering in the accepting cluster. This field and the next three are set only on the dialer."""
     peer_ca_pems: tuple[str, ...] | None = wire("PeerCAPems", default=None, json_omit=True)
     peer_server_name: str = wire("PeerServerName", default="", json_omit=True)
     peer_server_addresses: tuple[str, ...] | None = wire("PeerServerAddresses", default=None, json_omit=True)
@@ -78,12 +78,15 @@ class Peering(GoStruct):
 
     @property
     def dial_addresses(self) -> tuple[str, ...]:
-        """The addresses to dial, which an acceptor lacks. Those given by hand replace those that the peer sends."""
+        """The addresses to dial, which are empty on the acceptor.
+
+        Manually configured addresses override the addresses that the peer sends.
+        """
         return self.manual_server_addresses or self.peer_server_addresses or ()
 
     @property
     def has_ended(self) -> bool:
-        """Whether this end or the other one has deleted it."""
+        """Whether either cluster has deleted the peering."""
         return self.state in (PeeringState.DELETING, PeeringState.TERMINATED)
 
 
@@ -98,7 +101,7 @@ class TrustBundle(Record, kw_only=True):
 
 
 class PeeringToken(GoStruct):
-    """What `generate-token` gives to the other cluster, as JSON in base64."""
+    """The token that `generate-token` creates for the other cluster, encoded as base64 JSON."""
 
     ca: tuple[str, ...] | None = wire("CA", default=None)
     manual_server_addresses: tuple[str, ...] | None = wire("ManualServerAddresses", default=None)
@@ -119,7 +122,7 @@ class PeeringRequest(WriteRequest):
     server_external_addresses: tuple[str, ...] | None = wire("ServerExternalAddresses", default=None)
     peering_token: str = wire("PeeringToken", default="", secret=True)
     await_imports: bool = wire("AwaitImports", default=False)
-    """Whether `Peering.Establish` waits a moment for the peer's list of services."""
+    """Whether `Peering.Establish` waits briefly for the peer's list of services."""
 
 
 class ExchangeRequest(WriteRequest):
@@ -131,7 +134,7 @@ class ExchangeRequest(WriteRequest):
 
 
 class ExchangeOutcome(GoStruct):
-    """Either the secret for streams, or why the token is refused."""
+    """The result of a secret exchange: either the stream secret or the reason why the token was rejected."""
 
     stream_secret: str = wire("StreamSecret", default="", secret=True)
     refusal: str = wire("Refusal", default="")

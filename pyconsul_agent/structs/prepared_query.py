@@ -15,7 +15,7 @@ class QueryFailoverTarget(GoStruct):
 
 
 class QueryDatacenterOptions(GoStruct):
-    """Where a query fails over to: the nearest datacenters, named ones, or targets."""
+    """A prepared query's failover settings: the nearest datacenters, a list of datacenters, or a list of targets."""
 
     nearest_n: int = wire("NearestN", default=0)
     datacenters: tuple[str, ...] | None = wire("Datacenters", default=None)
@@ -29,7 +29,7 @@ class QueryDNSOptions(GoStruct):
 
 
 class QueryTemplateOptions(GoStruct):
-    """Makes a query a template for all names with its prefix."""
+    """The options that turn a prepared query into a template, which matches all names with its prefix."""
 
     type: str = wire("Type", default="")
     regexp: str = wire("Regexp", default="")

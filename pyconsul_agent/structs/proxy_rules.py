@@ -1,4 +1,4 @@
-"""Validates the registration of a proxy or a gateway, with Consul's texts. Pure."""
+"""Pure functions that validate proxy and gateway registrations, using Consul's error messages."""
 
 from __future__ import annotations
 

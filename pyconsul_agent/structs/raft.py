@@ -11,11 +11,11 @@ import enum
 from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 
 DAMAGED_PREFIX = "damaged-"
-"""Starts the names of the directories in raft/ that hold a damaged log."""
+"""The name prefix of the directories in raft/ that contain a damaged log."""
 
 
 class EntryType(enum.IntEnum):
-    """What a log entry is for."""
+    """The type of a Raft log entry."""
 
     COMMAND = 0
     NOOP = 1
@@ -26,7 +26,7 @@ class EntryType(enum.IntEnum):
 
 
 class Suffrage(enum.IntEnum):
-    """What part a server has in elections and commitment."""
+    """A server's voting status, which determines whether it takes part in elections and commits."""
 
     VOTER = 0
     NONVOTER = 1
@@ -44,7 +44,7 @@ class LogState(enum.IntEnum):
 
 
 class LogEntry(GoStruct):
-    """One entry of the log. `type` is an EntryType value; unknown ones are kept as they came."""
+    """One entry of the log. `type` is an EntryType value; unknown values are preserved."""
 
     index: int = wire("Index", default=0)
     term: int = wire("Term", default=0)
@@ -96,7 +96,10 @@ class Claim(GoStruct):
 
 
 class AppendEntriesRequest(RPCHeader):
-    """A leader's entries, commit index, or (all but term and leader zero, entries None) heartbeat."""
+    """A leader's request that replicates entries, advances the commit index or serves as a heartbeat.
+
+    In a heartbeat, `entries` is None and all fields except the term and leader are zero.
+    """
 
     term: int = wire("Term", default=0)
     leader: bytes | None = wire("Leader", default=None)
@@ -105,9 +108,9 @@ class AppendEntriesRequest(RPCHeader):
     entries: tuple[LogEntry, ...] | None = wire("Entries", default=None)
     leader_commit_index: int = wire("LeaderCommitIndex", default=0)
     prev_log_digest: EntryDigest | None = wire("PrevLogDigest", default=None, omit_zero=True)
-    """A pyconsul extension, sent while the leader searches for the point where the two logs match."""
+    """A pyconsul extension: the previous entry's digest, sent while the leader searches for where the logs match."""
     claim: Claim | None = wire("Claim", default=None, omit_zero=True)
-    """A pyconsul extension, sent in heartbeats to a server that has rejected the leader's log."""
+    """A pyconsul extension: the leader's cluster size, sent in heartbeats to a server that has rejected its log."""
 
 
 class AppendEntriesResponse(RPCHeader):
@@ -160,7 +163,7 @@ class RequestPreVoteResponse(RPCHeader):
     term: int = wire("Term", default=0)
     granted: bool = wire("Granted", default=False)
     weak_vote: int = wire("WeakVote", default=0, omit_zero=True)
-    """As in RequestVoteResponse."""
+    """A pyconsul extension: the LogState of a voter that agrees but may have lost entries. `granted` is then false."""
 
 
 class InstallSnapshotRequest(RPCHeader):
@@ -176,7 +179,10 @@ class InstallSnapshotRequest(RPCHeader):
     configuration_index: int = wire("ConfigurationIndex", default=0)
     size: int = wire("Size", default=0)
     unproven: bool = wire("Unproven", default=False, omit_zero=True)
-    """A pyconsul extension that Consul ignores: this is a user's restore that is not yet known to be on a quorum."""
+    """A pyconsul extension: whether this is a user-restored snapshot that may not have reached a quorum yet.
+
+    Consul ignores this field.
+    """
 
 
 class InstallSnapshotResponse(RPCHeader):
@@ -203,7 +209,7 @@ RaftResponse = (
 
 
 class SnapshotMeta(GoStruct):
-    """What a snapshot of the state machine covers. `size` is in bytes; `id` names it in its store."""
+    """The metadata of a state machine snapshot. `size` is in bytes, and `id` identifies it in the snapshot store."""
 
     id: str = ""
     index: int = 0
@@ -212,4 +218,7 @@ class SnapshotMeta(GoStruct):
     configuration_index: int = 0
     size: int = 0
     recovered: bool = False
-    """Made by a recovery from `peers.json`. Kept on this server's disk only: not sent, and in no archive."""
+    """Whether the snapshot was created by a `peers.json` recovery.
+
+    This flag is stored only on the local disk, and is never sent or archived.
+    """

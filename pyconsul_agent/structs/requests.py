@@ -31,11 +31,14 @@ from pyconsul_agent.structs.txn import TxnError, TxnOp, TxnResult
 WAIT_DEFAULT, WAIT_MAX = Duration(300_000_000_000), Duration(600_000_000_000)
 """The default and maximum wait of a blocking query, unless the configuration overrides them."""
 LOST_INDEX_WAIT_S = 1.0
-"""The wait for an index that a restore has rolled back. Not zero, since a client may keep sending its highest index."""
+"""How long a blocking query waits if its index was rolled back by a restore.
+
+The wait is not zero because a client may keep sending its highest index.
+"""
 
 
 class QueryOptions(GoStruct):
-    """The fields of every read: token, blocking, consistency and caching."""
+    """The options common to all read requests: token, blocking, consistency and caching."""
 
     token: str = wire("Token", default="")
     min_query_index: int = wire("MinQueryIndex", default=0)
@@ -52,7 +55,7 @@ class QueryOptions(GoStruct):
 
 
 class QueryMeta(GoStruct, HoldsRows):
-    """The fields of every reply to a read: its index, and how current the answering server was."""
+    """The metadata common to all read responses: the index, and how up to date the responding server was."""
 
     index: int = wire("Index", default=0)
     last_contact: Duration = wire("LastContact", default=Duration(0))
@@ -64,7 +67,7 @@ class QueryMeta(GoStruct, HoldsRows):
 
 
 class WriteRequest(GoStruct):
-    """The field of every write: the caller's token."""
+    """The base of all write requests, which carries the caller's token."""
 
     token: str = wire("Token", default="")
 
@@ -106,7 +109,7 @@ class CoordinateUpdateRequest(WriteRequest):
 
 
 class DCSpecificRequest(QueryOptions):
-    """Arguments of the reads that concern a whole datacenter."""
+    """Arguments of read RPCs that query a whole datacenter."""
 
     datacenter: str = wire("Datacenter", default="")
     peer_name: str = later("PeerName", default="")
@@ -256,7 +259,7 @@ class KVSRequest(WriteRequest):
     op: str = wire("Op", default="")
     dir_ent: DirEntry = wire("DirEnt", default=DirEntry())
     expire_after: Duration = wire("ExpireAfter", default=Duration(0), omit_zero=True, own=True)
-    """Only for `KVS.ApplyExpiring`. Consul and pyconsul 0.3.0 skip this field in the log."""
+    """The key's lifetime, used only by `KVS.ApplyExpiring`. Consul and pyconsul 0.3.0 skip this field in the log."""
 
 
 class KeyListRequest(QueryOptions):
@@ -292,7 +295,7 @@ class KeyringResponses(QueryMeta):
 
 
 class NodeSpecificRequest(QueryOptions):
-    """Arguments of the reads that concern one node."""
+    """Arguments of read RPCs that query one node."""
 
     datacenter: str = wire("Datacenter", default="")
     peer_name: str = later("PeerName", default="")
@@ -399,7 +402,7 @@ class ServiceDumpRequest(QueryOptions):
 
 
 class ServiceSpecificRequest(QueryOptions):
-    """Arguments of the reads that concern one service."""
+    """Arguments of read RPCs that query one service."""
 
     datacenter: str = wire("Datacenter", default="")
     peer_name: str = later("PeerName", default="")
@@ -414,7 +417,7 @@ class ServiceSpecificRequest(QueryOptions):
     connect: bool = wire("Connect", default=False)
     ingress: bool = wire("Ingress", default=False)
     health_filter_type: int = later("HealthFilterType", default=0)
-    """Sent by agents of 1.19 and later, which do not filter by health themselves."""
+    """The health filter for the server to apply. Consul 1.19 and later agents send it instead of filtering locally."""
     merge_central_config: bool = later("MergeCentralConfig", default=False)
 
 

@@ -1,7 +1,7 @@
-"""Validates a service definition, from a file or the API, and converts it to a service. Pure.
+"""Pure functions that validate a service definition from a file or the API and convert it to a service.
 
-`faults` finds everything that is wrong. What is said of a fault depends on the way in, so each has an `about` beside
-its text.
+`faults` finds all validation errors. The final message depends on where the definition came from, so each fault has an
+`about` field in addition to its text.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ About = Literal[
 
 
 class Fault(Record):
-    """One thing that is wrong with a definition, in Consul's words."""
+    """A validation error in a service definition, with Consul's message."""
 
     about: About
     text: str
@@ -120,7 +120,7 @@ def ids_of(definition: ServiceDefinition) -> tuple[str, ...]:
 
 
 def meta_problem(meta: Mapping[str, str] | None, *, allow_reserved: bool = False) -> str | None:
-    """Return what is wrong with a node's or service's metadata, or None if nothing."""
+    """Return why a node's or service's metadata is invalid, or None if it is valid."""
     pairs = meta or {}
     if len(pairs) > META_PAIRS_MAX:
         return f"Node metadata cannot contain more than {META_PAIRS_MAX} key/value pairs"

@@ -13,7 +13,10 @@ class ServiceCheck(GoStruct):
 
 
 class Session(GoStruct):
-    """The holder of locks. It is invalidated when its node goes, one of its checks is critical, or its TTL expires."""
+    """A session, which can hold locks.
+
+    It is invalidated when its node is deregistered, one of its checks becomes critical, or its TTL expires.
+    """
 
     id: str = wire("ID", default="")
     name: str = wire("Name", default="")

@@ -1,4 +1,4 @@
-"""The sidecar proxy that a service asks for with `connect.sidecar_service`: a service of its own. Pure."""
+"""Pure functions that turn a `connect.sidecar_service` block into a separate sidecar proxy service."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CHECK_INTERVAL = Duration(10_000_000_000)
 
 
 class NoSidecarPort(ValueError):
-    """A sidecar names no port, and none can be assigned."""
+    """Raised when a sidecar specifies no port and none can be assigned."""
 
 
 class Sidecar(Record):

@@ -1,8 +1,8 @@
-"""Cuts work on many rows into slices, so that no request blocks the event loop.
+"""Splits work on many rows into slices, so that no request blocks the event loop.
 
-Such work is a generator (`Steps`) that yields between two slices and returns its result. `env.pacing.paced` runs it
-with a turn of the loop at each yield, `whole` without any. Work on at most `LARGE` rows never yields. Slices are
-counted in rows, not in time, so a simulation takes the same course each time.
+Such work is a generator (`Steps`) that yields between slices and returns its result. `env.pacing.paced` returns control
+to the event loop at each yield, while `whole` runs it without pausing. Work on at most `LARGE` rows never yields.
+Slices are counted in rows, not in time, so simulations are deterministic.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class HoldsRows:
 
 
 class HoldsValue:
-    """Base of a row whose `value` may be long. In a list it counts as one more row for each `ROW_BYTES` of that."""
+    """Base class for rows whose `value` may be large. Every `ROW_BYTES` of the value count as one extra row."""
 
     __slots__ = ()
 

@@ -8,7 +8,7 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.structs.requests import SnapshotResponse
 
 SAVE, RESTORE = 0, 1
-"""`SnapshotRequest.op`."""
+"""The values of `SnapshotRequest.op`."""
 BACKUP_HEADER = "X-Pyconsul-Backup"
 """The HTTP header with `SnapshotResponse.backup`, percent-encoded."""
 

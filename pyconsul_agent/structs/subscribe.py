@@ -9,7 +9,7 @@ from pyconsul_agent.structs.health import CheckServiceNode
 
 
 class Topic(enum.IntEnum):
-    """What may be subscribed to."""
+    """The topics that a client can subscribe to."""
 
     SERVICE_HEALTH = 1
     """The instances of a service."""
@@ -18,14 +18,14 @@ class Topic(enum.IntEnum):
 
 
 class CatalogOp(enum.IntEnum):
-    """What happened to an instance."""
+    """The kind of catalog change that an event reports for a service instance."""
 
     REGISTER = 0
     DEREGISTER = 1
 
 
 class NamedSubject(GoStruct):
-    """How agents of 1.13 and later name the service."""
+    """The subscription subject that Consul 1.13 and later agents use to identify the service."""
 
     key: str = wire("Key", default="")
     peer_name: str = wire("PeerName", default="")
@@ -52,7 +52,7 @@ class ServiceHealthUpdate(GoStruct):
 
 
 class EventBatch(GoStruct):
-    """Several events of one index."""
+    """A batch of events that share one Raft index."""
 
     events: tuple[SubscribeEvent, ...] | None = wire("Events", default=None)
 

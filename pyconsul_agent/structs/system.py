@@ -1,4 +1,4 @@
-"""System metadata, and the commands that only the log carries."""
+"""System metadata, and commands that appear only in the Raft log."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pyconsul_agent.structs.requests import WriteRequest
 
 
 class SystemMetadataEntry(GoStruct):
-    """A key and value that servers keep about the cluster itself, such as a feature that is on."""
+    """A key and value that servers keep about the cluster itself, such as an enabled feature."""
 
     key: str = wire("Key", default="")
     value: str = wire("Value", default="")
@@ -16,7 +16,7 @@ class SystemMetadataEntry(GoStruct):
 
 
 class SystemMetadataRequest(WriteRequest):
-    """The log's command that sets or deletes a `SystemMetadataEntry`."""
+    """The Raft command that sets or deletes a `SystemMetadataEntry`."""
 
     datacenter: str = wire("Datacenter", default="")
     op: str = wire("Op", default="")
@@ -24,7 +24,7 @@ class SystemMetadataRequest(WriteRequest):
 
 
 class TombstoneRequest(WriteRequest):
-    """The log's command that reaps the tombstones up to `reap_index`."""
+    """The Raft command that reaps the tombstones up to `reap_index`."""
 
     datacenter: str = wire("Datacenter", default="")
     op: str = wire("Op", default="")

@@ -78,7 +78,7 @@ class TxnResult(GoStruct, HoldsValue):
 
     @property
     def value(self) -> bytes | None:
-        """The value of its key, if it is one."""
+        """The key's value, if this result is a KV entry."""
         return None if self.kv is None else self.kv.value
 
 
@@ -90,7 +90,7 @@ class TxnError(GoStruct):
 
 
 def peer_of_op(op: TxnOp) -> str:
-    """Return the cluster peer that an operation names, or an empty text."""
+    """Return the cluster peer that an operation refers to, or an empty string."""
     if op.node is not None and op.node.node.peer_name:
         return op.node.node.peer_name
     if op.service is not None and op.service.service.peer_name:

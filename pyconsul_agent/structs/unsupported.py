@@ -1,7 +1,7 @@
-"""The table of Consul's features that are refused here.
+"""The table of Consul features that pyconsul does not support.
 
-The code that refuses takes its words from a row, and `migrate check` prints the row's effect, so neither knows of
-something that the other does not. A new refusal is a row here and its finder in `state/migration.py`.
+Error messages and the output of `migrate check` come from the same rows, so they stay in sync. To add an unsupported
+feature, add a row here and its detection in `state/migration.py`.
 """
 
 from __future__ import annotations

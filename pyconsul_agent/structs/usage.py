@@ -31,7 +31,7 @@ class Usage(QueryMeta):
 
 
 class HealthSummary(GoStruct):
-    """The counts by status under one name."""
+    """The counts by health status for one node, service or check name."""
 
     name: str = wire("Name", default="", json_omit=True)
     total: int = wire("Total", default=0)

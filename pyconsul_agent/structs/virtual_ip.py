@@ -22,7 +22,7 @@ class PeeredServiceName(GoStruct):
 
 
 class ServiceVirtualIP(GoStruct):
-    """The virtual IP of a service, and the addresses that were assigned to it by hand."""
+    """The virtual IP of a service, and the addresses that were assigned to it manually."""
 
     service: PeeredServiceName = wire("Service", default=PeeredServiceName())
     ip: bytes = wire("IP", default=b"")
