@@ -1,5 +1,5 @@
-"""The state store: a server's replicated tables, and the rules of reading and writing them. No I/O.
+"""The state store: a server's replicated tables, and the rules for reading and writing them. No I/O.
 
-Begin with `store`, `table` and `watch`. Most other modules hold the reads and writes of one subject, of which `kv` is
-the simplest: a read takes a `WatchSet`, and a write a `Txn`. The package `fsm` makes the writes.
+Start with `store`, `table` and `watch`. Most other modules implement the reads and writes for one kind of data; `kv` is
+the simplest. A read takes a `WatchSet`, and a write a `Txn`. The `fsm` package performs the writes.
 """

@@ -1,6 +1,7 @@
-"""Rows of ACLs: tokens, policies, roles, binding rules and auth methods, as the log changes them.
+"""Applies Raft commands to ACL tokens, policies, roles, binding rules and auth methods.
 
-Nothing is enforced here. Links between rows are by ID; the name beside an ID is what it was when the link was written.
+This module does not enforce ACLs. Rows link to each other by ID. The name stored with an ID is the target's name at the
+time the link was written.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ def token_by_accessor(store: Store, watch: WatchSet, accessor_id: str) -> tuple[
 
 
 def tokens(store: Store, watch: WatchSet, wanted: Callable[[ACLToken], bool]) -> tuple[int, list[ACLToken]]:
-    """List the tokens that `wanted` accepts. compat: in the order of their secrets."""
+    """List the tokens that `wanted` accepts. compat: they are sorted by secret."""
     rows = sorted(filter(wanted, store.tables.acl_tokens.rows.values()), key=lambda row: row.secret_id)
     return _tokens_index(store, watch, rows), [with_names(store, row) for row in rows]
 

@@ -1,7 +1,7 @@
-"""Computes what the leader stores for API gateways: the `Status` of gateways and routes, and `bound-api-gateway`.
+"""Computes the API gateway state that the leader stores: gateway and route `Status`, and `bound-api-gateway`.
 
-The result depends only on the config entries. The leader writes what differs from the stored entries, so any leader
-reaches the same state from any starting point, and then writes nothing. Types, reasons and most messages are Consul's.
+The result depends only on the config entries. The leader writes only the differences from the stored entries, so any
+leader converges to the same state and then stops writing. Condition types, reasons and most messages match Consul's.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ WHOLE_ENTRY = ResourceReference()
 
 Chains = dict[str, CompiledDiscoveryChain]
 RuleProblems = Callable[[HTTPRouteRule, Chains], list[str]]
-"""Returns why a gateway cannot join a rule with the routers of its services."""
+"""A function that returns the reasons why a route rule cannot be combined with its services' routers."""
 
 
 class Write(Record):
@@ -60,7 +60,7 @@ def pending_writes(tables: Tables, now: GoTime, rule_problems: RuleProblems) -> 
     gateways = {entry.name: _Gateway(entry, tables) for entry in _entries(tables, API_GATEWAY)}
     stored_bindings = {entry.name.lower(): entry for entry in _entries(tables, BOUND_API_GATEWAY)}
     routes: list[Route] = [*_entries(tables, HTTP_ROUTE), *_entries(tables, TCP_ROUTE)]
-    routes.sort(key=lambda route: route.create_index)  # of two equal matches, the older route's wins
+    routes.sort(key=lambda route: route.create_index)  # the older route wins a tie between matches
 
     chains: Chains = {}
     acceptances = []
@@ -103,7 +103,7 @@ def _reference(route: Route) -> ResourceReference:
 
 
 def is_newly_refused(route: Route, tables: Tables) -> bool:
-    """Return whether the stored status accepts a route that our leader would not accept."""
+    """Return whether the stored status accepts a route that a pyconsul leader would reject."""
     stored = any(each.type == "Accepted" and each.status == "True" for each in route.status.conditions or ())
     return stored and _acceptance(route, tables, {}).status != "True"
 
@@ -122,7 +122,9 @@ def _acceptance(route: Route, tables: Tables, chains: Chains) -> Condition:
 def _with_closed_rules(
     acceptance: Condition, route: HTTPRouteConfigEntry, chains: Chains, rule_problems: RuleProblems
 ) -> Condition:
-    """Name the rules that respond with 503. The route stays accepted, because its other rules are served.
+    """Add the rules that respond with 503 to the condition's message.
+
+    The route stays accepted, because its other rules are served.
 
     Refusing it would also pass the requests of such a rule to another route with a shorter prefix.
     """
@@ -140,7 +142,7 @@ def _with_closed_rules(
 def _route_problems(route: Route, names: Sequence[str], tables: Tables, chains: Chains) -> Iterator[str]:
     """Yield the reasons why a route is invalid.
 
-    compat: every service counts. In Consul the last one decides.
+    compat: every service is validated, whereas Consul uses only the last one.
     """
     if isinstance(route, HTTPRouteConfigEntry):
         yield from route_problems(route)
@@ -174,7 +176,7 @@ def _parent_condition(route: Route, parent: ResourceReference, gateways: Mapping
 
 
 class _Gateway:
-    """One gateway while routes are bound to it. `refusals` has the reason for each route and parent that failed."""
+    """A gateway's state during route binding. `refusals` has the reason for each route and parent that failed."""
 
     def __init__(self, entry: APIGatewayConfigEntry, tables: Tables) -> None:
         self.entry = entry
@@ -193,7 +195,7 @@ class _Gateway:
         return [each for each in self._listeners if names_listener(parent, self.entry.name, each)]
 
     def bind(self, route: Route, parent: ResourceReference, *, is_accepted: bool) -> None:
-        """Attach a route to each listener that the parent names and that can take it."""
+        """Attach a route to each compatible listener that the parent reference selects."""
         named = self.listeners_named_by(parent)
         refusals = [self._refusal(route, listener, is_accepted) for listener in named]
         fitting = [listener for listener, refusal in zip(named, refusals, strict=True) if refusal is None]
@@ -269,7 +271,10 @@ def _subject(condition: Condition) -> tuple[str, str, str, str]:
 
 
 def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: GoTime) -> list[Write]:
-    """Return the status write, if any. A condition keeps `LastTransitionTime` while its status and reason stay."""
+    """Return the status write, if any.
+
+    A condition keeps `LastTransitionTime` while its status and reason are unchanged.
+    """
     stored = sorted(entry.status.conditions or (), key=_subject)
     previous = {_subject(each): each for each in stored}
     wanted = []

@@ -1,4 +1,4 @@
-"""Reads of the catalog: nodes, services, and instances of a service."""
+"""Catalog queries for nodes, services and service instances."""
 
 from __future__ import annotations
 
@@ -156,10 +156,10 @@ def instances(
 
 
 def connect_index(store: Store, index: int) -> int:
-    """The index of `instances` over Connect for a blocking query, which has to rise with every change.
+    """Return the blocking-query index for a service's Connect instances, which must increase with every change.
 
-    compat: Consul's stays or falls when a gateway is unlinked or the last proxy of one name goes. Its proxies learn of
-    that from streams, ours from blocking queries.
+    compat: Consul's index stays the same or decreases when a gateway is unlinked or the last proxy with a given name is
+    removed. Consul's proxies learn of these changes from streams, but pyconsul's rely on blocking queries.
     """
     return max(index, store.index(GATEWAY_SERVICES, EXTINCTION, UNLINKED))
 
@@ -202,7 +202,8 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
             index = max(index, store.index(CONFIG_ENTRIES))
             if protocol_of(store.tables, row.service.name) != row.protocol:
                 continue
-        is_unmarked = not kinds_since or row.modify_index < kinds_since  # it is from before links stored their kind
+        # The link was written before links stored their kind.
+        is_unmarked = not kinds_since or row.modify_index < kinds_since
         if is_unmarked and row.gateway_kind == TERMINATING_GATEWAY and _is_destination(store, row.service.name):
             index, row = max(index, store.index(CONFIG_ENTRIES)), replace(row, service_kind="destination")
         found.append(row)

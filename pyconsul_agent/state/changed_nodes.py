@@ -1,4 +1,4 @@
-"""Tracks the nodes that recent commits changed, so that a view of the catalog need not be read whole again."""
+"""Tracks the nodes that recent commits changed, so that catalog views can be updated incrementally."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class ChangedNodes:
 
     def __init__(self) -> None:
         self.position = 0
-        """How many changes were noted in all: one for each node of each commit. Never decreases."""
+        """The total number of recorded changes, counting one per node per commit. It never decreases."""
         self._latest: deque[bytes] = deque(maxlen=CHANGES_MAX)
         """The node keys of the last `min(position, CHANGES_MAX)` changes, newest first."""
 

@@ -138,7 +138,7 @@ def as_stored(entry: EntryT) -> EntryT:
 def _as_validated(entry: ConfigEntry) -> ConfigEntry:
     """Return the entry in the form to validate.
 
-    compat: a leader of Consul 1.16.4 logs an empty `Protocol`, and its servers go by that instead of `Config`.
+    compat: a Consul 1.16.4 leader logs an empty `Protocol`, and Consul servers use that value instead of `Config`.
     """
     if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
         return replace(entry, config={"protocol": entry.logged_protocol})
@@ -173,7 +173,7 @@ def insert(txn: Txn, entry: ConfigEntry) -> None:
     txn.raise_index(CONFIG_ENTRIES)
     if has_destination(entry):
         gateway.destination_changed(txn, name_of(entry))
-    elif has_destination(existing):  # compat: a link that the gateway names keeps its `ServiceKind`
+    elif has_destination(existing):  # compat: an explicitly listed link keeps its `ServiceKind`
         gateway.cover(txn, name_of(entry))
 
 
@@ -243,7 +243,7 @@ def _updated_over(
 
 
 def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | None) -> None:
-    """Refuse a change (`entry` None: a deletion) that would break a chain, a gateway or an intention."""
+    """Reject a change that would break a chain, a gateway or an intention. `entry` is None for a deletion."""
     if kind == INGRESS_GATEWAY:
         _refuse_clash(tables, kind, name, TERMINATING_GATEWAY)
     elif kind == TERMINATING_GATEWAY:
@@ -259,7 +259,7 @@ def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | N
     concerned = _AffectedEntries(tables, kind, name, entry)
     overrides: Overrides = {entry_key(kind, name): entry}
     protocols, tops = {}, {}
-    # selects the names in an error; all servers are newer than 1.10 then
+    # This selects the name format in errors. If virtual IPs are enabled, all servers are newer than 1.10.
     is_later = bool(enabled_at(tables, VIRTUAL_IPS))
     exported = _exported(tables, tables.config_entries.get(entry_key(EXPORTED_SERVICES, "default")), overrides)
     for service in sorted(concerned.chains.values()):
@@ -336,7 +336,7 @@ def _refuse_clash(tables: Tables, kind: str, name: str, other: str) -> None:
 
 
 class _AffectedEntries:
-    """What a change of one entry may break: chains by folded name, ingress gateways, intentions."""
+    """The entries that a change might break: discovery chains by lowercase name, ingress gateways and intentions."""
 
     def __init__(self, tables: Tables, kind: str, name: str, entry: ConfigEntry | None) -> None:
         self.chains: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""Validation errors that several kinds of config entries share, with Consul's texts."""
+"""Validation errors that several kinds of config entries share, with Consul's messages."""
 
 from __future__ import annotations
 

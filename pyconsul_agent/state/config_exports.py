@@ -1,6 +1,7 @@
 """Rules for the chains of services that are exported to cluster peers.
 
-Nothing is exported from here, but servers of Consul in the same cluster refuse such a command, so ours must too.
+This module only validates. Consul servers in the same cluster reject a command that breaks these rules, so pyconsul
+servers must reject it too.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ CHAIN_KINDS = (kinds.SERVICE_ROUTER, kinds.SERVICE_SPLITTER, kinds.SERVICE_RESOL
 def exported(
     tables: Tables, exports: kinds.ConfigEntry, overrides: Mapping[bytes, kinds.ConfigEntry | None]
 ) -> list[str]:
-    """Return the exported services. A wildcard covers all that have a chain. `overrides` is a proposed change."""
+    """Return the exported services.
+
+    A wildcard covers all services that have a discovery chain. `overrides` is a proposed change.
+    """
     services = exports.services if isinstance(exports, ExportedServicesConfigEntry) else None
     names = {each.name for each in services or () if any(consumer.peer for consumer in each.consumers or ())}
     if kinds.WILDCARD in names:

@@ -88,7 +88,7 @@ def _bare(entry: ConfigEntry) -> list[Write]:
 
 
 class _Scratch:
-    """A state with nothing but config entries, and the writes that it has accepted."""
+    """A scratch state that contains only config entries and records the writes that it has accepted."""
 
     def __init__(self) -> None:
         self._store = Store()

@@ -1,7 +1,7 @@
 """Normalizes and validates config entries before they reach the log.
 
-Deterministic, since the state machine calls it again for intentions that were sent one by one. Texts are
-the original's.
+The rules must be deterministic, because the state machine applies them again to intentions that are written
+individually. Error messages match Consul's.
 """
 
 from __future__ import annotations
@@ -378,7 +378,7 @@ def _validate_listener(listener: IngressListener, presented: Presented, *, tls: 
             raise RPCError(f"Service {service.name} cannot be added multiple times {where}")
         names.add(service.name)
         for host in service.hosts or ():
-            # compat: Consul lets two services have one host in different letter case, and Envoy rejects that.
+            # compat: Consul allows two services whose hosts differ only in case, which Envoy rejects.
             if host in hosts or owners.setdefault(host.lower(), service.name) != service.name:
                 raise RPCError(f"Hosts must be unique within a specific listener {where}")
             hosts.add(host)

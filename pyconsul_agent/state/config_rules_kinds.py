@@ -1,4 +1,4 @@
-"""Defaults and validation of the kinds of config entries that came after Consul 1.10. Texts are those of 1.16."""
+"""Defaults and validation for config entry kinds added after Consul 1.10. Error messages match Consul 1.16."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def _normalized_rule(rule: api.HTTPRouteRule) -> api.HTTPRouteRule:
 
 
 def with_meta_and_name(problems: Callable[[Any], Problems]) -> Callable[[Any], Problems]:
-    """Extend the rules of a kind by those that all later kinds share, in Consul's order."""
+    """Extend a kind's rules with the checks shared by all newer kinds, in the order that Consul applies them."""
 
     def all_problems(entry: Any) -> Problems:
         yield from together(iter(meta_problems(entry.meta)))

@@ -1,4 +1,4 @@
-"""Validation of the fields that config entries gained after Consul 1.10. Texts are those of Consul 1.16."""
+"""Validation of the fields that config entries gained after Consul 1.10. Error messages match Consul 1.16."""
 
 from __future__ import annotations
 

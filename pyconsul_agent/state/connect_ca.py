@@ -1,6 +1,6 @@
-"""Reads and writes the rows of Connect's CA: roots, configuration, the built-in provider's state.
+"""Reads and writes the Connect CA's roots, configuration and built-in provider state.
 
-Rows only: `server/ca` makes the certificates.
+This module only stores rows. Certificates are issued in `server/ca`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ CONFIG = "connect-ca-config"
 BUILTIN = "connect-ca-builtin"
 SERIAL = "connect-ca-builtin-serial"
 TRUST_DOMAIN = "pyconsul-trust-domain"
-"""Index of the last change of the cluster's ID, which is a part of every name in a discovery chain."""
+"""The index entry for the last change to the cluster ID, which is part of every name in a discovery chain."""
 
 
 def roots(store: Store, watch: WatchSet) -> tuple[int, list[CARoot]]:

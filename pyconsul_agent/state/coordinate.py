@@ -33,7 +33,7 @@ def of_node(store: Store, watch: WatchSet, node: str) -> tuple[int, list[Coordin
 
 
 def batch_update(txn: Txn, updates: Iterable[Coordinate]) -> None:
-    """Store coordinates; invalid ones and those of unknown nodes are skipped. The index moves in any case."""
+    """Store coordinates, skipping those that are invalid or belong to unknown nodes. The index always advances."""
     for update in updates:
         if is_valid(update.coord) and txn.tables.nodes.get(fold(update.node)) is not None:
             txn.put(txn.tables.coordinates, join(fold(update.node), fold(update.segment)), update)

@@ -1,8 +1,8 @@
 """Compiles the discovery chain of a service: from config entries to a graph of routers, splitters and resolvers.
 
-Pure. Entries come as `ChainEntries` by folded service name; the result names targets `[subset.]service.default.dc`,
-with a second `.default` for the partition in the form of Consul 1.16.
-Raises RPCError in the original's words where the entries contradict each other.
+This module is pure. The input is a `ChainEntries` keyed by lowercase service name. Targets are named
+`[subset.]service.default.dc`, with a second `.default` for the partition in the Consul 1.16 format. Conflicting entries
+raise RPCError with Consul's message.
 """
 
 from __future__ import annotations
@@ -79,9 +79,12 @@ class Evaluation(Record):
     protocol: str = ""
     connect_timeout: Duration = Duration(0)
     with_partitions: bool = False
-    """The form of Consul 1.16: names have the partition, and there are more fields."""
+    """Whether to use the Consul 1.16 format, which includes the partition in names and has additional fields."""
     used_in: str = ""
-    """The datacenter of the proxy, if not `datacenter`. In the form of 1.10 its targets need no gateway."""
+    """The proxy's datacenter, if it differs from `datacenter`.
+
+    In the Consul 1.10 format, targets in that datacenter need no gateway.
+    """
 
 
 def is_http_like(protocol: str) -> bool:
@@ -95,7 +98,7 @@ def compile_chain(asked: Evaluation, entries: ChainEntries) -> CompiledDiscovery
 
 
 class _Node(MutableRecord):
-    """A node under construction."""
+    """A discovery chain node under construction."""
 
     type: str
     name: str

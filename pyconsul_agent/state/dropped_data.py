@@ -1,7 +1,7 @@
-"""Records data of the log or of a snapshot that this state has dropped.
+"""Records which data from the Raft log or a snapshot this server has dropped.
 
-The notes are rows of the index table. So they stay with the state through restarts and through snapshots, which every
-version can read, and they end when a complete state replaces it.
+The records are rows in the index table, so they survive restarts and snapshots, and every version can read them. They
+disappear when the state is replaced by a complete one.
 """
 
 from __future__ import annotations

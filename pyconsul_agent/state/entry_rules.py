@@ -1,4 +1,4 @@
-"""The shape of the rules that a row of `structs.config_kinds.KINDS` names."""
+"""The type of the validation rules that each row of `structs.config_kinds.KINDS` refers to."""
 
 from __future__ import annotations
 

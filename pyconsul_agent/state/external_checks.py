@@ -1,4 +1,4 @@
-"""Reads the external checks, of nodes without an agent, and their runners from the agents' keys and reports."""
+"""Lists external checks (on nodes without an agent) and the agents that run them, based on those agents' reports."""
 
 from __future__ import annotations
 

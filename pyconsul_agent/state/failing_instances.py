@@ -1,4 +1,4 @@
-"""Finds the instances that do not pass their checks. Its cost grows with those, not with the catalog."""
+"""Finds service instances with failing checks, in time proportional to their number rather than the catalog size."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CRITICAL, WARNING, MAINTENANCE = "critical", "warning", "maintenance"
 
 
 class FailingInstance(Record):
-    """An instance with the checks of its own and of its node that do not pass."""
+    """A service instance with its failing checks, including those of its node."""
 
     node: str
     service_id: str
@@ -28,7 +28,10 @@ class FailingInstance(Record):
 
 
 def state_of(checks: Sequence[HealthCheck]) -> str:
-    """Return the state that these failing checks amount to. Maintenance wins: a drained instance may be stopped."""
+    """Return the combined state of these failing checks.
+
+    Maintenance takes precedence, because a drained instance may have been stopped on purpose.
+    """
     if any(check.check_id == NODE_MAINTENANCE or check.check_id.startswith(SERVICE_MAINTENANCE) for check in checks):
         return MAINTENANCE
     return CRITICAL if any(check.status == CRITICAL for check in checks) else WARNING

@@ -1,9 +1,10 @@
-"""Maintains the derived tables of gateways' services and of the mesh's topology.
+"""Maintains the derived tables for gateway services and mesh topology.
 
-Both tables follow from config entries and registrations; no command writes them, and snapshots do not carry them.
+Both tables are derived from config entries and registrations; no command writes them, and snapshots do not carry them.
 
-compat: a wildcard covers what it covers in Consul 1.16.4 just after a restore. There it otherwise depends on the order
-of writes, and a registration replaces the link of a service that the entry names by that of the wildcard.
+compat: a wildcard covers the same services as in Consul 1.16.4 immediately after a restore. At other times, Consul's
+result depends on the order of writes, and a registration replaces an explicitly listed service's link with the
+wildcard's link.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Writes the nodes, services and checks that are imported from cluster peers.
 
-They have tables of their own, keyed by peer, so nothing that reads or maintains the local catalog can meet them. The
-rules are Consul's, because its servers apply the same commands. `state.peer_catalog` reads the rows.
+They are stored in separate tables, keyed by peer, so code that works on the local catalog never sees them. The rules
+are Consul's, because its servers apply the same commands. `state.peer_catalog` reads the rows.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def checks_of(request: RegisterRequest) -> tuple[HealthCheck, ...]:
 
 
 def peers_named(request: RegisterRequest) -> set[str]:
-    """Return the peers that any part of a registration names. It is empty for a local one."""
+    """Return the peers that any part of a registration refers to. The result is empty for a local registration."""
     names = {request.peer_name, *(check.peer_name for check in checks_of(request))}
     if request.service is not None:
         names.add(request.service.peer_name)
@@ -59,7 +59,7 @@ def deregister(txn: Txn, request: DeregisterRequest) -> None:
 
 
 class ImportedNode:
-    """Changes one node of a peer, and that peer's entries in the index table."""
+    """Writes one node imported from a peer, and updates that peer's entries in the index table."""
 
     def __init__(self, txn: Txn, peer: str, name: str) -> None:
         self._txn = txn
@@ -120,7 +120,7 @@ class ImportedNode:
             self._raise_services(old.service_id)
 
     def delete(self) -> None:
-        """Delete the node with all that belongs to it."""
+        """Delete the node along with its services and checks."""
         if self._nodes.get(self._key()) is None:
             return
         for row in self._services.scan(self._key("")):
@@ -166,7 +166,10 @@ class ImportedNode:
         return renamed
 
     def _left(self, old: NodeService) -> bool:
-        """Raise the indexes of reads that showed a replaced or deleted instance. Return whether its name remains."""
+        """Raise the indexes of queries that returned a replaced or deleted instance.
+
+        Return whether any instance with that service name remains.
+        """
         self._raise(kind_index(old.kind))
         other = self._services.first("name", peer_key(self._peer, old.service))
         if other is None:
@@ -187,7 +190,7 @@ class ImportedNode:
         self._txn.raise_index(*(peer_index(self._peer, name) for name in names))
 
     def _raise_services(self, service_id: str = "") -> None:
-        """Raise the indexes of one instance, or of all on the node."""
+        """Raise the indexes of one service instance, or of all instances on the node."""
         one = self._services.get(self._key(service_id)) if service_id else None
         for row in self._services.scan(self._key("")) if one is None else [one]:
             self._raise(service_index(row.service.service), kind_index(row.service.kind))

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 def raise_outdated(txn: Txn) -> None:
-    """Apply the rules to all that a transaction has written, just before it commits."""
+    """Apply the index rules to every row that a transaction has written, just before it commits."""
     for table, key, old in txn.replaced():
         if (rule := _RULES.get(table.name)) is not None:
             rule(txn, old, table.get(key))
@@ -60,7 +60,10 @@ def _instance(txn: Txn, old: ServiceRow | None, new: ServiceRow | None) -> None:
 
 
 def _name_left(txn: Txn, name: str) -> None:
-    """Raise the indexes for a name that lost an instance: of the remaining spellings, or else the extinction index."""
+    """Raise the indexes for a service name that lost an instance.
+
+    These are the indexes of the name's remaining spellings or, if no instance remains, the extinction index.
+    """
     other = txn.tables.services.first("name", fold(name))
     if other is None:
         txn.delete_index(service_index(name))

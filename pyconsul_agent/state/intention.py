@@ -1,7 +1,7 @@
-"""Reads and writes single intentions, which are stored in the config entry of their destination.
+"""Reads and writes individual intentions, which are stored in the config entry of their destination.
 
-Before 1.9 they had a table of their own; a leader of 1.9 or later moves them and says so in the system metadata. Both
-are here, since either may be in a snapshot or log.
+Before Consul 1.9, intentions had their own table. A 1.9 or later leader migrates them and records this in the system
+metadata. Both formats are supported, because either may appear in a snapshot or log.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ FORMAT = "intention-format"
 CONFIG_FORMAT = "config-entry"
 SYSTEM_METADATA = "system-metadata"
 MOVED = "pyconsul-intentions-moved"
-"""Index at which intentions began to be read from the other table, unless both were never written."""
+"""The index entry that records when intention reads switched tables. It is unset if neither table was ever written."""
 DISABLED = "Legacy intention modifications are disabled after the config entry migration."
 
 

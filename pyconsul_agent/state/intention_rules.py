@@ -1,8 +1,9 @@
 """Normalizes and validates service-intentions entries: precedence, order and fields of their sources.
 
-Texts are the original's.
+Error messages match Consul's.
 
-`legacy` writes come from the API that names intentions by ID; they must carry an ID and times, the others must not.
+`legacy` writes come from the API that identifies intentions by ID. They must carry an ID and timestamps, and other
+writes must not.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ class Expiry(Record):
     after: Duration
     """The lifetime that the write requested."""
     left: Duration
-    """`after`, minus the time that leaders have recorded as passed."""
+    """The remaining lifetime: `after` minus the elapsed time that leaders have recorded."""
     index: int
     """The index of the write. It is above the key's `modify_index` if the write changed nothing else."""
 
@@ -71,7 +71,7 @@ class KeyExpiries:
         return max(self._deadlines[key] - now, 0.0)
 
     def due(self, now: float, limit: int) -> list[bytes]:
-        """Return up to `limit` keys whose time has passed, oldest first. Their timers stay until they are deleted."""
+        """Return up to `limit` expired keys, oldest first. Their timers remain until the keys are deleted."""
         found: dict[bytes, float] = {}
         while self._heap and self._heap[0][0] <= now and len(found) < limit:
             deadline, key = heapq.heappop(self._heap)

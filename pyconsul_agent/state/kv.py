@@ -170,7 +170,7 @@ def delete(txn: Txn, key: bytes) -> None:
 
 
 def compare_and_delete(txn: Txn, key: bytes, index: int) -> bool:
-    """Delete if the row's ModifyIndex is `index`. An absent key counts as done."""
+    """Delete a key if its ModifyIndex is `index`. Deleting a missing key succeeds."""
     existing = txn.tables.kvs.get(key)
     if existing is None:
         return True
@@ -181,7 +181,7 @@ def compare_and_delete(txn: Txn, key: bytes, index: int) -> bool:
 
 
 def delete_tree(txn: Txn, prefix: bytes) -> None:
-    """Delete all keys with `prefix`, leaving one tombstone under the prefix (none for the empty one)."""
+    """Delete all keys with `prefix`, leaving one tombstone under the prefix (none for the empty prefix)."""
     if not txn.tables.kvs.has_prefix(prefix):
         return
     if txn.store.expiries.rows:
@@ -189,7 +189,7 @@ def delete_tree(txn: Txn, prefix: bytes) -> None:
             txn.cancel_expiry(key)
     txn.delete_prefix(txn.tables.kvs, prefix)
     if txn.tables.tombstones.count(prefix) > (prefix in txn.tables.tombstones.rows):
-        txn.set_index(TREE_DELETED)  # compat: in Consul the index of a list inside the tree falls
+        txn.set_index(TREE_DELETED)  # compat: in Consul, the index of a listing inside the tree decreases
     if prefix:
         _bury(txn, prefix)
     txn.set_index(KVS)

@@ -1,4 +1,7 @@
-"""`merge-central-config`: a proxy or gateway with proxy-defaults and service-defaults filled in. Its own values win."""
+"""Implements `merge-central-config`, which applies proxy-defaults and service-defaults to a proxy or gateway.
+
+The service's own settings take precedence.
+"""
 
 from __future__ import annotations
 

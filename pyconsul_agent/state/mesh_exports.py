@@ -1,4 +1,4 @@
-"""Reads which services are exported to cluster peers, and which services of the mesh their calls reach."""
+"""Finds the services that are exported to cluster peers, and the mesh services that traffic from peers can reach."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def is_exportable(service: NodeService) -> bool:
 
 
 def exports(store: Store, watch: WatchSet, *, with_chains: bool = False) -> tuple[int, dict[str, set[str]]]:
-    """Return the index, and the exported services of each peer that the entry `exported-services` names.
+    """Return the index, and the exported services of each peer listed in the `exported-services` entry.
 
     With `with_chains`, the wildcard also covers services that have only a router, splitter or resolver.
     """
@@ -49,7 +49,7 @@ def chain_names(store: Store, watch: WatchSet) -> set[str]:
 
 
 def local_chain(store: Store, watch: WatchSet, service: str, datacenter: str) -> CompiledDiscoveryChain | None:
-    """Return the chain that a call from a peer follows. None if it does not compile, or leads to the servers."""
+    """Return the discovery chain for traffic from a peer, or None if it does not compile or targets the servers."""
     try:
         _, chain = config_entry.discovery_chain(store, watch, Evaluation(service, datacenter, trust_domain=""))
     except RPCError:  # writes refuse such entries, so they can only come from an old snapshot

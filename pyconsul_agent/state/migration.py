@@ -136,7 +136,7 @@ def _of_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, str]]:
         keys = folded_keys(config.config)
         yield from ((Unsupported.VAULT_KEY, key) for key in unsupported.NOT_FOR_VAULT if key in keys)
         login = keys.get("authmethod")
-        for block in login if isinstance(login, list | tuple) else [login]:  # HCL makes a list of a block
+        for block in login if isinstance(login, list | tuple) else [login]:  # HCL wraps each block in a list
             kind = folded_keys(block).get("type") if isinstance(block, Mapping) else None
             if kind and kind not in unsupported.VAULT_LOGINS:
                 yield Unsupported.VAULT_LOGIN, str(kind)

@@ -1,8 +1,8 @@
-"""Records the commands that a server of Consul applies differently from ours, by a fault of its own.
+"""Records the commands that a Consul server applies differently from a pyconsul server because of a Consul bug.
 
 See docs/reference/differences.md#mixed-servers.
 
-The notes are no part of the state. They end with a restore, which makes all servers equal again.
+The records are not part of the replicated state. A restore clears them, because it makes all servers identical again.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Nested splitters whose header changes make a server of Consul 1.16.4 panic when it applies the entry.
+"""Detects nested splitters whose header modifiers make a Consul 1.16.4 server panic when it applies the entry.
 
-It merges the changes of one split into those of the other, and fails if these lack the `Add` or `Set` to merge into.
+Consul merges one split's modifiers into the other's, and panics if the target has no `Add` or `Set` map.
 """
 
 from __future__ import annotations

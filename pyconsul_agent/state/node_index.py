@@ -1,6 +1,6 @@
-"""A blocking-query index for each node and its services, so that its watchers ignore changes of other nodes.
+"""A blocking-query index for each node and its services, so that its watchers ignore changes to other nodes.
 
-Rows tell when they were written; only deletions need entries in the index table.
+Rows record their own modify index, so only deletions need entries in the index table.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def index_of(store: Store, node: Node | None, services: Iterable[NodeService], s
     enabled, unless the node does not exist and the caller has never `seen` it.
     """
     since = enabled_at(store.tables, NODE_INDEXES)
-    if not since:  # the index of all nodes still wakes the watcher of a deleted one
+    if not since:  # the nodes table's index still wakes watchers of a deleted node
         return store.index("nodes") if node is None and seen > 1 else 0
     if node is None:
         return max(since if seen > 1 else 1, store.index(EXTINCTION))

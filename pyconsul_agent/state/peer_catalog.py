@@ -1,4 +1,4 @@
-"""Shows the rows of one cluster peer as a store of their own, so that every read of the catalog works on them."""
+"""Exposes one cluster peer's rows as a separate store, so that all catalog queries work on them."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def peer_catalog(store: Store, peer: str, *, is_hidden: bool = False) -> Store:
 
 
 def watch_at_peer(watch: WatchSet, peer: str, looked_at: WatchSet) -> None:
-    """Add to `watch` what a read of `peer_catalog` has noted in `looked_at`, under the keys of the real tables."""
+    """Copy the watches that a `peer_catalog` query recorded in `looked_at` to `watch`, using the real table keys."""
     for touches, note in ((looked_at.rows, watch.row), (looked_at.prefixes, watch.prefix)):
         for table, key in touches:
             if table == INDEX_TABLE:

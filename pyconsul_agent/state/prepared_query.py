@@ -1,4 +1,4 @@
-"""Reads, validates and stores prepared queries. Running them is `server.endpoints.prepared_query`."""
+"""Reads, validates and stores prepared queries. They are executed in `server.endpoints.prepared_query`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from pyconsul_agent.structs.prepared_query import PreparedQuery
 
 QUERIES = "prepared-queries"
 NAME_BYTES_TRIED_MAX = 256
-"""Of a longer name, only the prefixes that are as long as some template's name are looked up."""
+"""The name length up to which every prefix is looked up.
+
+For longer names, only prefixes with the length of an existing template name are tried.
+"""
 NAME_PREFIX_MATCH = "name_prefix_match"
 """The only template type. Other template validation happens before the command reaches the log."""
 

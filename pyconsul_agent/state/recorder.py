@@ -9,7 +9,7 @@ from pyconsul_agent.state.table import Table
 from pyconsul_agent.structs.kv import DirEntry
 
 Replaced = tuple[Table[Any], bytes, Any]
-"""One write of a transaction: table, key, and the row that was there or None."""
+"""One write in a transaction: the table, the key, and the previous row or None."""
 Cleared = tuple[Table[Any], list[bytes], list[Any], int]
 """A large deletion: table, keys in order, their rows, and how many writes came before it."""
 

@@ -105,7 +105,7 @@ def _refuse_taken_name(txn: Txn, node: Node, words: str, *, anonymous_too: bool)
 
 
 def _respell(txn: Txn, node: str) -> None:
-    """Give the services and checks of a node the letter case of its newest registration.
+    """Update the node name in a node's services and checks to the capitalization of its latest registration.
 
     compat: 1.10 keeps the old spelling and then can neither deregister the node nor restore its own snapshots.
     """
@@ -282,7 +282,7 @@ def deregister_service(txn: Txn, node: str, service_id: str) -> None:
 
 
 def delete_node(txn: Txn, node: str) -> None:
-    """Delete a node with all that belongs to it."""
+    """Delete a node along with its services, checks, coordinates and sessions."""
     row = txn.tables.nodes.get(fold(node))
     if row is None:
         return

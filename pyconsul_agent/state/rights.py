@@ -1,4 +1,4 @@
-"""Finds the token, roles and policies that a blocking query must watch to notice a change of its caller's rights."""
+"""Finds the token, roles and policies that a blocking query must watch to detect permission changes."""
 
 from __future__ import annotations
 
@@ -9,10 +9,13 @@ from pyconsul_agent.state.watch import WatchSet
 
 
 class RightsBasis(NamedTuple):
-    """A token, its roles and their policies. `watch` names their rows; None for a token that is not stored here."""
+    """A token, its roles and their policies.
+
+    `watch` covers their rows, and is None if the token is not stored on this server.
+    """
 
     changed_at: int = 0
-    """The index of their last change; 0 if there was none since the token was created."""
+    """The index of the last change to the token, its roles or its policies, or 0 if unchanged since token creation."""
     watch: WatchSet | None = None
 
 

@@ -1,4 +1,4 @@
-"""The two writes that most small tables have: storing a row with its raft indexes, and deleting one if it is there."""
+"""Helpers shared by most small tables: store a row with its Raft indexes, and delete a row if it exists."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def put_indexed(txn: Txn, table: Table[RowT], key: bytes, row: RowT, **changes: 
 
 
 def delete_known(txn: Txn, table: Table[Any], key: bytes, index: str) -> None:
-    """Delete a row and set the entry `index` of the index table; nothing happens if the row is not there."""
+    """Delete a row and update the `index` entry in the index table. Do nothing if the row does not exist."""
     if table.get(key) is not None:
         txn.delete(table, key)
         txn.set_index(index)

@@ -63,7 +63,7 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
             if check := config.get("passive_health_check"):
                 config["passive_health_check"] = converted(check, WholePassiveHealthCheck)
         return replace(reply, named_upstream_configs=_named(configs, request, reply))
-    always = ANY if request.upstream_service_names is not None else None  # our agents ask in both forms
+    always = ANY if request.upstream_service_names is not None else None  # pyconsul agents send both request formats
     local = {key[1]: each for key, each in configs.items() if not key[0] and (each or key == always)}
     if not local:
         return reply

@@ -94,6 +94,6 @@ def invalidate(txn: Txn, session: Session) -> None:
 
 
 def remove_row(txn: Txn, session: Session) -> None:
-    """Delete only the row (what a transaction's session op does)."""
+    """Delete only the session row, without releasing its locks, as a transaction's session operation does."""
     txn.delete(txn.tables.sessions, row_id(session.id))
     txn.set_index(SESSIONS)

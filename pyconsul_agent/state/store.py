@@ -48,7 +48,7 @@ SINGLETON = b""
 """The key of the row in a single-row table."""
 
 KV, CATALOG = "kv", "catalog"
-"""Parts of the state whose changes are counted apart, see `Store.version`."""
+"""The parts of the state that have separate change counters. See `Store.version`."""
 _UUID = pattern(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _KV_TOUCHES = frozenset({"kvs", "tombstones"})
 _KV_INDEXES = frozenset({b"kvs", b"tombstones"})
@@ -68,7 +68,7 @@ class Tombstone(Record):
 
     key: bytes
     index: int
-    """The raft index of the deletion. It keeps the index of a list of keys from falling, until it is reaped."""
+    """The Raft index of the deletion. Until the tombstone is reaped, it keeps key listing indexes from decreasing."""
 
 
 class OpaqueRecord(Record):
@@ -216,10 +216,12 @@ class Tables:
 
     def __init__(self) -> None:
         self.index: Table[int] = Table(INDEX_TABLE)
-        """Name of a table, or of a part such as `service.web` -> the raft index of its last change. Blocking queries
-        take their index from here. `state.dropped_data` keeps its notes here too."""
+        """The Raft index of the last change to each table, or to a part of one such as `service.web`.
+
+        Blocking queries get their index from this table. `state.dropped_data` also stores its records here.
+        """
         self.nodes: Table[Node] = Table("nodes", {"id": lambda row: (fold(row.id),) if row.id else ()})
-        """By node name."""
+        """The catalog's nodes, keyed by node name."""
         self.services: Table[ServiceRow] = Table(
             "services",
             {
@@ -228,7 +230,9 @@ class Tables:
                 "connect": connect_names,
             },
         )
-        """By `service_key`: node, service ID. Deleting a node deletes its services, checks, coordinates and sessions.
+        """Service instances, keyed by node and service ID (`service_key`).
+
+        Deleting a node deletes its services, checks, coordinates and sessions.
         """
         self.checks: Table[HealthCheck] = Table(
             "checks",
@@ -239,11 +243,15 @@ class Tables:
                 "session": lambda row: (fold(row.node),) if row.definition.session_name else (),
             },
         )
-        """By `check_key`: node, check ID. `service_id` is empty for a check of the node itself."""
+        """Health checks, keyed by node and check ID (`check_key`). `service_id` is empty for a node-level check."""
         self.imported_nodes: Table[Node] = Table(
             f"{IMPORTED}nodes", {"id": lambda row: (peer_key(row.peer_name, row.id),) if row.id else ()}
         )
-        """As `nodes`, with the peer in front of each key and index key. The next two tables follow the same rule."""
+        """Nodes imported from cluster peers.
+
+        Keys and index keys are the same as in `nodes`, prefixed with the peer name. The next two tables follow the same
+        rule.
+        """
         self.imported_services: Table[ServiceRow] = Table(
             f"{IMPORTED}services",
             {
@@ -261,16 +269,24 @@ class Tables:
             },
         )
         self.kvs: Table[DirEntry] = Table("kvs", {"session": lambda row: (row_id(row.session),) if row.session else ()})
-        """By the key's own bytes. `session` is the holder of the lock, or empty. A write that changes nothing keeps the
-        row's `modify_index`."""
+        """KV entries, keyed by the raw key bytes.
+
+        `session` is the holder of the lock, or empty. A write that changes nothing keeps the row's `modify_index`.
+        """
         self.tombstones: Table[Tombstone] = Table("tombstones")
-        """By the bytes of the deleted key or prefix. One stays until it is reaped, even if the key is set again."""
+        """Tombstones, keyed by the deleted key or prefix.
+
+        A tombstone remains until it is reaped, even if the key is set again.
+        """
         self.sessions: Table[Session] = Table(
             "sessions", {"node": lambda row: (fold(row.node),), "check": session_check_keys}
         )
-        """By `row_id` of the ID. Ending a session releases or deletes its keys, except by `session.remove_row`."""
+        """Sessions, keyed by the `row_id` of their ID.
+
+        Deleting a session releases or deletes its keys, unless `session.remove_row` is used.
+        """
         self.coordinates: Table[Coordinate] = Table("coordinates")
-        """By node, segment."""
+        """Network coordinates, keyed by node and segment."""
         self.prepared_queries: Table[PreparedQuery] = Table(
             "prepared-queries",
             {
@@ -280,21 +296,24 @@ class Tables:
                 "session": lambda row: (row_id(row.session),) if row.session else (),
             },
         )
-        """By `row_id` of the ID."""
+        """Prepared queries, keyed by the `row_id` of their ID."""
         self.config_entries: Table[ConfigEntry] = Table(
             "config-entries", {"link": linked_services, "intention": legacy_intention_ids, "unserved": unserved_parts}
         )
-        """By kind, name."""
+        """Config entries, keyed by kind and name."""
         self.gateway_services: Table[GatewayService] = Table(
             "gateway-services", {"service": lambda row: (fold(row.service.name),)}
         )
-        """By gateway, service, port. Derived from config entries and registrations; not in snapshots."""
+        """Links from gateways to services, keyed by gateway, service and port.
+
+        They are derived from config entries and registrations, and are not included in snapshots.
+        """
         self.mesh_topology: Table[MeshLink] = Table(
             "mesh-topology", {"downstream": lambda row: (fold(row.downstream),)}
         )
-        """By upstream, downstream. Derived too, and not in snapshots."""
+        """Mesh topology links, keyed by upstream and downstream. They are derived, and not included in snapshots."""
         self.intentions: Table[Intention] = Table("connect-intentions", {"names": lambda row: (intention_names(row),)})
-        """By `row_id` of the ID. Only the form of before 1.9; later intentions are config entries."""
+        """Legacy pre-1.9 intentions, keyed by the `row_id` of their ID. Newer intentions are config entries."""
         self.acl_tokens: Table[ACLToken] = Table(
             "acl-tokens",
             {
@@ -304,8 +323,10 @@ class Tables:
                 "old": lambda row: () if row.accessor_id else (b"",),
             },
         )
-        """By the secret's own bytes. Policies, roles and binding rules are by `row_id` of their ID, auth methods by
-        name."""
+        """ACL tokens, keyed by the raw secret bytes.
+
+        Policies, roles and binding rules are keyed by the `row_id` of their ID, and auth methods by name.
+        """
         self.acl_policies: Table[ACLPolicy] = Table("acl-policies", {"name": lambda row: (fold(row.name),)})
         self.acl_roles: Table[ACLRole] = Table("acl-roles", {"name": lambda row: (fold(row.name),)})
         self.acl_binding_rules: Table[ACLBindingRule] = Table(
@@ -313,17 +334,17 @@ class Tables:
         )
         self.acl_auth_methods: Table[ACLAuthMethod] = Table("acl-auth-methods")
         self.ca_roots: Table[CARoot] = Table("connect-ca-roots")
-        """By the ID's own bytes, as is `ca_provider`."""
+        """CA roots, keyed by the raw bytes of their ID. `ca_provider` is keyed the same way."""
         self.ca_config: Table[CAConfiguration] = Table("connect-ca-config")
-        """At most one row, under `SINGLETON`; so is `autopilot`."""
+        """The CA configuration. Like `autopilot`, this table has at most one row, under `SINGLETON`."""
         self.ca_provider: Table[CAConsulProviderState] = Table("connect-ca-builtin")
         self.autopilot: Table[AutopilotConfig] = Table("autopilot-config")
         self.system_metadata: Table[SystemMetadataEntry] = Table("system-metadata")
         self.federation_states: Table[FederationState] = Table("federation-states")
         self.virtual_ips: Table[ServiceVirtualIP] = Table("service-virtual-ips")
-        """By peer, service; the peer is empty for local services."""
+        """Assigned virtual IPs, keyed by peer and service. The peer is empty for local services."""
         self.free_virtual_ips: Table[FreeVirtualIP] = Table("free-virtual-ips")
-        """At most two rows: the counter, and the address that was released last."""
+        """The virtual IP allocator's state, in at most two rows: the counter and the most recently released address."""
         self.opaque: Table[OpaqueRecord] = Table(
             "opaque", {"alias": lambda row: row.aliases, "what": lambda row: (raw(row.what),) if row.what else ()}
         )
@@ -390,29 +411,41 @@ class Store:
     """The current state and its watchers. A restore replaces `tables` as a whole."""
 
     hidden_services: frozenset[str] = frozenset()
-    """In a caller's view of the store: services of which instances were left out. Their indexes still count."""
+    """The services that have instances hidden from a caller's view of the store.
+
+    They still contribute to query indexes.
+    """
 
     def __init__(self) -> None:
         self.tables = Tables()
-        """The replicated part; all other fields are local to this server. Once the store is in use, only a `Txn`,
-        `commit_key` and `restore` change it."""
+        """The replicated tables.
+
+        All other fields are local to this server. Once the store is in use, only a `Txn`, `commit_key` and `restore`
+        change it.
+        """
         self.expiries = KeyExpiries()
-        """Changes together with `tables`. Servers may differ in it, so no command's effect on a table depends on it."""
+        """The key expiry timers, which are updated together with `tables`.
+
+        They may differ between servers, so a command's effect on a table never depends on them.
+        """
         self.watchers = WatchRegistry()
         self.changed_nodes = ChangedNodes()
         self.lock_delays = LockDelays()
         self.recorder: Recorder | None = None
         """Notified of every commit that wrote a row, before the watchers. It is not notified of restores."""
         self.generation = 0
-        """Counts restores. A table or a position in `changed_nodes` taken under another generation is out of date."""
+        """The number of restores so far.
+
+        A table or a position in `changed_nodes` obtained in another generation is out of date.
+        """
         self.on_replaced: Callable[[], None] | None = None
         """Called when a restore replaces existing state, which excludes the restore at startup."""
         self.on_peerings_changed: Callable[[], None] = lambda: None
         """Called while each peering command is applied, and on each restore."""
         self.splits: dict[str, int] = {}
-        """Each difference from Consul's servers (`state.mixed_servers`) -> its first index since the last restore."""
+        """The first index of each divergence from Consul servers (`state.mixed_servers`) since the last restore."""
         self._versions = {KV: 0, CATALOG: 0}
-        """See `version`. Both only grow, and a restore raises both."""
+        """The change counters that `version` returns. They only increase, and a restore increments both."""
         self._open = False
         """True from `begin` until that transaction commits or aborts. The tables hold uncommitted rows only then."""
 
@@ -491,7 +524,7 @@ class Store:
 
 
 class Txn:
-    """A write transaction. Ends by `commit` or `abort`; as a context manager it aborts on an exception."""
+    """A write transaction. Finish it with `commit` or `abort`. As a context manager, it aborts on an exception."""
 
     __slots__ = (
         "_cleared",
@@ -519,19 +552,23 @@ class Txn:
         self.op = self.of = ""
         """The command's operation and object kind. Used only for metrics."""
         self.met_unknown = False
-        """Whether the command held something that only a later version understands."""
+        """Whether the command contained data that only a later version understands."""
         self.splits: tuple[str, ...] = ()
-        """The ways in which Consul's servers will differ from ours if this commits."""
+        """The ways in which Consul servers will diverge from pyconsul servers if this transaction commits."""
         self._undo: list[Replaced] = []
-        """Every single write in order, with the row that it replaced. Undone backwards, together with `_cleared`, it
-        gives the tables as they were at `begin`."""
+        """The undo log: every individual write in order, with the row that it replaced.
+
+        Replaying it in reverse, together with `_cleared`, restores the tables to their state at `begin`.
+        """
         self._touched: set[Touch] = set()
-        """(table, key) of every write; of a deletion in bulk only its first key. Empty exactly if nothing was written.
+        """The (table, key) of every write.
+
+        A bulk deletion records only its first key. The set is empty if and only if nothing was written.
         """
         self._cleared: list[Cleared] = []
         """Bulk deletions, each with the length of `_undo` at that point."""
         self._delays: list[tuple[bytes, float]] = []
-        """(key, seconds) of lock delays, at most `LOCK_DELAY_MAX_S` each. They begin only with the commit."""
+        """The lock delays to start on commit, as (key, seconds) pairs. Each is at most `LOCK_DELAY_MAX_S`."""
         self._expiries: dict[bytes, Expiry | None] = {}
         """The timers that the commit starts or removes."""
 
@@ -550,14 +587,14 @@ class Txn:
         self._touched.add((table.name, key))
 
     def delete(self, table: Table[Any], key: bytes) -> None:
-        """Delete a row; nothing happens if it is not there."""
+        """Delete a row if it exists."""
         old = table.remove(key)
         if old is not None:
             self._undo.append((table, key, old))
             self._touched.add((table.name, key))
 
     def delete_prefix(self, table: Table[Any], prefix: bytes) -> None:
-        """Delete all rows with `prefix`, of a table without watched indexes."""
+        """Delete all rows with `prefix` from a table without watched indexes."""
         assert table.name not in WATCHED_INDEXES
         if table.count(prefix) > max(LARGE, len(table) // _BULK_PART):
             keys, rows = table.remove_prefix(prefix)
@@ -587,16 +624,16 @@ class Txn:
         self.delete(self.tables.index, name.encode("utf-8", "surrogateescape"))
 
     def delay_lock(self, key: bytes, delay: Duration) -> None:
-        """Refuse locks of `key` for a while, once this commits."""
+        """Start a lock delay for `key` when this transaction commits."""
         if delay > 0:
             self._delays.append((key, min(seconds(delay), LOCK_DELAY_MAX_S)))
 
     def expire(self, key: bytes, after: Duration) -> None:
-        """Let `key` expire after this time, once this commits."""
+        """Start an expiry timer for `key` when this transaction commits."""
         self._expiries[key] = Expiry(after, after, self.index)
 
     def cancel_expiry(self, key: bytes) -> None:
-        """Remove the timer of `key`, once this commits."""
+        """Cancel the expiry timer for `key` when this transaction commits."""
         if key in self.store.expiries.rows:
             self._expiries[key] = None
 

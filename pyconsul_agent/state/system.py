@@ -17,7 +17,7 @@ VIRTUAL_IPS = "virtual-ips"
 GATEWAY_VIRTUAL_IPS = "virtual-ips-term-gateway"
 """System metadata keys that enable features of the state store, at the same index on every server."""
 SERVER_TOKEN = "server-management-token"  # noqa: S105  (a key)
-"""The token with which servers of Consul 1.14 and later request their certificates. It has all permissions."""
+"""The token that Consul 1.14 and later servers use to request their certificates. It has all permissions."""
 NODE_INDEXES = "pyconsul-node-indexes"
 """A pyconsul feature switch, and the operation that sets it. It is in the index table, which Consul 1.8 can restore."""
 
@@ -38,7 +38,7 @@ def autopilot_config(store: Store, watch: WatchSet) -> tuple[int, AutopilotConfi
 
 
 def set_autopilot_config(txn: Txn, config: AutopilotConfig, *, compare: bool = False) -> bool:
-    """Store the configuration; with `compare` only if its ModifyIndex is the stored one's."""
+    """Store the autopilot configuration. With `compare`, store it only if its ModifyIndex matches the current one."""
     existing = txn.tables.autopilot.get(SINGLETON)
     if compare and (existing is None or existing.modify_index != config.modify_index):
         return False
@@ -70,7 +70,7 @@ def federation_states(store: Store, watch: WatchSet) -> tuple[int, list[Federati
 
 
 def set_federation_state(txn: Txn, state: FederationState) -> None:
-    """Store a datacenter's state."""
+    """Store a datacenter's federation state."""
     in_primary = state.primary_modify_index or txn.index
     put_indexed(txn, txn.tables.federation_states, fold(state.datacenter), state, primary_modify_index=in_primary)
     txn.set_index(FEDERATION_STATES)

@@ -1,7 +1,7 @@
 r"""One table: rows by primary key, in key order, with secondary indexes.
 
-Keys are bytes and compare bytewise, as in the original. A composite key joins its parts by a NUL byte, so that all rows
-of a node are the keys with prefix `<node>\0`. Rows are immutable values; a table only swaps them.
+Keys are bytes and compare bytewise, as in Consul. A composite key joins its parts with a NUL byte, so that all rows of
+a node are the keys with prefix `<node>\0`. Rows are immutable values; a table only swaps them.
 """
 
 from __future__ import annotations
@@ -44,24 +44,30 @@ def prefix_end(prefix: bytes) -> bytes | None:
 
 
 class Table(Generic[RowT]):
-    """Rows of one kind. `indexes` maps a name to a function row -> the keys under which that row is found."""
+    """A table of rows of one type. `indexes` maps each index name to a function that returns a row's index keys."""
 
     __slots__ = ("__weakref__", "_frozen", "_functions", "_indexes", "_order", "name", "rows")
 
     def __init__(self, name: str, indexes: Mapping[str, Callable[[RowT], Iterable[bytes]]] | None = None) -> None:
         self.name = name
         self.rows: dict[bytes, RowT] = {}
-        """Primary key -> row, never None. Others may read it; only the methods here write it, and may replace the dict.
+        """The rows by primary key.
+
+        Values are never None. Other code may read the dict, but only this class modifies or replaces it.
         """
         self._order = SortedList()
         """Exactly the keys of `rows`, sorted."""
         self._functions = dict(indexes or {})
         self._indexes: dict[str, Index] = {index: {} for index in self._functions}
-        """Index name -> index key -> the sorted primary keys of the rows for which the index's function gives that key.
-        No entry is empty."""
+        """The secondary indexes: index name -> index key -> sorted primary keys of the matching rows.
+
+        No entry is empty.
+        """
         self._frozen: weakref.ref[Table[RowT]] | None = None
-        """The view that `frozen` gave out since the last write. It shares `rows`, `_order` and `_indexes` with this
-        table, so every write first gives it copies (`_detach`)."""
+        """The view that `frozen` has returned since the last write.
+
+        It shares `rows`, `_order` and `_indexes` with this table, so every write first gives it copies (`_detach`).
+        """
 
     def frozen(self) -> Table[RowT]:
         """Return a read-only view of the current rows.

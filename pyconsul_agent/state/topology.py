@@ -1,4 +1,4 @@
-"""Computes a service's upstreams and downstreams: from proxies' upstreams, and for transparent ones from intentions."""
+"""Computes a service's upstreams and downstreams from proxy registrations and, for transparent proxies, intentions."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ class Mesh:
         )
 
     def _behind_api_gateways(self) -> list[tuple[str, list[str]]]:
-        """Return each API gateway with the services at which its bound routes end."""
+        """Return each API gateway with the services that its bound routes ultimately target."""
         bindings: list[Any] = config_entry.by_kind(self._store, self._watch, BOUND_API_GATEWAY)[1]
         return [
             (each.name, [target for service in each.services or () for target in self._targets(service)])
@@ -141,10 +141,10 @@ class Mesh:
         return IntentionDecisionSummary(default_allow=self._default_allow, allowed=self._default_allow)
 
     def _targets(self, upstream: str) -> list[str]:
-        """The services of this datacenter at which calls to an upstream end.
+        """Return the services in this datacenter that traffic to an upstream ultimately reaches.
 
-        compat: an upstream whose chain does not compile stands for itself. Consul has no topology for a service that
-        such a chain leads to.
+        compat: if an upstream's chain does not compile, the upstream itself is returned. Consul returns no topology for
+        a service that such a chain leads to.
         """
         entries = self._store.tables.config_entries
         if all(entries.get(config_entry.entry_key(kind, upstream)) is None for kind in ROUTING):
@@ -152,7 +152,7 @@ class Mesh:
         asked = Evaluation(upstream, self._datacenter, config_entry.TRIAL_TRUST_DOMAIN)
         try:
             _, chain = config_entry.discovery_chain(self._store, self._watch, asked)
-        except RPCError:  # a leader of Consul 1.16.4 accepts proxy-defaults that break a chain
+        except RPCError:  # a Consul 1.16.4 leader accepts proxy-defaults that break a chain
             return [upstream]
         return [each.service for each in (chain.targets or {}).values() if each.datacenter == self._datacenter]
 

@@ -1,7 +1,7 @@
-"""Transactions over keys and catalog: all operations or none.
+"""Atomic transactions over KV entries and the catalog.
 
-Operations are tried in order on the growing transaction; errors are collected with the place of their operation. The
-caller commits only when there are none.
+Operations run in order, and each sees the effects of the previous ones. Errors are collected with the position of their
+operation. The caller commits only if there are no errors.
 """
 
 from __future__ import annotations
@@ -276,7 +276,7 @@ def _session(txn: Txn, op: TxnSessionOp) -> list[TxnResult]:
 
 
 def _intention(txn: Txn, op: TxnIntentionOp) -> None:
-    """Apply an operation on the legacy intentions table. Servers of 1.9 and later do not write these."""
+    """Apply an operation on the legacy intentions table. Consul 1.9 and later servers do not write these."""
     if op.op in ("create", "update") and op.intention is not None:
         intention.put_row(txn, op.intention)
     elif op.op == "delete" and op.intention is not None:

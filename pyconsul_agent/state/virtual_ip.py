@@ -1,6 +1,7 @@
-"""Virtual IPs: one address of 240.0.0.0/4 for each service in the mesh (docs/reference/versions.md#virtual-ips).
+"""Virtual IPs: one address from 240.0.0.0/4 for each service in the mesh (docs/reference/versions.md#virtual-ips).
 
-No command carries the address. Each server works it out, so the order of assigning and releasing must be Consul's.
+No command carries the address. Each server computes it, so addresses must be assigned and released in the same order as
+in Consul.
 """
 
 from __future__ import annotations
@@ -91,10 +92,10 @@ def _next(txn: Txn) -> bytes:
 
 
 def release(txn: Txn, name: str, *, gateway: str = "", peer: str = "") -> None:
-    """Take the address back unless an instance, an entry or a terminating gateway other than `gateway` holds it.
+    """Release a virtual IP unless an instance, a config entry or a terminating gateway other than `gateway` uses it.
 
-    With `peer`, the caller has deleted its last instance. compat: local entries and gateways hold that address too, and
-    a proxy does not hold the address of its destination.
+    If `peer` is set, the caller has deleted the imported service's last instance. compat: local entries and gateways
+    keep that address reserved too, and a proxy does not keep its destination's address reserved.
     """
     tables, key = txn.tables, fold(name)
     row = tables.virtual_ips.get(row_key(name, peer))
@@ -197,12 +198,12 @@ def set_manual(txn: Txn, asked: ServiceVirtualIP) -> ManualIPsResponse:
 
 
 def is_on(tables: Tables) -> bool:
-    """Return whether services get virtual IPs, also behind terminating gateways."""
+    """Return whether services get virtual IPs, including services behind terminating gateways."""
     return bool(enabled_at(tables, VIRTUAL_IPS) and enabled_at(tables, GATEWAY_VIRTUAL_IPS))
 
 
 def is_transparent_mode_used(tables: Tables) -> bool:
-    """Return whether a proxy, the proxy defaults or a service's defaults have that mode."""
+    """Return whether a proxy, the proxy defaults or a service's defaults use transparent mode."""
     for kind in (kinds.PROXY_DEFAULTS, kinds.SERVICE_DEFAULTS):
         for entry in tables.config_entries.scan(join(fold(kind), b"")):
             if isinstance(entry, ProxyConfigEntry | ServiceConfigEntry) and entry.mode == TRANSPARENT:

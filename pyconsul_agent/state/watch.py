@@ -1,8 +1,8 @@
-"""Watches for blocking queries: matches the keys that a commit touched with those that sleeping reads looked at.
+"""Watches for blocking queries: matches the keys that a commit changed against the keys that blocked queries read.
 
-A watch names a row (present or absent), a key prefix, a key of a secondary index or a whole table. The index table is a
-table like the others, so "the index of service web" is a row. For prefixes the registry tries each *distinct length in
-use*, not each watcher.
+A watch covers a row (present or absent), a key prefix, a key of a secondary index or a whole table. The index table is
+a table like the others, so "the index of service web" is a row. For prefixes the registry tries each *distinct length
+in use*, not each watcher.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from contextlib import contextmanager
 from pyconsul_agent.record import MutableRecord, field
 
 WATCHES_PER_READ_MAX = 2048
-"""A read that looks at more keys of a table than this watches the table instead."""
+"""The maximum number of keys that one read watches individually. Beyond that, it watches whole tables."""
 
 WATCHERS_MAX = 65_536
 """Limit on blocked reads per server. Further reads return immediately, and their callers retry."""
 
 Touch = tuple[str, bytes]
-"""(table name, key)"""
+"""A (table name, key) pair that identifies a changed or watched row."""
 
 IMPORTED = "imported-"
-"""Starts the names of the tables with the nodes, services and checks of cluster peers."""
+"""The name prefix of the tables that contain nodes, services and checks imported from cluster peers."""
 
 WATCHED_INDEXES = {
     "services": ("name", "connect"),
@@ -39,10 +39,12 @@ class WatchSet(MutableRecord):
     """The rows and prefixes that one read depends on. Filled by the query functions of this package."""
 
     rows: set[Touch] = field(default_factory=set)
-    """Rows, and keys of secondary indexes. Once there are `WATCHES_PER_READ_MAX`, `row` watches whole tables instead.
+    """The watched rows and secondary index keys.
+
+    Once there are `WATCHES_PER_READ_MAX`, `row` watches whole tables instead.
     """
     prefixes: set[Touch] = field(default_factory=set)
-    """(table, key prefix); the empty prefix is the whole table."""
+    """The watched (table, key prefix) pairs. An empty prefix covers the whole table."""
 
     def row(self, table: str, key: bytes) -> None:
         """Watch a row, whether or not it exists."""
@@ -74,7 +76,7 @@ class WatchSet(MutableRecord):
 
 
 class Changes(MutableRecord):
-    """What one commit touched."""
+    """The keys that one commit changed."""
 
     index: int
     touched: Set[Touch]
@@ -93,15 +95,18 @@ class WatchRegistry:
 
     def __init__(self) -> None:
         self._next = 0
-        """The next token. Tokens are never used again, so their order is that of registration."""
+        """The next registration token. Tokens are never reused, so they sort in registration order."""
         self._wakes: dict[int, tuple[tuple[Touch, ...], tuple[Touch, ...], Callable[[], None]]] = {}
-        """Token -> rows, prefixes, whom to wake; at most `WATCHERS_MAX`. An entry stays until `unregister`, also after
-        a wake. A tuple takes a fifth of a small set, and nothing is looked up in it."""
+        """Maps each token to its watched rows, its prefixes and its wake callback.
+
+        There are at most `WATCHERS_MAX` entries, and each remains until `unregister`, even after a wakeup. Tuples are
+        used because they need a fifth of the memory of a small set, and no lookups are required.
+        """
         self._rows: dict[Touch, set[int]] = {}
         """The inverse of `_wakes`: row -> tokens, as `_prefixes` is for prefixes. Neither holds an empty set."""
         self._prefixes: dict[Touch, set[int]] = {}
         self._lengths: dict[str, dict[int, int]] = {}
-        """Table -> length of a prefix -> how many registered prefixes have it; never 0."""
+        """The number of registered prefixes, by table and prefix length. Zero counts are removed."""
         self._journals: dict[int, list[Changes]] = {}
         """For each open `journal`, the commits since it was opened, in order."""
 
@@ -119,9 +124,9 @@ class WatchRegistry:
             del self._journals[token]
 
     def register(self, watch: WatchSet, wake: Callable[[], None]) -> int | None:
-        """Call `wake` when something in `watch` is touched; returns a token, or None when there are too many.
+        """Register `wake` to be called when anything in `watch` changes.
 
-        `watch` is not kept, only what it names.
+        Return a token, or None if there are too many watchers. The contents of `watch` are copied.
         """
         if len(self._wakes) >= WATCHERS_MAX:
             return None
