@@ -1,4 +1,4 @@
-"""The choice among tagged addresses, and the translation of replies for a caller in another datacenter."""
+"""Selects among tagged addresses, and translates addresses in replies for callers in other datacenters."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Templates of prepared queries: one stored query that stands for every name with its prefix.
+"""Prepared query templates, where one stored query matches every name with a given prefix.
 
-Strings of the `Service` part may hold `${...}` with the variables `name.full`, `name.prefix`, `name.suffix` and
-`agent.segment`, quoted text, and `match(N)`, a group of the template's regular expression. `$${` is a plain `${`.
-Of the original's expression language that is all; arithmetic, conditions and indexing are refused. Knows no store.
+Strings in the `Service` block may contain `${...}` expressions. These support the variables `name.full`, `name.prefix`,
+`name.suffix` and `agent.segment`, quoted strings, and `match(N)`, which is a capture group of the template's regular
+expression. `$${` is a literal `${`. The rest of Consul's expression language (arithmetic, conditionals and indexing) is
+rejected. This module does not access the store.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ RENDERED_CHARACTERS_MAX = 1024 * 1024
 
 
 class BadTemplate(ValueError):
-    """A template that cannot be compiled or rendered; the text says why."""
+    """Raised when a template cannot be compiled or rendered."""
 
 
 def check(query: PreparedQuery) -> None:
@@ -92,7 +93,7 @@ _EXPRESSION = patterns.pattern(
 
 
 def _expand(text: str, variables: Mapping[str, str], groups: tuple[str, ...], characters_max: int) -> str:
-    """Evaluate the expressions in `text`. Raises BadTemplate, also if the rendered template is too long."""
+    """Evaluate the expressions in `text`. Raises BadTemplate if one is invalid or the rendered template is too long."""
     out: list[str] = []
     at = 0
     left = characters_max - len(text)

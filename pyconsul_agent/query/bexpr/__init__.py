@@ -1,4 +1,4 @@
-"""The filter language of `?filter=`, as go-bexpr has it.
+"""The filter language of `?filter=`, compatible with go-bexpr.
 
-Begin with `expression`, which compiles a filter: `grammar` parses it, and `fields` says what it may select.
+Start with `expression`, which compiles a filter: `grammar` parses it, and `fields` defines what it may select.
 """

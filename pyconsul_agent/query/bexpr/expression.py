@@ -1,4 +1,4 @@
-"""Compiles filter expressions (`?filter=`) into predicates on rows. Pure.
+"""Compiles filter expressions (`?filter=`) into predicates on rows. Does no I/O.
 
 `compile_filter` parses an expression once and builds a single function that only reads attributes. An expression's cost
 is bounded: its length, its depth, the number of comparisons, the total size of its regular expressions, and the total
@@ -66,20 +66,20 @@ class Filter:
         return [row for row in rows if self._passes(row)]
 
     def keep_in_steps(self, rows: Sequence[RowT]) -> Steps[list[RowT]]:
-        """Like `keep`, but in steps."""
+        """Return the rows that match, like `keep`, but yield between slices of rows."""
         self._meter.left = SEARCH_STEPS_MAX
         return in_slices(rows, lambda part: filter(self._passes, part))
 
 
 class _Meter(Budget):
-    """The budget of a filter's searches, and the size of its regular expressions together."""
+    """Tracks a filter's search budget and the total size of its regular expressions."""
 
     size = 0
 
 
 def compile_filter(text: str, form: type) -> Filter:
     """Compile an expression into a filter for rows of type `form`. Raises FilterError."""
-    # A cached filter would keep its regular expressions alive, whose memory has a limit of its own.
+    # Caching the filter would keep its regular expressions alive, bypassing their separate memory limit.
     return Filter(parse_filter(text), form) if "matches" in text else _cached_filter(text, form)
 
 
@@ -122,7 +122,7 @@ def _comparison(match: Match, known: Mapping[str, Field], meter: _Meter) -> Pred
         raise FilterError(f"Invalid match operator {quote(match.operator)} for selector {shown}")
     wanted = None if match.value is None else _coerced(last, match.value, shown)
     test = _test(match.operator, wanted, meter)
-    # compat: 1.10 says true for every operator but these where a map has no such key, also for "matches".
+    # compat: if a map lacks the key, Consul 1.10 returns true for all other operators, including "matches".
     absent = match.operator not in ("Equal", "Is Not Empty", "In")
     for at in range(len(path) - 1, -1, -1):
         reach = path[at].attribute
@@ -205,7 +205,7 @@ def _search(operator: str, wanted: str, meter: _Meter) -> Predicate:
 
 def _reach(attribute: str, test: Predicate, absent: bool) -> Predicate:
     """Return a predicate that applies `test` to a struct's field."""
-    # compat: 1.10 ends the connection where a pointer is nil; here it is as an absent key.
+    # compat: Consul 1.10 drops the connection on a nil pointer. pyconsul treats it as a missing key.
     return lambda row: absent if row is None else test(getattr(row, attribute))
 
 

@@ -1,4 +1,4 @@
-"""The fields that filters may select in each kind of row, by their JSON names, and the operators of each. Pure.
+"""The fields that filters can select in each row type, by JSON name, and the operators that each field supports.
 
 As in Consul, the operators follow from the type. Strings support equality, containment and matching; numbers and
 booleans support equality; lists and maps support containment and emptiness; and structs only expose their fields.
@@ -34,9 +34,9 @@ HIDDEN: Mapping[str, frozenset[str]] = {
 
 
 class Field(Record):
-    """One step of a selector. `attribute` is where a struct keeps it; `inner` are the fields below.
+    """One segment of a selector path. `attribute` is the struct attribute, and `inner` contains the nested fields.
 
-    Below a map there is one field for any key, named "". Fields below a list are those of its items.
+    A map has a single nested field, named "", that matches any key. A list has the nested fields of its items.
     """
 
     kind: Kind

@@ -1,17 +1,17 @@
-"""The language of filters, as Consul 1.10 has it (go-bexpr 0.1.2): from text to a tree. Pure.
+"""Parses Consul 1.10's filter language (go-bexpr 0.1.2) into a syntax tree. Does no I/O.
 
     Tags contains "v1" and not (Meta.rack == r1 or Meta["zone id"] is empty)
 
 | expression                                   | is true when                              |
 |----------------------------------------------|-------------------------------------------|
 | `selector == value`, `selector != value`     | equal, not equal                          |
-| `value in selector`, `selector contains value`, both with `not` | a part: of a list, of a map's keys, of a text |
+| `value in selector`, `selector contains value`, both with `not` | the value is a list item, map key or substring |
 | `selector is empty`, `selector is not empty` | nothing is in the list or map             |
 | `selector matches value`, `not matches`      | the regular expression is found in a text |
-| `not e`, `e and e`, `e or e`, `( e )`        | as said; `and` binds closer than `or`     |
+| `not e`, `e and e`, `e or e`, `( e )`        | as usual; `and` binds tighter than `or`   |
 
-A value is a bare word, a number, or text in quotes or backticks. The rules below keep the order of the original: which
-alternative is tried first decides what an error says.
+A value is a bare word, a number, or a string in quotes or backticks. The rules below are in the same order as in
+go-bexpr, because the order of the alternatives determines the error messages.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ DEPTH_MAX = 80
 
 
 class Match(Record):
-    """One comparison. `operator` is the name that errors show; `value` is None for those without one."""
+    """A single comparison. `operator` is the name shown in errors. `value` is None if the operator takes no value."""
 
     selector: tuple[str, ...]
     operator: str
@@ -53,19 +53,19 @@ class Match(Record):
 
 
 class Not(Record):
-    """True when `part` is not."""
+    """A negation, which is true if `part` is false."""
 
     part: Expression
 
 
 class Both(Record):
-    """True when all parts are."""
+    """A conjunction, which is true if all of its parts are true."""
 
     parts: tuple[Expression, ...]
 
 
 class Either(Record):
-    """True when one part is."""
+    """A disjunction, which is true if any of its parts is true."""
 
     parts: tuple[Expression, ...]
 

@@ -1,4 +1,4 @@
-"""A PEG parser that reports failures with the texts of Go's pigeon. Pure.
+"""A pure PEG parser whose error messages match those of Go's pigeon.
 
 The filter language is defined by a pigeon-generated parser, and clients see its errors, so this one behaves the same.
 It tracks the furthest position reached and what was expected there, and an error from an action or a predicate counts
@@ -21,7 +21,7 @@ Matcher = Callable[["Run", int], Matched]
 
 
 class ParseError(ValueError):
-    """The text does not belong to the language; the message says where and why."""
+    """Raised when the input does not match the grammar. The message includes the position and the reason."""
 
 
 class TooDeep(ParseError):
@@ -29,7 +29,7 @@ class TooDeep(ParseError):
 
 
 class Run:
-    """One parse of one text: results so far, the furthest failures, reported errors."""
+    """The state of one parse: memoized results, the furthest failures and the reported errors."""
 
     def __init__(self, text: str, depth_max: int) -> None:
         self.text = text
@@ -44,7 +44,7 @@ class Run:
             self.report("invalid encoding", 0)
 
     def want(self, failed: bool, at: int, what: str) -> None:
-        """Note that `what` was wanted at `at`, if the attempt failed; inside of a negation, if it succeeded."""
+        """Record that `what` was expected at `at` if the match failed or, inside a negation, if it succeeded."""
         if failed == self.inverted or at < self.wanted_at:
             return
         if at > self.wanted_at:

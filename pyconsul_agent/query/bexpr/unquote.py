@@ -1,4 +1,4 @@
-"""Go's quoted text (`strconv.Unquote`). Pure."""
+"""A pure implementation of Go's `strconv.Unquote`."""
 
 from __future__ import annotations
 
