@@ -1,4 +1,4 @@
-"""Encrypts and decrypts backups, which are snapshot archives, and reads and writes the file of their keys.
+"""Encrypts and decrypts backups, which are snapshot archives, and reads and writes the backup key file.
 
     header     MAGIC, "2" and a newline, 8 bytes that identify the public key, the wrapped file key
     block      a random nonce, BLOCK_BYTES of the archive (fewer only in the last block), the AES-256-GCM tag
@@ -7,7 +7,7 @@
 Each backup has a random file key, wrapped with HPKE (RFC 9180: base mode, X25519, HKDF-SHA256, AES-256-GCM).
 Each block authenticates the header and its own number, so none can be dropped, moved, or taken from another backup.
 
-Format 1, of release 0.3.0, has no checksum. It uses a line of the key file as the file key, and its header ends with
+Format 1 (release 0.3.0) has no checksum. It uses a line of the key file as the file key, and its header ends with
 16 random bytes. The private key of format 2 is derived from such a line, so one key file opens both formats.
 """
 
@@ -55,7 +55,7 @@ def decode_keys(data: bytes) -> list[bytes]:
 
 
 def merged_keys(*key_lists: Iterable[bytes]) -> list[bytes]:
-    """Return the keys in their order, each once, and no more than a key file holds."""
+    """Merge keys in order, removing duplicates and keeping at most as many as a key file allows."""
     return list(dict.fromkeys(itertools.chain(*key_lists)))[:KEYS_MAX]
 
 
@@ -67,7 +67,10 @@ def public_key_of(key: bytes) -> bytes:
 def encrypted(
     archive: Iterable[bytes], public_key: bytes, file_key: bytes, token_bytes: Callable[[int], bytes]
 ) -> Iterator[bytes]:
-    """Yield the backup of an archive. `file_key` is random and new. Raises ValueError for an invalid public key."""
+    """Encrypt an archive and yield the backup in chunks.
+
+    `file_key` must be freshly generated. Raises ValueError for an invalid public key.
+    """
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -84,7 +87,7 @@ def encrypted(
 
 
 def decrypted(backup: Iterable[bytes], keys: Sequence[bytes]) -> Iterator[bytes]:
-    """Yield the archive in a file that begins with MAGIC. Raises DecodeError with the cause and the fix."""
+    """Decrypt a backup that starts with MAGIC and yield its archive. Raises DecodeError with the cause and the fix."""
     return _decrypted(backup, lambda header: _file_key(header, keys))
 
 
@@ -94,7 +97,10 @@ def decrypted_with_file_key(backup: Iterable[bytes], file_key: bytes) -> Iterato
 
 
 def without_checksum(backup: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield a backup of format 2 up to its checksum, and verify that. Needs no key. Raises DecodeError."""
+    """Yield a format 2 backup without its trailing checksum, and verify the checksum.
+
+    No key is needed. Raises DecodeError.
+    """
     checksum, rest = hashlib.sha256(), b""
     for piece in backup:
         rest += piece

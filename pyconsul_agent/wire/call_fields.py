@@ -1,4 +1,4 @@
-"""Token and datacenter of an encoded RPC request, found without decoding the rest of it."""
+"""Extracts the token and datacenter from an encoded RPC request without decoding the rest of it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def token_and_datacenter(body: bytes) -> tuple[str, str]:
     """Return the request's token and datacenter, each empty if absent. Raises DecodeError."""
     try:
         values = _Values(body)
-        if body[0] in _RAW:  # as `wire.config_entry` has it: in one string a kind, then the map
+        if body[0] in _RAW:  # one raw string containing the kind and then the map (see `wire.config_entry`)
             values = _Values(values.raw())
             values.raw()
         count = values.unpacker.read_map_header()
@@ -34,7 +34,7 @@ def token_and_datacenter(body: bytes) -> tuple[str, str]:
 
 
 class _Values:
-    """Reads strings, and builds nothing else."""
+    """A msgpack reader that returns strings and skips all other values."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data

@@ -1,6 +1,6 @@
-"""Calls and replies of the catalog reads that DNS makes, without building more of their structs than it needs.
+"""Fast codecs for the catalog RPCs that DNS uses, which build only the struct fields that DNS needs.
 
-All of it gives the bytes and values that `wire.msgpack` would give, or None.
+Each function returns the same bytes or values as `wire.msgpack`, or None if it cannot handle the input.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pyconsul_agent.structs.requests import IndexedNodeServices
 from pyconsul_agent.wire import msgpack
 
 Options = tuple[bytes, bytes]
-"""The bytes of a call before and after the field `Node`."""
+"""The encoded request bytes before and after the `Node` field."""
 
 _NODE = b"\xa4Node"
 _OF_SERVICE = (b"Address", b"Port", b"Service", b"TaggedAddresses", b"Weights")
@@ -38,7 +38,10 @@ def split_node_call(body: bytes) -> tuple[Options, bytes] | None:
 
 
 def node_call(options: Options, name: bytes) -> bytes:
-    """The inverse of `split_node_call`, for names below 64 KiB."""
+    """Build a request from its options and a node name shorter than 64 KiB.
+
+    This is the inverse of `split_node_call`.
+    """
     size = len(name)
     if size < 32:
         return b"%b\xa4Node%c%b%b" % (options[0], 0xA0 + size, name, options[1])
@@ -74,7 +77,7 @@ def decode_node_reply(data: bytes) -> tuple[Node | None, int] | None:
 
 
 def decode_instances_reply(data: bytes) -> tuple[list[CheckServiceNode], int] | None:
-    """As `decode_node_reply`, for the rows of `Health.ServiceNodes`."""
+    """Decode the rows of a `Health.ServiceNodes` reply, in the same way as `decode_node_reply`."""
     try:
         reply = msgpack.unpack(data)
         rows, last_contact = [_instance(row) for row in reply[b"Nodes"] or ()], reply[b"LastContact"]

@@ -1,4 +1,4 @@
-"""Cloud auto-join strings, `provider=aws tag_key=role tag_value="a b"`: their words, and their form without secrets."""
+"""Tokenizes and redacts cloud auto-join strings such as `provider=aws tag_key=role tag_value="a b"`."""
 
 from __future__ import annotations
 
@@ -28,10 +28,13 @@ SECRET = {
 }
 """The secret keys of each provider. `PUBLIC` lists the others."""
 EXEC = "exec="
-"""The start of a string whose rest is a command line."""
+"""The prefix of a join address that contains a command line to run."""
 NOT_FOR_JOIN_EXEC = "join does not accept exec=: use it in retry_join instead"
 NOT_FOR_JOIN = "join does not accept provider=: cloud auto-join works only in retry_join"
-"""compat: Consul looks such an address up in DNS, secrets and all."""
+"""The error for a cloud auto-join string passed to `join`.
+
+compat: Consul looks such an address up in DNS, including its secrets.
+"""
 _WORD = patterns.pattern(r'(?s)=|"(?:[^"\\]|\\.)*+(?:"|\\?\Z)|[^ =]+')
 
 
@@ -48,7 +51,7 @@ def is_cloud(address: str) -> bool:
 
 
 def refusal_of_join(address: str) -> str | None:
-    """Return why `join` does not take an address; None for a plain one."""
+    """Return the reason why `join` rejects an address, or None for a plain address."""
     if address.startswith(EXEC):
         return NOT_FOR_JOIN_EXEC
     return NOT_FOR_JOIN if is_cloud(address) else None
@@ -60,7 +63,7 @@ def words(text: str) -> list[str]:
 
 
 def without_secrets(address: str) -> str:
-    """An address to join as others may see it. Of a cloud's string only the values of known public keys are shown.
+    """Redact a join address for display. In a cloud auto-join string, only values of known public keys are kept.
 
     >>> without_secrets('provider=aws tag_value="a b" secret_access_key="c= d"')
     'provider=aws tag_value="a b" secret_access_key=hidden'
@@ -71,7 +74,7 @@ def without_secrets(address: str) -> str:
         return address
     if address.startswith(EXEC):
         program, *arguments = address.removeprefix(EXEC).split() or [""]
-        if "=" in program:  # meant as a variable
+        if "=" in program:  # probably an environment variable assignment
             return f"{EXEC}hidden"
         return f"{EXEC}{program} hidden" if arguments else f"{EXEC}{program}"
     public = {"provider", *(key for keys in PUBLIC.values() for key in keys)}

@@ -1,6 +1,6 @@
 """The msgpack codec of config entries and of the RPC structs that carry them.
 
-Each travels as one raw string, and in it values one after another:
+Each struct is encoded as one raw string that contains a sequence of values:
 
 | struct                        | values                                                          |
 |-------------------------------|-----------------------------------------------------------------|
@@ -12,7 +12,7 @@ Each travels as one raw string, and in it values one after another:
 | `ProxyConfigEntry`            | map                                                             |
 
 The kind comes first because a reader must know it before it can read the entry. `ServiceConfigRequest` is an
-ordinary map, in which one field means something else when it is nil than when it is missing.
+ordinary map, in which one field distinguishes between nil and missing.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from pyconsul_agent.wire.msgpack import Convert, build, fields_builder, pack, pl
 
 
 class _StructKey(dict[Any, Any]):
-    """A struct that is the key of a map, as the services of a bound API gateway are."""
+    """A struct used as a map key, such as a service of a bound API gateway."""
 
     def __hash__(self) -> int:  # type: ignore[override]
         return hash(repr(self))

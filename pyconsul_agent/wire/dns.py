@@ -1,8 +1,8 @@
-r"""Parses and encodes DNS messages; names are compressed as Go's DNS library does.
+r"""Parses and encodes DNS messages, compressing names as Go's DNS library does.
 
 Names are text in presentation form with a final dot: octets outside printable ASCII are `\DDD` and special characters
-have a backslash before them, so that a name compares with catalog names as Consul compares it. The writer also takes
-raw text (catalog names) and sends it as UTF-8. What the records mean is not known here.
+have a backslash before them, so that names are compared with catalog names in the same way as in Consul. The writer
+also accepts raw text (catalog names) and sends it as UTF-8. This module does not interpret records.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ NAME_BYTES_MAX = 255
 STRING_BYTES_MAX = 255
 POINTERS_MAX = 126
 POINTER_LIMIT = 1 << 14
-"""Pointers have 14 bits: only names that begin below this offset can be pointed to."""
+"""The offset below which a name can be the target of a compression pointer, which has 14 bits."""
 
 ECS_OPTION = 8
 
@@ -79,7 +79,7 @@ _TEXT = tuple(
     for octet in range(256)
 )
 USUAL_HEADER = rb"..[\x00-\x07].\0\x01\0\0\0\0\0[\0\x01]"
-"""A pattern: opcode QUERY, one question, at most one additional record."""
+"""A pattern for a typical query header: opcode QUERY, one question and at most one additional record."""
 _USUAL_QUERY = patterns.pattern(
     USUAL_HEADER
     + rb"(.([\x01-\x2c\w-]{1,253}\0)....)"  # the question; its name without the first length
@@ -93,11 +93,14 @@ _TO_QUESTION = _SHORT.pack(0xC000 | HEADER_BYTES)
 
 
 class CannotPack(ConsulError):
-    """A reply that has no form on the wire (label over 63 octets, empty label, text over 255): no reply is sent."""
+    """Raised when a reply cannot be encoded, in which case no reply is sent.
+
+    The causes are an empty label, a label over 63 octets, or a text string over 255 octets.
+    """
 
 
 class Record(NamedTuple):
-    """A resource record. `data` is its content in parts: octets as they are, and names as text."""
+    """A resource record. `data` is a sequence of parts, with raw octets as bytes and domain names as strings."""
 
     name: str
     type: int
@@ -114,7 +117,7 @@ class Edns(MutableRecord):
 
 
 class Query(BaseRecord):
-    """An acceptable query. `name` is None for a message that ended after its header."""
+    """A valid DNS query. `name` is None for a message that ended after its header."""
 
     id: int
     flags: int
@@ -123,11 +126,11 @@ class Query(BaseRecord):
     cls: int
     edns: Edns | None = None
     question: bytes = b""
-    """The question section as it came, if the query is of the usual form."""
+    """The raw question section, if the query was parsed on the fast path."""
 
 
 class Message(MutableRecord):
-    """A whole message. `question` is (name, type, class)."""
+    """A complete DNS message. `question` is (name, type, class)."""
 
     id: int
     flags: int
@@ -465,7 +468,11 @@ def _write_record(out: bytearray, record: Record, known: dict[str, int] | None) 
 
 
 def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, point: bool) -> None:
-    """Write a name. With `known` every suffix is remembered; with `point` the longest known one is pointed to."""
+    """Write a domain name.
+
+    If `known` is given, record each suffix in it. If `point` is set, replace the longest known suffix with a
+    compression pointer.
+    """
     if name == ".":
         out.append(0)
         return
@@ -491,7 +498,7 @@ def _write_name(out: bytearray, name: str, known: dict[str, int] | None, *, poin
 
 
 def _next_label(rest: str) -> tuple[bytes, str]:
-    """(octets of the first label, what follows its dot)."""
+    """Return the octets of the first label, and the rest of the name after the dot."""
     label, _, after = rest.partition(".")
     if "\\" not in label:
         return label.encode("utf-8", "surrogateescape"), after

@@ -1,9 +1,9 @@
-"""Cuts replies to what their transport carries, record for record as Consul does it.
+"""Truncates DNS replies to fit their transport, keeping exactly the same records as Consul.
 
-The number of answers that survives depends on exact sizes: of the compressed message, or, for plain UDP queries with
-more answers than the limit, of the uncompressed one.
+The number of answers that survives depends on the exact size of the compressed message. For plain UDP queries with more
+answers than the limit, the uncompressed size is used instead.
 
-compat: Consul drops the OPT record from a reply that it cuts, which RFC 6891 forbids. We put it back.
+compat: Consul drops the OPT record from a reply that it truncates, which RFC 6891 forbids. pyconsul restores it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ TCP_BYTES_MAX = 65_535
 TCP_ANSWERS_MAX = 4096
 TCP_SRV_ANSWERS_MAX = 1024
 SEARCH_ABOVE = 100
-"""More octets than this over the limit are cut by binary search, fewer by dropping answers one by one."""
+"""The excess size in octets above which truncation uses binary search instead of dropping answers one by one."""
 
 CLOSE_ENOUGH = 10
 
@@ -67,7 +67,7 @@ class _Trimmer:
                 self.keep(self.message.answers[:-1])
 
     def restore_opt(self, limit: int) -> Steps[None]:
-        """Add the OPT record again if cutting has dropped it, and drop answers until it fits into `limit` octets."""
+        """Restore the OPT record if it was dropped, and drop answers until the message fits in `limit` octets."""
         message = self.message
         while self._opt and self._opt[-1] not in message.additional:
             message.additional = [*message.additional, *self._opt]
@@ -136,7 +136,7 @@ def _at_most(message: Message, limit: int) -> bool:
             for part in data:
                 size += len(part) + NAME_EXTRA
                 if isinstance(part, str) and not part.isascii():
-                    return False  # takes more octets than characters
+                    return False  # the encoded form has more octets than characters
             if size > limit:
                 return False
     return size <= limit

@@ -1,8 +1,9 @@
-"""The stored forms of enrollment's rows and of `enrollment.json`.
+"""The storage formats of enrollment rows and `enrollment.json`.
 
-Release 0.3.0 refuses unknown fields, and reads only the first JSON value of a text. It must go on reading what this
-release writes, during an upgrade and after a rollback. So a row holds its later fields in a second JSON value, and
-`enrollment.json`, which other programs read too, holds them in other files. `Format` is written from format 2 on.
+Release 0.3.0 rejects unknown fields, and reads only the first JSON value in its input. It must still be able to read
+this release's data during an upgrade and after a rollback. Rows therefore store newer fields in a second JSON value.
+Other programs also read `enrollment.json`, so its newer fields go in separate files. `Format` is written for format 2
+and later.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ LATER_FIELDS = (
     *LATER_TRUST_FIELDS,
 )
 EXTRAS_FILE = "enrollment.extras"
-"""Holds a client's voucher, or a server's LATER_TRUST_FIELDS."""
+"""The file that stores a client's voucher, or a server's LATER_TRUST_FIELDS."""
 
 
 class NewerFormat(DecodeError):
-    """A later release has written a format that this one cannot read."""
+    """Raised when data was written by a later release in a format that this release cannot read."""
 
     def __init__(self, what: str, found: int) -> None:
         super().__init__(
@@ -38,14 +39,14 @@ class NewerFormat(DecodeError):
 
 
 def encode_row(row: GoStruct) -> str:
-    """Return a row as system metadata holds it."""
+    """Encode a row for storage in the system metadata."""
     fields = parse(gojson.encode(row))
     later = {name: fields.pop(name) for name in LATER_FIELDS if name in fields}
     return "\n".join(json.dumps(each, separators=(",", ":")) for each in (fields, later) if each)
 
 
 def decode_row(form: type[StructT], text: str) -> StructT:
-    """Read a row. Unknown later fields are skipped. Raises NewerFormat or ValueError."""
+    """Decode a row, skipping unknown fields from later releases. Raises NewerFormat or ValueError."""
     fields, end = scan(text)
     later = scan(text[end:])[0] if text[end:].strip() else {}
     if not (isinstance(fields, dict) and isinstance(later, dict)):
@@ -55,7 +56,7 @@ def decode_row(form: type[StructT], text: str) -> StructT:
 
 
 def terms_file(restored: int) -> str:
-    """Return the name of the second file of a server in the cluster that began anew with this generation."""
+    """Return the name of a server's takeover terms file for the cluster that was restored at this generation."""
     return f"enrollment.takeover-{restored}"
 
 
@@ -81,7 +82,7 @@ def encode_extras(grant: Grant) -> bytes:
 
 
 def decode_identity(data: bytes, terms: bytes = b"", extras: bytes = b"") -> Identity:
-    """Read what `encode_identity` and `encode_extras` return. Raises NewerFormat or ValueError."""
+    """Decode the output of `encode_identity` and `encode_extras`. Raises NewerFormat or ValueError."""
     fields = parse(data)
     _check_format("it", fields)
     try:
@@ -93,7 +94,7 @@ def decode_identity(data: bytes, terms: bytes = b"", extras: bytes = b"") -> Ide
         if extras:
             later = parse(extras)
             fields["Grant"]["Voucher"] = later["Voucher"]
-            if later["Generation"] >= trust["Generation"]:  # otherwise 0.3.0 has written the trust since
+            if later["Generation"] >= trust["Generation"]:  # otherwise 0.3.0 has written a newer trust record
                 trust.update(later["Trust"])
     except (KeyError, TypeError):
         raise ValueError("a field is missing") from None

@@ -1,7 +1,7 @@
 """Finds the parts of an `http-route` that Envoy would reject.
 
 All routes of a port share one route table, and Envoy accepts or rejects the table as a whole. One bad route would
-therefore block the changes of all others. Servers refuse such a route, and agents leave out one that Consul has stored.
+therefore block updates to all other routes. Servers refuse such a route, and agents skip it if Consul has stored it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Validates the expectations of HTTP checks, and finds those that a response fails. Pure."""
+"""Pure functions that validate HTTP check expectations and evaluate responses against them."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def catalog_expectation_problem(check: HealthCheck) -> str | None:
 def cost_problem(expect: Expectation | None) -> str | None:
     """Return why a valid expectation is too expensive to accept: searching a large body would exceed the budget.
 
-    One stored by an earlier release still runs, because its service would otherwise have no check.
+    An expectation stored by an earlier release still runs, because its service would otherwise have no check.
     """
     if expect is None or not expect.body or (width := compile_regexp(expect.body).width) <= WIDTH_MAX:
         return None

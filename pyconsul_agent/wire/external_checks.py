@@ -1,8 +1,8 @@
-"""The node metadata, keys and reports that servers share with the agents that run external checks. Pure.
+"""The node metadata, keys and reports that servers share with the agents that run external checks.
 
-An agent holds `PREFIX + name` with a session, and keeps its report in `REPORTS + name`, which outlives the session.
-Both are ordinary keys, so every server applies them. A report names checks by digests: reading it takes no right to
-read the checks.
+An agent locks `PREFIX + name` with a session, and keeps its report in `REPORTS + name`, which outlives the session.
+Both are ordinary keys, so every server applies them. A report identifies checks by digest, so reading it does not
+require permission to read the checks.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Report(Record):
     problems: Mapping[str, str]
     """The problem of each affected check, as a key of `PROBLEMS`."""
     expecting: Sequence[str]
-    """The checks that have `Expect`, by `row_digest`. A leader of Consul lists them without it."""
+    """The `row_digest` of each check that has `Expect`. A Consul leader omits that field when it lists checks."""
 
 
 def is_external(node: Node) -> bool:

@@ -1,8 +1,8 @@
 """Encodes and decodes memberlist's messages, the layer below serf on ports 8301 and 8302.
 
-One message is a type byte and a msgpack map of Go field names in bytewise order (a user message: the type byte and raw
-bytes). This module only knows shapes; wrappers of packets are in `gossip_packet`, of streams in `gossip_stream`, and
-what a message means is known to `swim`. Protocol: docs/internals/gossip.md, sections 1 to 3.
+A message is a type byte followed by a msgpack map of Go field names in bytewise order, or by raw bytes for a user
+message. This module only handles encoding. Packet wrappers are in `gossip_packet`, stream wrappers in `gossip_stream`,
+and the protocol logic in `swim`. Protocol: docs/internals/gossip.md, sections 1 to 3.
 
 >>> encode_message(Ping(sequence_number=1, node="n1")).hex()
 '0082a44e6f6465a26e31a55365714e6f01'
@@ -26,7 +26,7 @@ from pyconsul_agent.structs.base import wire
 from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, encode
 
 Address = tuple[str, int]
-"""Where a packet goes: the IP address as text and the port."""
+"""A packet's destination, as an (IP address string, port) pair."""
 
 IPV4_LENGTH, IPV6_LENGTH = 4, 16
 IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
@@ -61,7 +61,7 @@ class MessageType(enum.IntEnum):
 
 
 class NodeState(enum.IntEnum):
-    """State of a node record; the numbers travel in push/pull."""
+    """The state of a node. The numeric values are sent in push/pull messages."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -134,7 +134,7 @@ class Alive(Record):
 
 
 class Dead(Record):
-    """`node` is dead; when `sender` is the node itself, it left."""
+    """An announcement that `node` is dead. If `sender` is the node itself, the node left gracefully."""
 
     incarnation: int = wire("Incarnation", default=0, bits=32)
     node: str = wire("Node", default="")
@@ -142,7 +142,7 @@ class Dead(Record):
 
 
 class UserMessage(Record):
-    """A message of the layer above, opaque here."""
+    """An opaque message for the layer above memberlist (serf)."""
 
     data: bytes
 
@@ -160,7 +160,7 @@ class PushNodeState(Record):
 
 
 class PushPull(Record):
-    """Everything one side knows: its node records and the state of the layer above."""
+    """A full state sync message, with the sender's node records and the state of the layer above (serf)."""
 
     join: bool
     states: tuple[PushNodeState, ...]
@@ -286,8 +286,8 @@ def _widths(form: Any) -> tuple[tuple[str, int], ...]:
 
 # --- the frequent ones ----------------------------------------------------------------------------------------
 #
-# A packet of 1,400 bytes holds up to thirty messages, so these are written out. A decoder gives None for anything that
-# is not exactly what agents send; `build` then decides what it is, or why it is refused.
+# A 1,400-byte packet can contain thirty messages, so these codecs are specialized for speed. A decoder returns None for
+# input that is not exactly what agents send. `build` then decodes or rejects that input.
 
 _pack = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS).pack
 """A shared packer. This is safe because only the event loop's thread encodes gossip messages."""

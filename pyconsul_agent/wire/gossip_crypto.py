@@ -1,13 +1,14 @@
-"""Encryption of gossip: the layout of a sealed block, of packets and of streams; the AES-GCM step itself is injected.
+"""The formats of encrypted gossip blocks, packets and streams. The caller supplies the AES-GCM implementation.
 
-| thing  | layout |
+| unit   | layout |
 |--------|--------|
 | block  | version u8 (0 or 1), nonce 12, ciphertext, tag 16 |
-| packet | [label header] block; authenticated with it: the label |
-| stream | `0a`, length of the block u32 big endian, block; authenticated with it: those 5 bytes and the label |
+| packet | [label header] block; associated data: the label |
+| stream | `0a`, length of the block u32 big endian, block; associated data: those 5 bytes and the label |
 
-Version 1 seals the bytes as they are; version 0 pads them to 16 (PKCS#7) first: read, never sent by agents that speak
-protocol 2. Which keys exist is `swim.keyring`'s matter. Protocol: docs/internals/gossip.md, section 5.
+Version 1 encrypts the bytes unchanged. Version 0 first pads them to a multiple of 16 (PKCS#7). Agents that speak
+protocol 2 accept version 0 but never send it. `swim.keyring` manages the keys. Protocol: docs/internals/gossip.md,
+section 5.
 """
 
 from __future__ import annotations

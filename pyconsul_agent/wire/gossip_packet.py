@@ -1,4 +1,4 @@
-"""The wrappers of a datagram, from outside: label, encryption (see `gossip_crypto`), CRC, compression, compound.
+"""The wrappers of a datagram, outermost first: label, encryption (see `gossip_crypto`), CRC, compression, compound.
 
 | wrapper  | layout |
 |----------|--------|
@@ -7,8 +7,8 @@
 | compress | `09`, msgpack map {Algo 0, Buf}; inside is one message or a compound |
 | compound | `07`, count u8, count x length u16 big endian, parts; never inside a compound |
 
-Every bound is ours: at most one compression and one compound on the way to a message, and 64 KiB of decompressed bytes
-per datagram. Protocol: docs/internals/gossip.md, sections 1.2 to 1.4.
+pyconsul adds its own limits: a message may be nested in at most one compress wrapper and one compound, and a datagram
+may decompress to at most 64 KiB. Protocol: docs/internals/gossip.md, sections 1.2 to 1.4.
 """
 
 from __future__ import annotations
@@ -32,11 +32,14 @@ LABEL_BYTES_MAX = 255
 PACKET_OUTPUT_MAX = 64 * 1024
 STREAM_OUTPUT_MAX = 40 * 1024 * 1024
 COMPRESSION_RATIO_MAX = 256
-"""The limit against decompression bombs, for output over `PACKET_OUTPUT_MAX`. Node lists and tags reach 2 to 30."""
+"""The maximum compression ratio for output over `PACKET_OUTPUT_MAX`, to guard against decompression bombs.
+
+Real node lists and tags have ratios of 2 to 30.
+"""
 
 
 class Compressed(Record):
-    """The map of a compress message. Algorithm 0, LZW, is the only one."""
+    """The body of a compressed message. The only supported algorithm is 0 (LZW)."""
 
     algorithm: int = wire("Algo", 0, bits=8)
     buffer: bytes = wire("Buf", b"")
@@ -156,7 +159,7 @@ _WRAPPERS = frozenset({MessageType.COMPRESS, MessageType.COMPOUND, MessageType.H
 
 
 def _walk(data: bytes, into: PacketParts, output_left: int, *, may_compress: bool, may_compound: bool) -> int:
-    """Append the messages in `data`; returns how many decompressed bytes may still come out of this datagram."""
+    """Collect the messages in `data`, and return the datagram's remaining decompression budget in bytes."""
     if not data:
         raise DecodeError("empty message")
     kind = data[0]

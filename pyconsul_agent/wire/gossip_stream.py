@@ -1,4 +1,4 @@
-"""Gossip over TCP: one message each way, read from bytes that arrive in pieces.
+"""Encodes and incrementally decodes gossip over TCP, which carries one message in each direction.
 
 | message   | layout after the type byte |
 |-----------|----------------------------|
@@ -6,9 +6,9 @@
 | user      | map {UserMsgLen}, raw bytes |
 | others    | one map |
 
-All of it may be inside compress (9), and that inside encrypt (10). A stream has no length of its own, so the reader
-parses as bytes come: counts are checked before they are used and lists grow only as entries arrive. Protocol:
-docs/internals/gossip.md, section 6.
+A message may be wrapped in compression (type 9), and then in encryption (type 10). A stream has no length prefix, so
+the reader parses bytes as they arrive. Counts are validated before use, and lists grow only as entries arrive.
+Protocol: docs/internals/gossip.md, section 6.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ USER_STATE_MAX = 20 * 1024 * 1024
 STREAM_BYTES_MAX = STREAM_OUTPUT_MAX
 """The maximum size of one message, both as sent and decompressed."""
 COMPRESS_BELOW = 64 * 1024
-"""Larger messages go out uncompressed: peers take both, and our LZW would hold the event loop."""
+"""The size limit for compressing a stream message.
+
+Peers also accept uncompressed messages, and compressing a larger one in Python would block the event loop.
+"""
 
 _SINGLE_TYPES = frozenset({MessageType.PING, MessageType.ACK, MessageType.ERROR})
 
@@ -102,10 +105,10 @@ def wrap_stream(
 
 
 class StreamReader:
-    """Reads one message from the pieces of a stream.
+    """Incrementally reads one message from a stream.
 
-    `feed` returns the message once it is complete, else None. It raises StreamRefused when the peer is to be answered
-    with an error message, DecodeError when it is not. Bytes after the message are ignored.
+    `feed` returns the message once it is complete, and None until then. It raises StreamRefused if the peer should
+    receive an error message, and DecodeError for other failures. Bytes after the message are ignored.
     """
 
     def __init__(
@@ -116,7 +119,7 @@ class StreamReader:
         self._label = label
         self._verify = verify_incoming
         self._label_done = opened
-        self._head = bytearray()  # bytes seen before it was known what they are, or of a sealed block
+        self._head = bytearray()  # bytes whose type is not known yet, or part of an encrypted block
         self._body: _Body | None = None
         self._size = 0
 
@@ -183,7 +186,7 @@ def decode_stream(data: bytes) -> StreamMessage:
 
 
 class _Body:
-    """The parser behind the wrappers: a type byte, then msgpack values and raw bytes as the type demands."""
+    """Parses an unwrapped message: a type byte, followed by the msgpack values and raw bytes for that type."""
 
     def __init__(self, may_compress: bool = True) -> None:
         self._may_compress = may_compress

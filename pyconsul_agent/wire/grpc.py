@@ -14,7 +14,7 @@ STATUS_TEXT_MAX = 1024
 
 
 class Status(enum.IntEnum):
-    """The codes that are used here; others pass as numbers."""
+    """The gRPC status codes that pyconsul uses. Other codes are passed through as integers."""
 
     OK = 0
     CANCELLED = 1
@@ -58,7 +58,7 @@ class GRPCError(RPCError):
 
 
 class NotOffered(RPCError):
-    """No server that could be asked speaks gRPC."""
+    """Raised when none of the available servers supports gRPC."""
 
 
 def encode_message(data: bytes) -> bytes:
@@ -67,7 +67,7 @@ def encode_message(data: bytes) -> bytes:
 
 
 class MessageCutter:
-    """Cuts a body into messages. After an error the stream cannot be used any more."""
+    """Splits an HTTP/2 body into gRPC messages. The stream is unusable after an error."""
 
     def __init__(self, bytes_max: int = MESSAGE_BYTES_MAX) -> None:
         self.bytes_max = bytes_max

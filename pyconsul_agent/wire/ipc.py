@@ -1,4 +1,4 @@
-"""The legacy RPC of 0.1 - 0.7 (port 8400): msgpack objects one after the other, a header and sometimes a body.
+"""The legacy RPC protocol of Consul 0.1 to 0.7 (port 8400). Each message is a msgpack header and an optional body.
 
 ::
 
@@ -6,12 +6,12 @@
 
     82 a5 Error a0 a3 Seq 01                       success for the request with Seq 1
 
-There is no framing, so the end of an object is found by walking its heads; `Messages` does that without decoding, and
-so bounds the size and the number of values of a message before anything is allocated. Encoding is the newer msgpack
-(str8, bin8); a struct is a map with sorted Go names, all present. Readers take text and bytes for each other, nil for
-anything, unknown keys, and an array of the fields in the order in which they are declared here.
+There is no framing, so `Messages` finds the end of an object by scanning its type headers without decoding it. This
+limits a message's size and value count before anything is allocated. The encoding is the newer msgpack spec (str8,
+bin8), and a struct is a map of all its Go field names, sorted. Readers treat text and bytes as interchangeable. They
+also accept nil for any value, unknown keys, and an array of the fields in declaration order.
 
-Knows no connection and no meaning of a command.
+This module does not manage connections or execute commands.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ T = TypeVar("T")
 VERSION = 1
 MESSAGE_BYTES_MAX = 1024 * 1024
 VALUES_MAX = 16_384
-"""Values in one message, all levels together."""
+"""The maximum number of values in one message, including nested values."""
 DEPTH_MAX = 16
 
 UINT64_MAX = 2**64 - 1
 
 
 class RequestHeader(Record, kw_only=True):
-    """The header of every request. `token` exists since 0.6."""
+    """The header of every request. `token` was added in Consul 0.6."""
 
     command: str = wire("Command", "")
     seq: int = wire("Seq", 0)
@@ -55,19 +55,19 @@ class ResponseHeader(Record, kw_only=True):
 
 
 class Handshake(Record, kw_only=True):
-    """Body of `handshake`."""
+    """The body of the `handshake` command."""
 
     version: int = wire("Version", 0)
 
 
 class ForceLeave(Record, kw_only=True):
-    """Body of `force-leave`."""
+    """The body of the `force-leave` command."""
 
     node: str = wire("Node", "")
 
 
 class Join(Record, kw_only=True):
-    """Body of `join`."""
+    """The body of the `join` command."""
 
     existing: tuple[str, ...] | None = wire("Existing", None)
     wan: bool = wire("WAN", False)
@@ -80,32 +80,32 @@ class Joined(Record, kw_only=True):
 
 
 class Monitor(Record, kw_only=True):
-    """Body of `monitor`."""
+    """The body of the `monitor` command."""
 
     log_level: str = wire("LogLevel", "")
 
 
 class LogRecord(Record, kw_only=True):
-    """One line of a monitor's stream, without line end."""
+    """One log line in a monitor stream, without the trailing newline."""
 
     log: str = wire("Log", "")
 
 
 class Stop(Record, kw_only=True):
-    """Body of `stop`: the Seq of the monitor to end."""
+    """The body of the `stop` command, with the sequence number of the monitor to stop."""
 
     stop: int = wire("Stop", 0)
 
 
 class KeyOperation(Record, kw_only=True):
-    """Body of the keyring commands; `relay_factor` since 0.7."""
+    """The body of the keyring commands. `relay_factor` was added in Consul 0.7."""
 
     key: str = wire("Key", "")
     relay_factor: int = wire("RelayFactor", 0)
 
 
 class MemberRow(Record, kw_only=True):
-    """A member; `address` is 4 or 16 bytes, `status` a word."""
+    """A cluster member. `address` is 4 or 16 bytes, and `status` is the status name."""
 
     name: str = wire("Name", "")
     address: bytes | None = wire("Addr", None)
@@ -127,7 +127,7 @@ class Members(Record, kw_only=True):
 
 
 class KeyringInfo(Record, kw_only=True):
-    """How a keyring operation went in one pool; `pool` is LAN or WAN."""
+    """The result of a keyring operation in one gossip pool. `pool` is LAN or WAN."""
 
     datacenter: str = wire("Datacenter", "")
     pool: str = wire("Pool", "")
@@ -200,9 +200,11 @@ def decode_body(form: type[T], value: object) -> T:
 
 
 def decode_header(value: object, before: RequestHeader) -> RequestHeader:
-    """A request's header from `Messages`; keys that it lacks keep the value of the header before. Raises DecodeError.
+    """Decode a request header from `Messages`. Raises DecodeError.
 
-    # compat: the reference decodes every header of a connection into one struct (test_a_header_without_seq_...)
+    Missing keys keep their values from the previous header.
+
+    compat: Consul decodes every header of a connection into one struct (test_a_header_without_seq_...)
     """
     if value is None:
         return RequestHeader()
@@ -271,9 +273,9 @@ _SIZES = {
 
 
 class Messages:
-    """Cuts a stream of bytes into msgpack values. `feed` bytes, then call `next_value` until it gives None.
+    """Splits a byte stream into msgpack values. Call `feed`, then `next_value` until it returns None.
 
-    After a DecodeError the stream is lost: there is no way to find the next message.
+    The stream is unusable after a DecodeError, because the start of the next message cannot be found.
     """
 
     def __init__(self, *, bytes_max: int = MESSAGE_BYTES_MAX, values_max: int = VALUES_MAX) -> None:

@@ -1,4 +1,4 @@
-"""A join token as text: `PYC1-<role>-<base32>`, of the CA's fingerprint, a secret and a checksum."""
+"""The join token format, `PYC1-<role>-<base32>`, which encodes the CA's fingerprint, a secret and a checksum."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ BODY = patterns.pattern(r"[a-z2-7]*")
 
 
 class JoinToken(Record):
-    """`authority` is the fingerprint of the CA, in hex. Servers go by the role that they have stored, not by `role`."""
+    """A parsed join token.
+
+    `authority` is the CA's fingerprint in hex. Servers use the role that they have stored for the token, not `role`.
+    """
 
     role: str
     authority: str

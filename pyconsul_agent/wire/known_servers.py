@@ -1,8 +1,8 @@
-"""`<data-dir>/serf/servers.json`: the servers that an agent has met, also those that left.
+"""The format of `<data-dir>/serf/servers.json`, which lists the servers an agent has seen, including any that left.
 
     {"left": false, "servers": [{"id": "<node id>", "name": "server2", "address": "10.0.0.12:8301"}]}
 
-serf's own snapshot forgets who left; when all leave one after the other, the last one would know nobody any more.
+Serf's own snapshot forgets members that left. If all servers left one by one, the last would have no peers to rejoin.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """LZW as memberlist uses it: GIF flavor, least significant bit first, 8-bit literals, 9 to 12 bit codes.
 
-Shape: a clear code (256), codes, an end code (257), the last byte filled with zero bits. Code widths grow one code
-later than in TIFF. Pure Python because nothing at hand decodes this form. Protocol: docs/internals/gossip.md, section
-4.
+A stream consists of a clear code (256), data codes and an end code (257), with the last byte padded with zero bits.
+Code widths grow one code later than in TIFF. This is pure Python because no available library decodes this variant.
+Protocol: docs/internals/gossip.md, section 4.
 
 >>> compress(b"A").hex()
 '00830404'

@@ -1,10 +1,11 @@
-"""Structs to and from the msgpack that Consul's RPC, raft and gossip speak (go-msgpack 0.5, the old "raw" flavor).
+"""Encodes and decodes structs in the msgpack dialect of Consul's RPC, Raft and gossip.
 
-A struct is a map whose keys are the Go field names in bytewise order, all present. Text and bytes are both "raw"
-(`a0`-`bf`, `da`, `db`); a nil slice, map, pointer or []byte is `c0` inside a message and the empty value of its kind as
-a whole message. Readers are lenient: unknown keys are skipped, missing and nil ones are zero, newer string and bin
-types are taken. A number for text or a float for an integer is refused, as the original does.
+This is the old "raw" dialect of go-msgpack 0.5. A struct is a map of all its Go field names in bytewise order. Text and
+bytes are both "raw" (`a0`-`bf`, `da`, `db`). A nil slice, map, pointer or []byte is `c0` inside a message, and the
+empty value of its type at the top level.
 
+Decoding is lenient: unknown keys are skipped, missing and nil fields are zero, and the newer string and bin types are
+accepted. As in Consul, a number in place of a string, or a float in place of an integer, is rejected.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def pack(value: object) -> bytes:
     try:
         packer = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS)
         return cast(bytes, packer.pack(value))
-    except TypeError:  # there is a Single in it, or what cannot be packed at all
+    except TypeError:  # the value contains a Single, or cannot be packed at all
         return _pack_slowly(value)
 
 
@@ -60,7 +61,7 @@ class Single:
 
 
 def _pack_slowly(value: object) -> bytes:
-    """As `pack`, for values that hold a Single: the library writes all floats in one size."""
+    """Pack a value that contains a Single. This needs a slow path because the library uses one size for all floats."""
     if isinstance(value, Single):
         return cast(bytes, msgpack.packb(value.value, use_single_float=True))
     packer = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS, autoreset=False)
@@ -96,11 +97,11 @@ def build(form: type[T], value: object) -> T:
 
 
 class MayLoseFields(Exception):
-    """A value has a field that its struct lacks, or a form that hides whether it has."""
+    """Raised when a value has a field that its struct lacks, or uses an encoding that could hide such a field."""
 
 
 def build_strictly(form: type[T], value: object) -> T:
-    """As `build`; also raises MayLoseFields."""
+    """Convert an unpacked value like `build`, but raise MayLoseFields if any field might be dropped."""
     any_form: Any = form
     made: T = _builder(any_form, True)(value)
     return made

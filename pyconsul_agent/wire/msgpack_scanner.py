@@ -1,8 +1,8 @@
 """Finds where a msgpack value ends in a stream that has no length prefixes, before anything is built from it.
 
-Announced lengths are only compared with limits, never allocated for. A value is handed to the real decoder once all of
-it is there, so that what it allocates is bounded by bytes that were really sent. The scan resumes where it stopped:
-feeding a message byte by byte costs no more than feeding it at once.
+Announced lengths are checked against limits, but no memory is allocated for them. A value is handed to the real decoder
+once it is complete, so allocations are bounded by the bytes actually received. The scan resumes where it stopped:
+feeding a message byte by byte costs no more than feeding it all at once.
 """
 
 from __future__ import annotations
@@ -12,18 +12,21 @@ import msgpack
 from pyconsul_agent.errors import DecodeError
 
 DEPTH_MAX = 32
-"""A short value that has come whole is scanned by the msgpack library instead, whose limit is 1024."""
+"""The maximum nesting depth. Short, complete values are scanned by the msgpack library instead, whose limit is 1024."""
 SHORT_BYTES_MAX = 64 * 1024
 ITEMS_MAX = 1 << 20
-"""Values in one message, nested ones included. A batch of 64 log entries has about a thousand."""
+"""The maximum number of values in one message, including nested values.
+
+A batch of 64 log entries has about a thousand.
+"""
 
 _FIXED: dict[int, int] = {0xC0: 1, 0xC2: 1, 0xC3: 1, 0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 _FIXED |= {0xD0: 2, 0xD1: 3, 0xD2: 5, 0xD3: 9, 0xD4: 3, 0xD5: 4, 0xD6: 6, 0xD7: 10, 0xD8: 18}
 _FIXED |= dict.fromkeys((*range(128), *range(224, 256)), 1) | {lead: 1 + (lead & 0x1F) for lead in range(0xA0, 0xC0)}
 _SCALAR = tuple(_FIXED.get(lead, 0) for lead in range(256))
-"""By lead byte: the size of a value that the lead byte alone tells, 0 for others."""
+"""The encoded size of a value, indexed by its first byte, or 0 if that byte does not determine the size."""
 _CHILDREN = tuple(2 * (lead & 0x0F) if lead < 0x90 else lead & 0x0F for lead in range(0x80, 0xA0))
-"""By lead byte from 0x80 on: how many values a short map or array has."""
+"""The number of child values in a short map or array, indexed by its first byte starting at 0x80."""
 # lead byte -> (bytes of the length field, further bytes that are not in the length)
 _SIZED: dict[int, tuple[int, int]] = {0xC4: (1, 0), 0xC5: (2, 0), 0xC6: (4, 0), 0xC7: (1, 1), 0xC8: (2, 1)}
 _SIZED |= {0xC9: (4, 1), 0xD9: (1, 0), 0xDA: (2, 0), 0xDB: (4, 0)}
@@ -32,7 +35,7 @@ _NESTED: dict[int, tuple[int, int]] = {0xDC: (2, 1), 0xDD: (4, 1), 0xDE: (2, 2),
 
 
 class ValueScanner:
-    """Scans one value at a time. `end(buffer)` is the position after it, or None until all of it is there."""
+    """Scans one msgpack value at a time. `end(buffer)` returns its end offset, or None if it is incomplete."""
 
     def __init__(self, bytes_max: int, *, items_max: int = ITEMS_MAX) -> None:
         self._bytes_max = bytes_max
@@ -93,7 +96,7 @@ class ValueScanner:
                         break
                     position += size
                     left -= 1
-                if left < run and position > stop:  # the last one is cut off: left to what follows
+                if left < run and position > stop:  # the last value is truncated, which the code below handles
                     position -= size
                     left += 1
                 items += run - left
@@ -136,7 +139,7 @@ class ValueScanner:
 def _long(buffer: bytearray | bytes, position: int, available: int) -> tuple[int, int] | None:
     """Return (size without children, child count) of a value, or None if its header is incomplete."""
     lead = buffer[position]
-    if lead == 0xDA and position + 3 <= available:  # by far the most: the data of log entries
+    if lead == 0xDA and position + 3 <= available:  # by far the most common case: log entry data
         return 3 + (buffer[position + 1] << 8 | buffer[position + 2]), 0
     width, more = _SIZED.get(lead) or _NESTED.get(lead) or (0, 0)
     if not width:

@@ -1,13 +1,12 @@
 """net/rpc over msgpack as Consul speaks it on port 8300 (docs/internals/rpc.md#net-rpc).
 
-A call is two msgpack values, header and body; so is its answer. Nothing frames them but msgpack itself, so
-`MessageReader` finds their ends without building them: a body is handed on as the exact bytes that came, and a
-forwarder passes them unchanged.
+Each request and response is two msgpack values, a header and a body. There is no other framing, so `MessageReader`
+finds where they end without decoding them. It returns the body as raw bytes, which can be forwarded unchanged.
 
     >>> encode_request(1, "Status.Ping", EMPTY_BODY).hex()
     '82a353657101ad536572766963654d6574686f64ab5374617475732e50696e6780'
 
-The texts of errors are protocol: clients of every version match on them.
+Error messages are part of the protocol, because clients of every version match on them.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ BODY_BYTES_MAX = 64 * 1024 * 1024
 NAMES_MAX, NAME_MAX = 512, 64
 """The cache size and maximum length for encoded method names. Every call writes the name in both headers."""
 HEADER_BYTES_MAX = 256 * 1024
-"""A response header carries an error text, which may quote a lot."""
+"""The maximum header size. It is large because a response header contains the error message, which may be long."""
 
 EMPTY_BODY = b"\x80"
 """An empty map: the request of `Status.Ping`, the reply of methods without one, and the body of every error."""
@@ -99,7 +98,7 @@ def split_request(data: bytes) -> tuple[bytes, str, bytes] | None:
 
 
 def echo_response(echoed: bytes, outcome: bytes | RPCError) -> bytes:
-    """As `encode_response` or `encode_error`, for a request's header without its first byte."""
+    """Encode a response like `encode_response` or `encode_error`, given the request header without its first byte."""
     if isinstance(outcome, bytes):
         return b"\x83\xa5Error\xa0%b%b" % (echoed, outcome)
     return b"\x83\xa5Error%b%b%b" % (encode(bounded(str(outcome)) or "unknown error"), echoed, EMPTY_BODY)
@@ -150,9 +149,10 @@ class WholeValueCheck:
 
 
 class MessageReader(Generic[HeaderT]):
-    """Cuts a byte stream into (header, body bytes). After a DecodeError the stream cannot be used any more.
+    """Splits a byte stream into (header, body bytes) pairs. The stream is unusable after a DecodeError.
 
-    Between messages there is no unpacker: one takes 44 KiB, and most streams of a busy agent wait, in blocking queries.
+    No unpacker is kept between messages, because each uses 44 KiB and most streams on a busy agent are idle in blocking
+    queries.
     """
 
     def __init__(self, header: type[HeaderT], *, body_bytes_max: int = BODY_BYTES_MAX) -> None:
@@ -167,12 +167,12 @@ class MessageReader(Generic[HeaderT]):
 
     @property
     def buffered(self) -> int:
-        """Bytes that were fed and not returned yet."""
+        """The number of bytes that have been fed but not yet returned."""
         return len(self._raw) + (0 if self._begun is None else self._begun.tell())
 
     @property
     def in_message(self) -> bool:
-        """Whether part of a message is there and the rest must come."""
+        """Whether a partial message is buffered."""
         return bool(self._raw) or self._header is not None or self._begun is not None
 
     def feed(self, data: bytes) -> None:

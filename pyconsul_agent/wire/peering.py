@@ -36,7 +36,7 @@ UPSERT = 1
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
 TOKEN_CHARACTERS_MAX = 256 * 1024
 _OURS = 1000
-"""Field numbers from here on are ours. Consul skips them."""
+"""The first field number for pyconsul extensions. Consul skips these fields."""
 
 _TIME = Message(GoTime, Unsigned(1, "unix_seconds"), Unsigned(2, "nanoseconds"))
 _LOCALITY = Message(Locality, Text(1, "region"), Text(2, "zone"))
@@ -107,7 +107,11 @@ class Refusal(Record, kw_only=True):
 
 
 class Request(Record, kw_only=True):
-    """The first one for a type subscribes to it. Each later one acknowledges or refuses the response with `nonce`."""
+    """A request on the peering stream.
+
+    The first request for a resource type subscribes to it. Later requests acknowledge or reject the response identified
+    by `nonce`.
+    """
 
     peer_id: str = ""
     nonce: str = ""
@@ -123,7 +127,7 @@ class Packed(Record, kw_only=True):
 
 
 class Response(Record, kw_only=True):
-    """The whole current value of one resource."""
+    """A peering stream response, which contains the complete current value of one resource."""
 
     nonce: str = ""
     type_url: str = ""
@@ -137,7 +141,7 @@ class Signal(Record):
 
 
 class StreamMessage(Record, kw_only=True):
-    """A message of the stream, in either direction. One field is set."""
+    """A message on the peering stream, in either direction. Exactly one field is set."""
 
     open: Open | None = None
     request: Request | None = None
@@ -175,22 +179,22 @@ STREAM_MESSAGE = Message(
 
 
 def server_name(datacenter: str, domain: str) -> str:
-    """Return the name in the certificate that the servers show to peers."""
+    """Return the name in the certificate that the servers present to peers."""
     return f"server.{datacenter}.peering.{domain}"
 
 
 def exported_server_name(service: str, peer: str, domain: str) -> str:
-    """Return the name that a peer asks our mesh gateways for. `peer` is our name for it."""
+    """Return the SNI name that a peer sends to this cluster's mesh gateways. `peer` is the local name of that peer."""
     return f"{service}.default.default.{peer}.external.{domain}"
 
 
 def encode_token(token: PeeringToken) -> str:
-    """Return a token as operators copy it."""
+    """Encode a peering token as the string that operators copy between clusters."""
     return base64.b64encode(gojson.encode(token)).decode()
 
 
 def decode_token(text: str) -> PeeringToken:
-    """Read a token. Line breaks from copying are ignored. Raises ValueError, whose text never repeats the token."""
+    """Decode a peering token, ignoring line breaks. Raises ValueError with a message that never includes the token."""
     if len(text) > TOKEN_CHARACTERS_MAX:
         raise ValueError(f"it is longer than {TOKEN_CHARACTERS_MAX} characters")
     try:

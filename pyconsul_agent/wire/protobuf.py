@@ -1,8 +1,8 @@
-"""Protocol Buffers (proto3) for our structs, by tables: a `Message` names the fields of a struct and how each lies.
+"""A table-driven Protocol Buffers (proto3) codec. A `Message` lists a struct's fields and their encodings.
 
-Only what Consul's gRPC needs. Fields are written in order of their numbers, zero values are left out unless a field
-says otherwise, maps are sorted by key; unknown fields are skipped. Nil and empty lists and maps cannot be told apart:
-both are read as nil.
+Only the features that Consul's gRPC needs are implemented. Fields are written in order of their numbers, zero values
+are left out unless a field says otherwise, maps are sorted by key; unknown fields are skipped. Nil and empty lists and
+maps cannot be told apart: both are read as nil.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ class Field:
 
 
 class Text(Field):
-    """A string."""
+    """A string field."""
 
     def write(self, value: Any) -> bytes:
         return bytes_field(self.number, value.encode("utf-8", "surrogateescape")) if value else b""
@@ -164,7 +164,7 @@ class Blob(Field):
 
 
 class Texts(Field):
-    """Repeated strings, a tuple or None."""
+    """A repeated string field, represented as a tuple or None."""
 
     def write(self, value: Any) -> bytes:
         return b"".join(bytes_field(self.number, each.encode("utf-8", "surrogateescape")) for each in value or ())
@@ -174,7 +174,7 @@ class Texts(Field):
 
 
 class Unsigned(Field):
-    """uint32, uint64, an enum."""
+    """A uint32, uint64 or enum field."""
 
     wire_type = VARINT
 
@@ -186,7 +186,7 @@ class Unsigned(Field):
 
 
 class Numbers(Unsigned):
-    """Repeated unsigned numbers that are not packed, a tuple or None."""
+    """A repeated, unpacked unsigned integer field, represented as a tuple or None."""
 
     def write(self, value: Any) -> bytes:
         return b"".join(number_field(self.number, each) for each in value or ())
@@ -211,7 +211,7 @@ class Flag(Unsigned):
 
 
 class Sub(Field):
-    """Another message. It is written even when it is empty; None is left out."""
+    """A nested message field. An empty message is written, but None is omitted."""
 
     def __init__(self, number: int, name: str, message: Message[Any]) -> None:
         super().__init__(number, name)
@@ -221,12 +221,13 @@ class Sub(Field):
         return b"" if value is None else bytes_field(self.number, self._message.encode(value))
 
     def take(self, into: dict[str, Any], value: Any, budget: Budget, depth: int) -> None:
-        # compat: a message that comes twice is to be merged; no Consul writes one twice, and the last counts here.
+        # compat: protobuf merges a message field that occurs twice. Consul never writes one twice, so the last one wins
+        # here.
         into[self.name] = self._message.read(value, budget, depth + 1)
 
 
 class Subs(Sub):
-    """Repeated messages, a tuple or None."""
+    """A repeated message field, represented as a tuple or None."""
 
     def write(self, value: Any) -> bytes:
         return b"".join(bytes_field(self.number, self._message.encode(each)) for each in value or ())
@@ -236,7 +237,10 @@ class Subs(Sub):
 
 
 class Inline(Field):
-    """A message whose fields are attributes of the struct around it (`RaftIndex`); without fields, an empty one."""
+    """A nested message, such as `RaftIndex`, whose fields are attributes of the enclosing struct.
+
+    If it has no fields, an empty message is written.
+    """
 
     def __init__(self, number: int, *inner: Field) -> None:
         super().__init__(number, "")
@@ -254,7 +258,10 @@ class Inline(Field):
 
 
 class MapOf(Field):
-    """map<string, X>: a dict or None. `inner` writes and reads one value as field 2; `zero` is its zero value."""
+    """A `map<string, X>` field, represented as a dict or None.
+
+    `inner` writes and reads one value as field 2; `zero` is its zero value.
+    """
 
     def __init__(self, number: int, name: str, inner: Field, zero: Any) -> None:
         super().__init__(number, name)
@@ -265,7 +272,7 @@ class MapOf(Field):
         out = []
         for key in sorted(value or ()):
             name = bytes_field(1, key.encode("utf-8", "surrogateescape"))
-            # Go writes both fields of an entry, whatever they are.
+            # Go always writes both fields of a map entry, even if they are empty.
             item = self._inner.write(value[key]) or bytes_field(2, b"")
             out.append(bytes_field(self.number, name + item))
         return b"".join(out)
@@ -283,7 +290,7 @@ class MapOf(Field):
 
 
 class Span(Field):
-    """google.protobuf.Duration for whole nanoseconds; written even when it is zero."""
+    """A google.protobuf.Duration field, represented as integer nanoseconds. It is written even if it is zero."""
 
     def write(self, value: Any) -> bytes:
         sign = -1 if value < 0 else 1
@@ -335,7 +342,10 @@ class Message(Generic[StructT]):
 
 
 class FreeForm(Field):
-    """google.protobuf.Struct: a map of anything that JSON has. Numbers come back as floats, bytes go as text."""
+    """A google.protobuf.Struct field, which is a map of JSON values.
+
+    Numbers are decoded as floats, and bytes are encoded as strings.
+    """
 
     def write(self, value: Any) -> bytes:
         return b"" if value is None else bytes_field(self.number, _write_struct(value, 0))

@@ -1,13 +1,14 @@
-"""Raft RPCs as they travel on port 8300 after the mode byte 0x01, and what log entries carry.
+"""The wire format of Raft RPCs (port 8300, after the mode byte 0x01) and of log entry payloads.
 
-Request: one type byte, then one msgpack map. Reply: an error text (empty for none), then one object, which is nil when
-the request was refused before a response was made. No length prefixes: decoders are fed bytes as they come and keep
-what belongs to the next message; after an InstallSnapshot request the raw bytes of the snapshot follow (`take`).
+A request is a type byte followed by a msgpack map. A reply is an error string (empty on success) followed by a response
+object, which is nil if the request was rejected before a response was built. There are no length prefixes, so the
+decoders are fed bytes as they arrive and buffer any that belong to the next message. An InstallSnapshot request is
+followed by the raw snapshot bytes (see `take`).
 
     00 87a7456e7472696573c0a64c6561646572ae3132372e302e302e313a38333030...    AppendEntries (a heartbeat)
     a0 85a74c6173744c6f67cd012c...                                            no error, AppendEntries response
 
-This package does not know what any message is good for.
+This module does not interpret the messages.
 """
 
 from __future__ import annotations
@@ -44,10 +45,10 @@ from pyconsul_agent.wire.protobuf import BYTES, VARINT, bytes_field, fields_of, 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 REPLY_BYTES_MAX = 1024 * 1024
 NUMBER_MAX = 2**63 - 1
-"""Indexes, terms and sizes beyond this are refused: no log gets there, and storage keeps signed numbers."""
+"""The largest accepted index, term or size. No real log reaches it, and storage uses signed 64-bit integers."""
 
 SERVERS_MAX = 4096
-"""Servers in one configuration."""
+"""The maximum number of servers in a Raft configuration."""
 
 REQUEST_TYPES: tuple[type[RaftRequest], ...] = (
     AppendEntriesRequest,
@@ -78,10 +79,10 @@ def encode_request(message: RaftRequest) -> bytes:
 
 
 class RequestEncoder:
-    """`encode_request` that encodes a batch of entries once, though it goes to several peers.
+    """A request encoder that encodes each batch of entries only once, even if it is sent to several peers.
 
-    A batch is known again by its first and last entry: entries of one log that are the very same objects have the same
-    ones between them, since what replaces an entry replaces all that follow.
+    A batch is identified by its first and last entry objects. If both are identical, so are the entries between them,
+    because replacing a log entry also replaces all later entries.
     """
 
     def __init__(self) -> None:
@@ -103,7 +104,7 @@ class RequestEncoder:
         fields["ProtocolVersion"] = message.protocol_version
         fields["Term"] = message.term
         count = len(fields) + 1 + bool(before)
-        # Type byte 0; a map of fewer than 16 has its length in its first byte.
+        # The type byte is 0. A map with fewer than 16 entries has its length in its first byte.
         head = bytes((0, 0x80 | count)) + before
         return b"".join((head, _ENTRIES_KEY, self._entries(message.entries), msgpack.pack(fields)[1:]))
 
@@ -139,7 +140,7 @@ class RequestDecoder:
 
     @property
     def pending(self) -> bool:
-        """Whether part of a message is waiting for its rest."""
+        """Whether a partial message is buffered."""
         return bool(self._buffer)
 
     def feed(self, data: bytes) -> None:
@@ -184,7 +185,7 @@ class ReplyDecoder:
 
     @property
     def pending(self) -> bool:
-        """Whether part of a reply is waiting for its rest."""
+        """Whether a partial reply is buffered."""
         return bool(self._buffer)
 
     def feed(self, data: bytes) -> None:
@@ -299,15 +300,15 @@ def decode_peers(data: bytes) -> Configuration:
 
 
 class ChunkInfo(Record):
-    """An entry's `extensions` when its data is one piece of a larger command (protobuf).
+    """The protobuf message in an entry's `extensions` when its data is one chunk of a larger command.
 
     | field | type   | meaning                                             |
     |-------|--------|-----------------------------------------------------|
     | 1     | uint64 | random number of the operation                      |
-    | 2     | uint32 | which piece, from 0                                 |
-    | 3     | uint32 | how many pieces                                     |
-    | 4     | bytes  | extensions of the whole command (last piece's count)|
-    | 1000  | bytes  | ours, and unknown to Consul: see `encode_note`      |
+    | 2     | uint32 | chunk index, from 0                                 |
+    | 3     | uint32 | number of chunks                                    |
+    | 4     | bytes  | the command's extensions (read from the last chunk) |
+    | 1000  | bytes  | a pyconsul extension: see `encode_note`             |
     """
 
     op_num: int
@@ -340,11 +341,11 @@ NOTES_CACHED = 1024
 
 
 def encode_note(actor: str, forgets: bytes = b"") -> bytes:
-    """The note of a command, for the journal: who caused it, and a key whose values are to be erased.
+    """Encode a command's note for the change journal: the actor, and a key whose old values must be erased.
 
-    It travels in a field of `ChunkInfo` that Consul and our earlier releases skip; a command of one entry is for that
-    an operation of one piece. Never as `next_extensions`: Consul 1.10 (go-raftchunking 0.6.1) takes those for another
-    `ChunkInfo`, and silently drops the command if they are none.
+    The note is stored in a `ChunkInfo` field that Consul and earlier pyconsul releases skip, so a single-entry command
+    is encoded as a one-chunk operation. It must not go in `next_extensions`: Consul 1.10 (go-raftchunking 0.6.1) parses
+    that as another `ChunkInfo`, and silently drops the command if parsing fails.
     """
     return _NOTE + bytes_field(1, actor.encode("utf-8", "surrogateescape")) + bytes_field(2, forgets)
 

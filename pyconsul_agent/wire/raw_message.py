@@ -1,4 +1,4 @@
-"""A protobuf message without a schema: some fields are read or replaced by number, all others stay as they came."""
+"""A protobuf message without a schema: fields are read or replaced by number, and all others are preserved."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Calls and replies of plain reads (`agent.read_shortcuts`), recognized and put together without building structs.
+"""Fast codecs for plain read RPCs (`agent.read_shortcuts`) that avoid building structs.
 
-All of it gives the bytes and values that `wire.msgpack` would give, or None.
+Each function returns the same bytes or values as `wire.msgpack`, or None if it cannot handle the input.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class KeptReply:
         self.data = data
         self._last_contact = last_contact
         self._before = self._after = b""
-        # A value that is not 0 was in the bytes; so if its name occurs once, that is no user's text.
+        # A nonzero value means that the field is present, so a single occurrence of its name cannot be user data.
         if last_contact and data.count(_LAST_CONTACT) == 1:
             number = _DURATION.match(data, data.index(_LAST_CONTACT) + len(_LAST_CONTACT))
             if number is not None:
@@ -90,7 +90,7 @@ def split_key_call(body: bytes) -> tuple[bytes, bytes, bytes] | None:
 
 
 def key_call(before: bytes, key: bytes, after: bytes) -> bytes:
-    """The inverse of `split_key_call`, for keys below 64 KiB."""
+    """Build a request for a key shorter than 64 KiB. This is the inverse of `split_key_call`."""
     size = len(key)
     if size < 32:
         return b"%b\xa3Key%c%b%b" % (before, 0xA0 + size, key, after)

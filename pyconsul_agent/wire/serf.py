@@ -1,8 +1,8 @@
-"""Serf's messages: what travels inside memberlist's user messages (type 8), and what hides in payloads and node Meta.
+"""Encodes serf's messages, which are carried in memberlist user messages (type 8), payloads and node metadata.
 
-Knows bytes only; what a message does to a member is `serf.core`. Layout of a message (docs/internals/gossip.md 9)::
+The protocol logic is in `serf.core`. A message has this layout (docs/internals/gossip.md 9)::
 
-    | type u8 | msgpack map, Go field names in byte order |            all but
+    | type u8 | msgpack map, Go field names in byte order |            all except relay
     | 9       | msgpack map {DestAddr, DestName} | serf message |      relay
 
 >>> encode(JoinIntent(ltime=5, node="b")).hex()
@@ -10,8 +10,8 @@ Knows bytes only; what a message does to a member is `serf.core`. Layout of a me
 >>> decode(bytes.fromhex("0182a54c54696d6505a44e6f6465a162"))
 JoinIntent(ltime=5, node='b')
 
-Readers are as lenient as the original: bytes after the map are ignored, missing fields are zero, unknown ones skipped.
-Numbers that do not fit their Go type are refused. Every decoder raises DecodeError and nothing else.
+Decoding is as lenient as in serf: bytes after the map are ignored, missing fields are zero, and unknown fields are
+skipped. Numbers that do not fit their Go type are rejected. Decoders raise only DecodeError.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ T = TypeVar("T")
 
 UINT8_MAX, UINT16_MAX, UINT32_MAX, UINT64_MAX = (1 << 8) - 1, (1 << 16) - 1, (1 << 32) - 1, (1 << 64) - 1
 CONTAINER_ITEMS_MAX = 1 << 17
-"""Items of one list or map. Far more members or events than one push/pull of 20 MiB describes in practice."""
+"""The maximum number of items in a list or map.
+
+This is far more members or events than a 20 MiB push/pull contains in practice.
+"""
 
 TAGS_MAGIC = 0xFF
 SHARED_TEXT_MAX = 20
@@ -53,7 +56,7 @@ _PING_VERSION_BYTE = bytes([PING_VERSION])
 
 
 class LeaveIntent(Record, kw_only=True):
-    """`node` is about to leave, or shall be taken as left; `prune` erases it at once."""
+    """An announcement that `node` is leaving or should be marked as left. `prune` removes it immediately."""
 
     TYPE: ClassVar[int] = 0
     ltime: int = wire("LTime", 0)
@@ -62,7 +65,7 @@ class LeaveIntent(Record, kw_only=True):
 
 
 class JoinIntent(Record, kw_only=True):
-    """`node` has joined, or denies having left."""
+    """An announcement that `node` has joined, which also refutes a report that it left."""
 
     TYPE: ClassVar[int] = 1
     ltime: int = wire("LTime", 0)
@@ -77,14 +80,17 @@ class EventBody(Record, kw_only=True):
 
 
 class EventSlot(Record, kw_only=True):
-    """The user events of one Lamport time."""
+    """The user events that share one Lamport time."""
 
     ltime: int = wire("LTime", 0)
     events: tuple[EventBody, ...] | None = wire("Events", None)
 
 
 class PushPullState(Record, kw_only=True):
-    """Serf's part of a push/pull: clocks, the status time of every member, recent user events (ring, gaps are None)."""
+    """Serf's push/pull state: the clocks, each member's status time, and recent user events.
+
+    The events are a ring buffer whose empty slots are None.
+    """
 
     TYPE: ClassVar[int] = 2
     ltime: int = wire("LTime", 0)
@@ -96,7 +102,7 @@ class PushPullState(Record, kw_only=True):
 
 
 class UserEventMessage(Record, kw_only=True):
-    """A user event; `coalesce` allows receivers to deliver only the newest of a name."""
+    """A user event; `coalesce` allows receivers to deliver only the newest event with each name."""
 
     TYPE: ClassVar[int] = 3
     ltime: int = wire("LTime", 0)
@@ -106,7 +112,7 @@ class UserEventMessage(Record, kw_only=True):
 
 
 class Query(Record, kw_only=True):
-    """A question to all nodes that pass every filter; answers go to `address`:`port`. `timeout` in nanoseconds."""
+    """A query to all nodes that match every filter. Responses go to `address`:`port`. `timeout` is in nanoseconds."""
 
     TYPE: ClassVar[int] = 4
     ltime: int = wire("LTime", 0)
@@ -134,7 +140,7 @@ class QueryResponse(Record, kw_only=True):
 
 
 class ConflictResponse(Record, kw_only=True):
-    """Payload that answers `_serf_conflict`: what the answering node knows of that name. See `encode_conflict`."""
+    """The response payload for `_serf_conflict`: the responder's record of the name. See `encode_conflict`."""
 
     TYPE: ClassVar[int] = 6
     name: str = wire("Name", "")
@@ -158,7 +164,7 @@ class KeyRequest(Record, kw_only=True):
 
 
 class KeyResponse(Record, kw_only=True):
-    """Payload that answers a key-management query; keys are base64 text."""
+    """The response payload for a key management query. Keys are base64-encoded."""
 
     TYPE: ClassVar[int] = 8
     result: bool = wire("Result", False)
@@ -168,7 +174,7 @@ class KeyResponse(Record, kw_only=True):
 
 
 class RelayAddress(Record, kw_only=True):
-    """Go's net.UDPAddr."""
+    """The destination of a relayed message (Go's net.UDPAddr)."""
 
     ip: bytes | None = wire("IP", None)
     port: int = wire("Port", 0)
@@ -176,7 +182,7 @@ class RelayAddress(Record, kw_only=True):
 
 
 class Relay(Record, kw_only=True):
-    """`inner`, a serf message with its type byte, is to be forwarded to `destination` as it is."""
+    """A request to forward `inner`, a serf message including its type byte, to `destination` unchanged."""
 
     TYPE: ClassVar[int] = 9
     destination: RelayAddress = wire("DestAddr", RelayAddress())
@@ -258,7 +264,7 @@ def encode_conflict(response: ConflictResponse | None) -> bytes:
 
 
 def decode_conflict(data: bytes) -> ConflictResponse | None:
-    """Inverse of `encode_conflict`. Raises DecodeError."""
+    """Decode the response to `_serf_conflict`. Raises DecodeError."""
     if data[:2] == bytes([ConflictResponse.TYPE]) + b"\xc0":
         return None
     return decode_as(ConflictResponse, data)
@@ -274,7 +280,10 @@ class NodeFilter(GoStruct):
 
 
 class TagFilter(Record, kw_only=True):
-    """Only nodes whose tag matches are asked: RE2, unanchored, on the value ("" when the tag is missing)."""
+    """A filter that limits a query to nodes whose tag value matches an unanchored RE2 expression.
+
+    A missing tag is treated as an empty string.
+    """
 
     tag: str = wire("Tag", "")
     expression: str = wire("Expr", "")
@@ -306,7 +315,9 @@ def decode_filter(data: bytes) -> Filter:
 
 
 def encode_tags(tags: Mapping[str, str]) -> bytes:
-    """Node Meta: ff and a map of text. Keys sorted, so that equal tags are equal bytes (refutation compares them).
+    """Encode tags as node metadata: the byte 0xff followed by a map of strings.
+
+    Keys are sorted so that equal tags produce equal bytes, because refutation compares the bytes.
 
     >>> encode_tags({"role": "consul"}).hex()
     'ff81a4726f6c65a6636f6e73756c'

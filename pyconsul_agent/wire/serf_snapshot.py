@@ -1,12 +1,12 @@
-"""Lines of serf's snapshot file, `<data-dir>/serf/local.snapshot`: how a restarted agent finds its peers again.
+"""The format of serf's `<data-dir>/serf/local.snapshot`, which a restarted agent uses to find its peers.
 
-Text, one record a line, appended::
+It is an append-only text file with one record per line::
 
     alive: <name> <ip:port>     not-alive: <name>     leave
     clock: <n>     event-clock: <n>     query-clock: <n>
 
-`coordinate: ...` (old agents) and `# ...` are skipped. A name may hold blanks: the address
-follows the last one. What to write when is `serf.snapshot`'s; who touches the disk is the driver.
+`coordinate: ...` lines from old agents and `# ...` lines are skipped. A name may contain spaces, so the address is the
+text after the last space. `serf.snapshot` decides what to write, and the driver performs the disk I/O.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ SNAPSHOT_CLOCK_MAX = (1 << 64) - 1
 
 
 class SnapshotState(Record):
-    """What a snapshot says: last known address ("ip:port") of every alive node, and three clocks (0: unknown)."""
+    """The contents of a snapshot: each alive node's last known "ip:port", and three clocks (0 if unknown)."""
 
     alive: dict[str, str] = field(default_factory=dict)
     clock: int = 0

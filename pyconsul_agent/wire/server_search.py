@@ -2,8 +2,8 @@
 
     question: "pcq1" nonce[16] proof[16]...        answer: "pca1" nonce[16] proof[16] port[2] host
 
-A proof is the start of HMAC-SHA256 under a secret that both sides know: the gossip key or, without encryption, the ID
-of the server that is looked for. The secret itself is never sent. The answer's proof covers where its sender is.
+A proof is a truncated HMAC-SHA256, keyed with a shared secret: the gossip key or, without encryption, the ID of the
+server being searched for. The secret itself is never sent. The proof in a response also covers the sender's address.
 """
 
 from __future__ import annotations

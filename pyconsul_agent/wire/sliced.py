@@ -1,4 +1,4 @@
-"""msgpack of large replies, written and read in slices (`structs.slices`). The bytes are those of `wire.msgpack`."""
+"""Encodes and decodes large msgpack replies in slices (`structs.slices`), with the same results as `wire.msgpack`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def encode_in_steps(value: object) -> Steps[bytes]:
     """Encode like `msgpack.encode`, yielding between slices."""
     if rows_in(value) <= LARGE:
         return encode(value)
-    out = BytesIO()  # it grows in place and gives its bytes without a copy: one of 50 MB is a slice by itself
+    # This buffer grows in place and returns its bytes without a copy. Copying 50 MB would take a whole slice.
+    out = BytesIO()
     yield from _write(value, out)
     yield
     return out.getvalue()
@@ -69,7 +70,7 @@ def decode_in_steps(form: type[T], data: bytes) -> Steps[T]:
 
 
 class _Reader:
-    """Goes into `HoldsRows` and their lists and maps; everything else is built whole."""
+    """A decoder that descends into `HoldsRows` and their lists and maps, and decodes other values in one step."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -115,7 +116,10 @@ class _Reader:
 
 @cache
 def _shape(form: Any) -> tuple[Any, Any]:
-    """`tuple` or `dict` with the form of its items, a `HoldsRows` with its fields by wire name, or (None, None)."""
+    """Describe how to decode a type in slices.
+
+    Return `tuple` or `dict` with the item type, a `HoldsRows` class with its fields by wire name, or (None, None).
+    """
     origin, arguments = typing.get_origin(form), typing.get_args(form)
     if origin in (types.UnionType, typing.Union) and arguments[1:] == (type(None),):
         return _shape(arguments[0])

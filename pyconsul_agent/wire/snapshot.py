@@ -1,14 +1,14 @@
-"""Raft snapshots as files: meta.json, and the archive of `consul snapshot save`.
+"""The file formats of Raft snapshots: meta.json, and the archive that `consul snapshot save` creates.
 
 An archive is gzip(tar) of three regular files, mode 0600, owner 0: `meta.json`, `state.bin`, `SHA256SUMS` (lines
-`<hex>  <name>`). Written and read as a stream; the state is bytes here, its records are `fsm.snapshot`'s matter.
+`<hex>  <name>`). Archives are streamed. This module treats the state as bytes, and `fsm.snapshot` parses its records.
 
     {"Version":1,"ID":"2-38-1795386374969","Index":38,"Term":2,"Peers":"ka8xMjcuMC4wLjExOjgzMDA=",
      "Configuration":{"Servers":[{"Suffrage":0,"ID":"9f..","Address":"127.0.0.11:8300"}]},
      "ConfigurationIndex":8,"Size":8074}
 
-A reader believes nothing before all checks have passed: exact names, regular files only, bounded sizes, sums of both
-files, nothing before, between or after.
+The reader trusts nothing until all checks have passed: exact file names, regular files only, size limits, the checksums
+of both files, and no extra data before, between or after the files.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ SUMS_NAME = "SHA256SUMS"
 META_BYTES_MAX = 1024 * 1024
 SUMS_BYTES_MAX = 4096
 STATE_BYTES_MAX = 16 * 1024**3
-"""pyconsul's own limit. A caller that knows the free disk space passes a lower one."""
+"""The maximum size of the state in an archive, which is a pyconsul limit.
+
+Callers that know the free disk space pass a lower limit.
+"""
 
 BLOCK = 512
 TAR_SIZE_MAX = 8**11 - 1
@@ -42,7 +45,7 @@ INFLATE_BYTES_MAX = 256 * 1024
 """The maximum bytes decompressed in one step, regardless of the input."""
 
 PADDING_BYTES_MAX = 64 * 1024
-"""Zero bytes after the last member."""
+"""The maximum number of zero padding bytes after the last file in the archive."""
 
 GZIP_MAGIC = b"\x1f\x8b\x08"
 GZIP_HEAD_BYTES = 10
@@ -54,7 +57,10 @@ READING_FAILED = "failed reading snapshot: "
 
 
 class Checksums(Record):
-    """What meta.json on disk says of state.bin. Consul writes `crc64`; we add `sha256`, which is quick to compute."""
+    """The checksums of state.bin in the on-disk meta.json.
+
+    Consul writes `crc64`. pyconsul adds `sha256`, which is faster to compute.
+    """
 
     crc64: bytes = b""
     sha256: bytes = b""
@@ -166,7 +172,9 @@ def _crc_table() -> tuple[int, ...]:
 
 
 def crc64(data: bytes, previous: int = 0) -> int:
-    """Go's crc64.ECMA of `data`, continuing `previous`. About 10 MB/s: only for what Consul wrote.
+    """Compute Go's crc64.ECMA of `data`, continuing from `previous`.
+
+    This runs at about 10 MB/s, so it is used only for snapshots that Consul wrote.
 
     >>> hex(crc64(b"123456789"))
     '0x995dc9bbdf1939fa'
@@ -256,7 +264,7 @@ class ArchiveReader:
         self._small: dict[str, bytearray] = {META_NAME: bytearray(), SUMS_NAME: bytearray()}
 
     def feed(self, data: bytes) -> None:
-        """Take the next bytes of the archive. Raises DecodeError."""
+        """Process the next bytes of the archive. Raises DecodeError."""
         if len(self._head) < GZIP_HEAD_BYTES:
             self._head += data
             if len(self._head) < GZIP_HEAD_BYTES:
@@ -268,7 +276,7 @@ class ArchiveReader:
             plain = self._inflated(data)
             data = self._inflate.unconsumed_tail or self._inflate.unused_data
             self._take(plain)
-        # What zlib still holds back when a piece of output was exactly full.
+        # Drain the data that zlib still buffers if the last output chunk was exactly full.
         while not self._inflate.eof and (plain := self._inflated(b"")):
             self._take(plain)
         if data:
@@ -324,7 +332,7 @@ class ArchiveReader:
             pass
 
     def _step(self) -> bool:
-        """Consume some of the buffer; False when more is needed."""
+        """Consume part of the buffer. Return False if more input is needed."""
         buffer = self._buffer
         if self._ended:
             self._after_end += len(buffer)

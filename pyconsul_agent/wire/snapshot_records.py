@@ -1,4 +1,4 @@
-"""The records of a state stream, counted (`snapshot inspect`) or as JSON values (`snapshot decode`)."""
+"""Counts the records in a snapshot (`snapshot inspect`) or converts them to JSON (`snapshot decode`)."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ NAMES: dict[int, str] = {
 
 
 class Count(MutableRecord):
-    """How many records of a name there are, and their bytes."""
+    """The number and total size of the records with a given name."""
 
     count: int = 0
     size: int = 0
@@ -78,7 +78,7 @@ class Count(MutableRecord):
 
 
 class Census(MutableRecord):
-    """What a stream holds, by record type and, if asked for, by the first parts of keys."""
+    """Snapshot statistics by record type and, optionally, by key prefix."""
 
     types: dict[str, Count] = field(default_factory=dict)
     keys: dict[str, Count] = field(default_factory=dict)
@@ -87,7 +87,10 @@ class Census(MutableRecord):
 
 
 def census(stream: Iterable[bytes], *, key_depth: int | None = None, key_prefix: str = "") -> Census:
-    """Count the records; the header counts with the first one. With `key_depth` keys too. Raises DecodeError."""
+    """Count the records, and the keys too if `key_depth` is set.
+
+    The header's size is added to the first record. Raises DecodeError.
+    """
     found = Census()
     for kind, value, end in records_of(stream):
         size = end - found.size

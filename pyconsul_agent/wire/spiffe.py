@@ -13,7 +13,7 @@ SERVER, MESH_GATEWAY = "agent/server", "gateway/mesh"
 
 
 class Identity(NamedTuple):
-    """A service, or the agent of a node."""
+    """The SPIFFE identity of a service or a node's agent."""
 
     trust_domain: str
     datacenter: str
@@ -52,7 +52,7 @@ def parse_identity(uri: str) -> Identity:
 
 
 def parse_requested(uri: str) -> Identity:
-    """As `parse_identity`, for a CSR, which may also be for a server or mesh gateway of Consul. Raises ValueError."""
+    """Parse the SPIFFE ID in a CSR, which may also identify a Consul server or mesh gateway. Raises ValueError."""
     if found := re.fullmatch(f"spiffe://([^/]+)/({SERVER}|{MESH_GATEWAY})/dc/([A-Za-z0-9_-]+)", uri):
         return Identity(found[1].lower(), found[3], "", role=found[2])
     return parse_identity(uri)

@@ -70,7 +70,7 @@ REQUEST = Message(
 
 
 class _SubIfSet(Sub):
-    """A message that Consul 1.10 does not have: it is left out while it is empty."""
+    """A nested message field that Consul 1.10 does not have, and that is therefore omitted when empty."""
 
     def write(self, value: Any) -> bytes:
         return super().write(value) if value else b""
@@ -85,7 +85,10 @@ def _texts(number: int, name: str) -> MapOf:
 
 
 _OURS = 1000
-"""The number of a field that Consul has only after 1.16.4, where its own is not documented. Consul skips it."""
+"""The private number for a field that Consul added after 1.16.4 without documenting its number.
+
+Consul skips this field.
+"""
 _LOCALITY = Message(Locality, Text(1, "region"), Text(2, "zone"))
 _NODE = Message(
     Node,
@@ -194,7 +197,7 @@ _SERVICE = Message(
 
 
 class _HeaderValues(Texts):
-    """The values of one header: a message with the strings inside."""
+    """The values of one header, encoded as a nested message of strings."""
 
     def write(self, value: Any) -> bytes:
         return bytes_field(2, super().write(value))

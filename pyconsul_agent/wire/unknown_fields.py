@@ -1,4 +1,4 @@
-"""Finds the fields of a message that our structs do not have. Decoders skip them; a writer must not do so silently."""
+"""Finds message fields that pyconsul's structs lack. Decoders skip them, but writes must not drop them silently."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def build_noting_unknown(form: type[T], value: Any, *, lost_only: bool = False) 
     """
     try:
         try:
-            return build_strictly(form, value), ()  # nearly every message: one pass
+            return build_strictly(form, value), ()  # fast path: nearly every message needs only one pass
         except MayLoseFields:
             return build(form, value), _unknown_fields(form, value, lost_only)
     except RecursionError:

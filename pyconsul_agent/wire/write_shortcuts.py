@@ -1,6 +1,6 @@
 """Encodes `KVS.Apply` requests that differ only in key and value, without building structs.
 
-The result is always the bytes that `wire.msgpack` would give.
+The result is always the bytes that `wire.msgpack` would produce.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _EMPTY, _NIL = b"\xa0", b"\xc0"
 
 
 class WriteTemplate(NamedTuple):
-    """An encoded request with gaps for its key and its value."""
+    """An encoded request with placeholders for its key and its value."""
 
     before_key: bytes
     before_value: bytes
@@ -27,7 +27,7 @@ class WriteTemplate(NamedTuple):
 
 
 def template_of(request: KVSRequest) -> WriteTemplate | None:
-    """Return the template of a request, or None if another field contains bytes that look like a gap."""
+    """Return the template of a request, or None if another field contains bytes that look like a placeholder."""
     blank = msgpack.encode(replace(request, dir_ent=replace(request.dir_ent, key=b"", value=None)))
     if blank.count(_KEY + _EMPTY) != 1 or blank.count(_VALUE + _NIL) != 1:
         return None

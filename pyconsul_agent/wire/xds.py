@@ -1,7 +1,8 @@
 """Encodes and decodes Envoy's xDS messages as Protocol Buffers.
 
-What is sent is written as documents with the field names of Envoy's API, and encoded by the table `xds_schema`.
-None is left out; durations are nanoseconds, enums their names, wrapped scalars their values; an `Any` has `@type`.
+Outgoing messages are built as documents that use Envoy's field names, and are encoded using `xds_schema`. None values
+are omitted. Durations are given as nanoseconds, enums as names, and wrapped scalars as plain values. An `Any` has an
+`@type` key.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ ENDPOINTS = TYPE_PREFIX + "envoy.config.endpoint.v3.ClusterLoadAssignment"
 LISTENERS = TYPE_PREFIX + "envoy.config.listener.v3.Listener"
 ROUTES = TYPE_PREFIX + "envoy.config.route.v3.RouteConfiguration"
 FILTERS = TYPE_PREFIX + "envoy.config.core.v3.TypedExtensionConfig"
-"""The configurations of filters that a listener only names (ECDS)."""
+"""The type URL of filter configurations that a listener references by name (ECDS)."""
 SECRETS = TYPE_PREFIX + "envoy.extensions.transport_sockets.tls.v3.Secret"
 
 
@@ -113,9 +114,9 @@ def packed(type_url: str, document: Document) -> bytes:
 
 
 class Resource(Record):
-    """`body` is `packed`. `fallback` is sent instead if Envoy rejects this one.
+    """An xDS resource. `body` is the output of `packed`, and `fallback` is sent instead if Envoy rejects it.
 
-    `rules` is a digest of the intentions in a listener, which must not stay in force with other ones.
+    `rules` is a digest of a listener's intentions. A listener with outdated intentions must not remain active.
     """
 
     version: str

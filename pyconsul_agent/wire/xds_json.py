@@ -1,6 +1,6 @@
-"""Envoy's messages in the JSON form of Protocol Buffers, as users write them, read into documents of `wire.xds`.
+"""Parses user-written Envoy messages in protobuf JSON format into `wire.xds` documents.
 
-An extension whose message is not in the table becomes a `TypedStruct`, which Envoy reads and judges itself.
+An extension whose message is not in the schema table becomes a `TypedStruct`, which Envoy parses and validates.
 """
 
 from __future__ import annotations

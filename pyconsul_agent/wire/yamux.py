@@ -1,11 +1,11 @@
 """A yamux session without I/O: streams, flow control, keep-alive (docs/internals/rpc.md#yamux).
 
-Bytes of the peer go in by `receive`, bytes for the peer come out of `take_output`, what happened comes out of
-`take_events`. The session knows neither sockets nor what the streams carry. A protocol error of the peer never
-raises: it ends the session with a `SessionEnded` event, and whoever drives it closes the connection.
+Pass incoming bytes to `receive`, get outgoing bytes from `take_output`, and get events from `take_events`. The session
+knows nothing about sockets or stream contents. A protocol error by the peer never raises an exception. It ends the
+session with a `SessionEnded` event, and the driver then closes the connection.
 
-Output is in this order: what `send_short` framed, session frames, window updates (which carry SYN, ACK and FIN), then
-data of the streams in turn. A stream that was opened here sends SYN and its first data together, because Consul's
+Output is in this order: frames from `send_short`, session frames, window updates (which carry SYN, ACK and FIN), then
+stream data in round-robin order. A locally opened stream sends SYN and its first data together, because Consul's
 servers stop accepting streams while they wait for the first byte of a new one.
 """
 
@@ -39,14 +39,14 @@ from pyconsul_agent.wire.yamux_pings import KEEPALIVE_S, Pings
 WINDOW_BYTES = 256 * 1024
 WINDOW_MAX = 2**32 - 1
 ACCEPT_BACKLOG = 256
-"""Streams of the peer that wait for `accept`; one more is answered with RST."""
+"""The maximum number of incoming streams waiting for `accept`. Further streams are rejected with RST."""
 CHUNK_BYTES = 32 * 1024
 """Largest data frame that is sent, so that streams take turns."""
 OUTPUT_BYTES = 128 * 1024
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
 """The limit on received but unconsumed bytes across all streams. An application that reads them stays far below it."""
 CONTROL_FRAMES_MAX = 4096
-"""Session frames that wait to be sent; a peer that provokes more and does not read is cut off."""
+"""The maximum number of queued control frames. A peer that triggers more without reading them is disconnected."""
 
 OPEN_TIMEOUT_S = 75.0
 CLOSE_TIMEOUT_S = 300.0
@@ -58,7 +58,7 @@ class _Stream(MutableRecord):
     send_window: int = WINDOW_BYTES
     receive_window: int = WINDOW_BYTES
     unread: int = 0
-    """Announced by the peer's frames and not yet consumed."""
+    """The number of bytes that the peer's frames have announced and that have not been consumed yet."""
     queue: deque[memoryview] = field(default_factory=deque)
     queued: int = 0
     scheduled: bool = False
@@ -74,7 +74,7 @@ class _Stream(MutableRecord):
 class Session:
     """One side of a yamux connection. Times are monotonic seconds.
 
-    The connecting side (`is_client`) uses odd stream numbers and refuses streams of its peer; the accepting side
+    The connecting side (`is_client`) uses odd stream numbers and refuses streams opened by its peer; the accepting side
     serves whatever number the peer chooses, as Consul does.
     """
 
@@ -116,7 +116,10 @@ class Session:
 
     @property
     def can_open(self) -> bool:
-        """Whether `open` may be called now. It may later, too, unless the peer went away or the session ended."""
+        """Whether `open` may be called now.
+
+        If false, it may become true later, unless the peer sent go-away or the session ended.
+        """
         return self._ended is None and not self._peer_went_away and len(self._opening) < ACCEPT_BACKLOG
 
     @property
@@ -128,7 +131,7 @@ class Session:
         return self._ended is None and not self._peer_went_away
 
     def open(self, first: bytes, now: float) -> int:
-        """Open a stream and send `first`, which must not be empty (see the module).
+        """Open a stream and send `first`, which must not be empty (see the module docstring).
 
         Raises ValueError unless `can_open`.
         """
@@ -156,7 +159,7 @@ class Session:
         self._updates[number] = None
 
     def send(self, number: int, data: bytes) -> None:
-        """Queue bytes; they leave as far as the peer's window allows. Nothing happens if the stream is gone."""
+        """Queue bytes to be sent as the peer's window allows. Do nothing if the stream no longer exists."""
         stream = self._streams.get(number)
         if stream is None or stream.finish_wanted or not data:
             return
@@ -165,9 +168,9 @@ class Session:
         self._schedule(stream)
 
     def send_short(self, number: int, data: bytes) -> bool:
-        """Like `send`, but frame the data immediately if possible, with no `StreamDrained` event.
+        """Send data like `send`, but frame it immediately if possible, with no `StreamDrained` event.
 
-        Return whether it was.
+        Return whether the data was framed immediately.
         """
         stream, size = self._streams.get(number), len(data)
         if (
@@ -218,7 +221,10 @@ class Session:
             self._updates[number] = None
 
     def reset(self, number: int) -> None:
-        """Drop the stream at once in both directions. A stream that the peer has not seen yet is simply forgotten."""
+        """Abort the stream immediately in both directions.
+
+        A stream that the peer has not seen yet is simply forgotten.
+        """
         stream = self._streams.get(number)
         if stream is None:
             return
@@ -227,7 +233,7 @@ class Session:
             self._push(encode_header(FrameType.WINDOW_UPDATE, RST, number, 0))
 
     def go_away(self) -> None:
-        """Ask the peer to open no new streams; those it opens all the same are reset."""
+        """Ask the peer not to open new streams. Any streams that it opens anyway are reset."""
         if not self._went_away:
             self._went_away = True
             self._push(encode_header(FrameType.GO_AWAY, 0, 0, GoAwayCode.NORMAL))
@@ -324,7 +330,7 @@ class Session:
         if self._opening and now >= next(iter(self._opening.values())):
             self.end("stream open timeout")
             return
-        # A dict keeps insertion order and all deadlines of one kind are equally long: the first is the earliest.
+        # A dict keeps insertion order and all timeouts of one kind are equal, so the first deadline is the earliest.
         while self._closing:
             number, deadline = next(iter(self._closing.items()))
             if now < deadline:
@@ -415,7 +421,10 @@ class Session:
         return position
 
     def _admits(self, stream: _Stream, length: int) -> bool:
-        """Count a data frame against the window and the bound on unread bytes; beyond either the session ends."""
+        """Charge a data frame to the receive window and the unread byte limit.
+
+        End the session if either is exceeded.
+        """
         stream.receive_window -= length
         stream.unread += length
         self._unread += length

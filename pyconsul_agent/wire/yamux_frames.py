@@ -7,8 +7,8 @@ Every frame starts with 12 bytes, big-endian:
     >>> encode_header(FrameType.WINDOW_UPDATE, SYN, 1, 0).hex()
     '000100010000000100000000'
 
-For data, `length` bytes follow; for a window update it is the number of bytes granted, for a ping any value, which is
-echoed, for go-away a code.
+`length` is the payload size in a data frame, the number of bytes granted in a window update, an opaque value to echo in
+a ping, and a reason code in a go-away frame.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class FrameType(enum.IntEnum):
 
 
 class GoAwayCode(enum.IntEnum):
-    """Why a peer wants no new streams (its frame's length field)."""
+    """The reason code in a go-away frame, which is sent in the length field."""
 
     NORMAL = 0
     PROTOCOL_ERROR = 1
@@ -47,13 +47,13 @@ def encode_header(kind: int, flags: int, stream: int, length: int) -> bytes:
 
 
 class StreamOpened(Record):
-    """The peer opened a stream. `accept` or `reset` it; its data may come before that."""
+    """The peer opened a stream. Call `accept` or `reset` for it. Data may arrive before either is called."""
 
     stream: int
 
 
 class StreamAcked(Record):
-    """The peer accepted a stream opened here."""
+    """The peer accepted a locally opened stream."""
 
     stream: int
 
@@ -66,13 +66,13 @@ class StreamData(Record):
 
 
 class StreamFinished(Record):
-    """The peer sends no more on this stream."""
+    """The peer has finished sending on this stream."""
 
     stream: int
 
 
 class StreamReset(Record):
-    """The peer dropped the stream; nothing more comes or goes on it."""
+    """The peer reset the stream, so no more data can be sent or received on it."""
 
     stream: int
 
@@ -84,11 +84,11 @@ class StreamDrained(Record):
 
 
 class GoneAway(Record):
-    """The peer takes no new streams; those that exist go on."""
+    """The peer no longer accepts new streams. Existing streams are unaffected."""
 
 
 class SessionEnded(Record):
-    """The session is over and all its streams with it. The last event."""
+    """The session and all of its streams have ended. This is always the last event."""
 
     reason: str
 

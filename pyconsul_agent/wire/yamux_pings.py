@@ -1,4 +1,4 @@
-"""Keep-alive of a yamux session: our pings with their deadline, and the answers to those of the peer."""
+"""Keep-alive for a yamux session: sends pings, tracks their deadline, and responds to the peer's pings."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pyconsul_agent.wire.yamux_frames import ACK, SYN, FrameType, encode_header
 KEEPALIVE_S = 30.0
 PING_TIMEOUT_S = 10.0
 PING_ANSWERS_MAX = 16
-"""Ping answers that wait to be sent; older ones are dropped."""
+"""The maximum number of queued ping responses. The oldest are dropped first."""
 
 
 class Pings:

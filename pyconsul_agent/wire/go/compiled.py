@@ -12,6 +12,6 @@ def compile_function(title: str, lines: Sequence[str], names: dict[str, Any]) ->
     source = "\n    ".join(["def function(value):", *lines]) + "\n"
     file = f"generated:{title}"
     linecache.cache[file] = len(source), None, source.splitlines(keepends=True), file
-    exec(compile(source, file, "exec"), names)  # noqa: S102 - no text of users is in it
+    exec(compile(source, file, "exec"), names)  # noqa: S102 - contains no user input
     function: Callable[[Any], Any] = names["function"]
     return function

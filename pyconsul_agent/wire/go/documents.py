@@ -1,4 +1,4 @@
-"""Decodes JSON and HCL files as people, editors and shells save them: bytes to text, and text to values. Pure.
+"""Pure functions that decode JSON and HCL files, tolerating the quirks of editors, shells and manual editing.
 
 Unambiguous variations are accepted: byte order marks, UTF-16 (PowerShell's `>`), Windows line endings, JSON in an HCL
 file, and comments and trailing commas in JSON. Input that is accepted but may have been meant differently is added to
@@ -20,7 +20,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 MARKS: Mapping[bytes, str] = {
     codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32-le",  # before UTF-16's, with which it begins
+    codecs.BOM_UTF32_LE: "utf-32-le",  # must precede the UTF-16 BOM, which is a prefix of this one
     codecs.BOM_UTF32_BE: "utf-32-be",
     codecs.BOM_UTF16_LE: "utf-16-le",
     codecs.BOM_UTF16_BE: "utf-16-be",
@@ -36,9 +36,9 @@ _WORD_AROUND_MAX = 20
 
 
 def text_of(data: bytes, doubts: list[str] | None = None) -> str:
-    """Decode a file's text. Raises DecodeError; without `doubts`, also for text in a legacy code page."""
+    """Decode a file's text, or raise DecodeError. A legacy code page is accepted only if `doubts` is given."""
     text = _characters(data, doubts)
-    return text if "\n" in text else text.replace("\r", "\n")  # or a comment would go on to the end
+    return text if "\n" in text else text.replace("\r", "\n")  # otherwise a comment would run to the end of the file
 
 
 def _characters(data: bytes, doubts: list[str] | None) -> str:

@@ -1,8 +1,8 @@
-r"""JSON text as Go's encoding/json writes it, byte for byte.
+r"""Encodes JSON exactly as Go's encoding/json does, byte for byte.
 
-What differs from other writers: struct fields stand in declaration order and map keys are sorted bytewise; `<`, `>`,
-`&` and the two Unicode line separators are escaped; an integral float has no `.0`; a byte slice is base64 and a nil one
-`null`; a string's invalid UTF-8 becomes U+FFFD; with `pretty` four spaces and a final newline.
+Struct fields are written in declaration order, and map keys are sorted bytewise. `<`, `>`, `&` and the two Unicode line
+separators are escaped. An integral float has no `.0`. A byte slice is base64, or `null` if it is nil. Invalid UTF-8 in
+a string becomes U+FFFD. With `pretty`, the output is indented by four spaces and ends with a newline.
 
 >>> encode({"b": 1.0, "a": "<x>"})
 b'{"a":"\\u003cx\\u003e","b":1}'
@@ -32,18 +32,18 @@ from pyconsul_agent.wire.go.gotypes import format_duration
 
 try:
     import orjson
-except ImportError:  # the pure path below writes the same bytes, slower
+except ImportError:  # the pure Python fallback produces the same bytes, but is slower
     orjson = None  # type: ignore[assignment]
 
 Render = Callable[[Any], Any]
 
 
 class Ordered(dict[str, Any]):
-    """An object whose keys keep their order (a Go struct built by hand); plain dicts are Go maps and get sorted."""
+    """A JSON object that preserves key order, like a Go struct. Plain dicts are treated as Go maps and are sorted."""
 
 
 class Rendered(dict[str, Any]):
-    """An object whose members are results of `render` already."""
+    """A JSON object whose members have already been converted by `render`."""
 
 
 def encode(value: object, *, pretty: bool = False) -> bytes:
@@ -71,7 +71,7 @@ def _pieces(value: Any, each: Render | None = None) -> Iterator[bytes]:
     elif isinstance(value, list | tuple):
         yield b"["
         comma, waiting = b"", deque(batches(value))
-        del value  # so rows are freed slice by slice: to free 50,000 at once takes 0.1 s
+        del value  # free the rows slice by slice, because freeing 50,000 at once takes 0.1 s
         while waiting:
             rows = waiting.popleft() if each is None else list(map(each, waiting.popleft()))
             yield comma
@@ -131,7 +131,7 @@ def render(value: Any) -> Any:
         return {_utf8(key): render(value[key]) for key in sorted(value, key=_sort_key)}
     if isinstance(value, int):
         return int(value)
-    if kind is _Number:  # part of something that has been rendered before
+    if kind is _Number:  # part of an already rendered value
         return value
     raise TypeError(f"cannot be written as JSON: {kind.__name__}")
 
@@ -139,7 +139,7 @@ def render(value: Any) -> Any:
 def _sort_key(key: str) -> bytes:
     try:
         return key.encode("utf-8", "surrogateescape")
-    except UnicodeEncodeError:  # half of a pair, which no byte stands for
+    except UnicodeEncodeError:  # a lone surrogate that does not represent an escaped byte
         return key.encode("utf-8", "surrogatepass")
 
 
@@ -148,13 +148,13 @@ def dump(plain: Any) -> bytes:
     data = _dump_fast(plain)
     if data is None:
         data = _dump_slowly(plain).encode()
-    if b"&" in data or b"<" in data or b">" in data or b"\xe2\x80" in data:  # a fifth of the time of a search
+    if b"&" in data or b"<" in data or b">" in data or b"\xe2\x80" in data:  # five times faster than a search
         return _ESCAPED.sub(_escape, data)
     return data
 
 
 class _Number:
-    """A number spelled as Go spells it."""
+    """A number that is already formatted as Go would format it."""
 
     __slots__ = ("text",)
 
@@ -172,7 +172,7 @@ def _plain_float(value: float) -> Any:
 
 def _plain_single(value: float) -> Any:
     """Round a float32 to the fewest digits that identify it."""
-    with contextlib.suppress(OverflowError):  # it was never stored in four bytes
+    with contextlib.suppress(OverflowError):  # the value does not fit in a float32
         stored = struct.pack("<f", value)
         for digits in range(1, 10):
             if struct.pack("<f", shorter := float(f"{value:.{digits}g}")) == stored:
@@ -235,7 +235,7 @@ def _float(value: float) -> str:
         return f"{mantissa.removesuffix('.0')}e{sign}{digits if sign == '-' else digits.rjust(2, '0')}"
     text = repr(value)
     if "e" in text:
-        from decimal import Decimal  # seldom needed, and 0.3 MiB
+        from decimal import Decimal  # imported lazily: it is rarely needed and uses 0.3 MiB
 
         text = format(Decimal(text), "f")
     return text.removesuffix(".0")

@@ -1,8 +1,8 @@
-"""Request bodies: JSON read as Go's encoding/json reads it, into structs, with Go's error texts.
+"""Decodes JSON request bodies into structs, matching the behavior and error messages of Go's encoding/json.
 
-Names match without regard to letter case, the last duplicate wins, only the first value is read, unknown fields are
-refused (unless `lenient`), `null` is the zero value, durations are numbers of nanoseconds or Go's text. Structs say
-themselves which further names they go by (`structs.base`).
+Names are case-insensitive, the last duplicate wins, and only the first value is read. Unknown fields are rejected
+unless `lenient` is set. `null` is the zero value. Durations are nanosecond counts or Go duration strings. Structs
+declare their own field aliases (see `structs.base`).
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class SyntaxErrorFinder:
         self._at = 0
 
     def explain(self) -> NoReturn:
-        """Raise Malformed."""
+        """Scan the input and raise Malformed with Go's message for the first syntax error."""
         try:
             self._skip()
             if self._at >= len(self._text):
@@ -357,7 +357,7 @@ def _converter(hint: Any, rules: _Rules) -> Convert:
 
 
 def _item_converter(hint: Any, rules: _Rules) -> Convert:
-    """As `_converter`, for the items of lists and maps, where `null` is the zero value."""
+    """Return the converter for list and map items. It is like `_converter`, but treats `null` as the zero value."""
     convert = _converter(hint, rules)
     if type(None) in typing.get_args(hint):
         return lambda value, path: None if value is None else convert(value, path)
@@ -388,7 +388,7 @@ def _duration(value: Any, path: str) -> Duration:
 
 
 def _check_duration(value: Any, path: str) -> Duration:
-    # compat: Consul refuses an empty text; `Agent.service(check={...})` passes one on
+    # compat: Consul rejects an empty string, but `Agent.service(check={...})` sends one
     return _duration(value or 0, path)
 
 

@@ -1,4 +1,4 @@
-"""Go's text forms: durations (`1h0m0s`), integers as strconv reads them, quoted strings.
+"""Parses and formats values as Go does: durations (`1h0m0s`), strconv integers and quoted strings.
 
 >>> format_duration(90_000_000_000)
 '1m30s'

@@ -1,7 +1,7 @@
-"""Hashes of values as Go's hashstructure 1 makes them: the `Hash` of config entries, and of a chain's overrides.
+"""Hashes values like Go's hashstructure v1, for the `Hash` of config entries and for discovery chain overrides.
 
-Scalars are hashed with FNV-1 of 64 bits. The elements of a list are chained; the fields of a struct and the pairs of a
-map are joined by xor, so their order does not matter.
+Scalars are hashed with 64-bit FNV-1. List elements are chained. Struct fields and map entries are combined with XOR, so
+their order does not matter.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 r"""HCL version 1: the language of configuration files and of ACL rules (docs/internals/hcl.md).
 
-`parse` gives the items in order, `plain` the maps and lists that Go's decoder would make of them: every object is a
-list element, because a repeated block makes the list longer.
+`parse` returns the items in order. `plain` converts them to the maps and lists that Go's decoder would produce. Every
+object is wrapped in a list, because a block may be repeated.
 
 >>> plain(parse('ports { http = 8500, dns = -1 }'))
 {'ports': [{'http': 8500, 'dns': -1}]}
@@ -21,19 +21,19 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record
 
 CHARACTERS_MAX = 4 * 1024 * 1024
-"""Longest text that is read."""
+"""The maximum length of an HCL document."""
 
 DEPTH_MAX = 64
-"""Deepest nesting of blocks and lists."""
+"""The maximum nesting depth of blocks and lists."""
 
 Value = Any
-"""str, bool, int, float, list of values, or `Block`."""
+"""An HCL value: a str, bool, int, float, list of values, or `Block`."""
 
 
 class Item(Record):
-    """`key = value`, or a block whose further keys are labels: `service "web" { ... }`.
+    """An assignment (`key = value`) or a block with optional labels (`service "web" { ... }`).
 
-    `offset` is where it starts, `value_offset` where its value does.
+    `offset` is the position of the item, and `value_offset` is the position of its value.
     """
 
     keys: tuple[str, ...]
@@ -104,7 +104,7 @@ _ESCAPED = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v
 
 
 class _Parser:
-    """Recursive descent over the text; `at` is the next character."""
+    """A recursive descent parser for HCL. `at` is the offset of the next character."""
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -129,7 +129,7 @@ class _Parser:
         found: list[Item] = []
         while (character := self.peek()) != until:
             if not character:
-                # compat: the end is one column after the last character's (1.10.11, recorded).
+                # compat: EOF is reported one column after the last character (recorded from Consul 1.10.11).
                 raise self.fail("object expected closing RBRACE got: EOF", self.at + 1)
             found.append(self.item(depth))
             if self.peek() == ",":
@@ -281,7 +281,7 @@ class _Parser:
         body, indent = self.text[match.end() : end.start()].replace("\r\n", "\n"), end.group(1)
         self.at = end.end()
         if not match.group(1):
-            return body + indent  # what stands before the end mark belongs to the text
+            return body + indent  # the indentation before the end marker is part of the text
         lines = body.split("\n")
         if all(line.startswith(indent) for line in lines[:-1]):
             return "\n".join(line.removeprefix(indent) for line in lines)

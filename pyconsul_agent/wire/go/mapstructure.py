@@ -1,12 +1,12 @@
-"""Plain values into structs, as Go's mapstructure reads configuration. There are two ways to do it:
+"""Decodes plain values into structs, as Go's mapstructure does for configuration. There are two modes:
 
-* `decode`, for central configuration entries: names match without regard to letter case and underscores; a number may
-  stand for text, text for a number or a bool, one value for a list of one; durations are text or nanoseconds.
-* `decode_file`, for definitions in the agent's files: names are those of files (`structs.base`) in any letter case,
-  types are strict, durations are text.
+* `decode` is for config entries. Names ignore case and underscores. A number is accepted as a string, a string as a
+  number or bool, and a single value as a one-element list. Durations are strings or nanoseconds.
+* `decode_file` is for definitions in the agent's files. Names are the file keys from `structs.base`, ignoring case.
+  Types are strict, and durations are strings.
 
-A list of one stands for its element where no list is wanted, because HCL makes lists of all blocks. What names no field
-is reported, not refused: the caller decides.
+A one-element list is unwrapped where no list is expected, because HCL wraps every block in a list. Unknown keys are
+reported to the caller, which decides whether to reject them.
 """
 
 from __future__ import annotations
@@ -162,12 +162,12 @@ class _Decoder:
                 continue
             where = f"{path}.{found.shown if found else key}".lstrip(".")
             if found is not None and found.attribute in known and fold(key) != fold(found.shown):
-                continue  # as Consul: the older of two spellings does not count
+                continue  # as in Consul, the older spelling is ignored if both are present
             if found is None or found.attribute in known:
                 self._outcome.unused.append(f"{path}.{key}".lstrip("."))
             elif item is not None:
                 if form is Expectation and found.attribute == "status":
-                    item = _weak_list(item, where)  # one code stands for a list of one
+                    item = _weak_list(item, where)  # a single status code is treated as a one-element list
                 try:
                     known[found.attribute] = self.convert(found.hint, item, where, depth + 1)
                 except _Problems as error:

@@ -1,7 +1,8 @@
-"""Regular expressions of users and peers, run by RE2: Go's syntax, in linear time. Pure.
+"""Runs untrusted regular expressions with RE2, which uses Go's syntax and matches in linear time. Does no I/O.
 
-Linear is not yet bounded: compiling grows with the expression written out (`a{1000}`), a search with the expression
-times the text. So the size of an expression is limited, and searches draw on a `Budget`. RE2 is imported at first use.
+Linear time can still be too long. Compile time grows with the size of the expanded expression (`a{1000}`), and search
+time with the expression size times the input length. Expression size is therefore limited, and searches are charged to
+a `Budget`. RE2 is imported on first use.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from pyconsul_agent.record import Record
 
 CHARACTERS_MAX = 4096
 SIZE_MAX = 4096
-"""Characters and classes of an expression with its counted repeats written out. At most 0.1 s to compile."""
+"""The maximum number of characters and classes in an expression after counted repeats are expanded.
+
+An expression of this size compiles in at most 0.1 s.
+"""
 UNICODE_CLASS_SIZE = 32
 """The size charged for a class such as `\\pL`, for which RE2 needs a thousand instructions."""
 MEMORY_BYTES = 128 * 1024
@@ -24,19 +28,22 @@ MEMORY_BYTES_PER_SIZE = 768
 SMALL_SIZE_MAX = 256
 SMALL_KEPT_MAX = 128
 LARGE_KEPT_MAX = 4
-"""Compiled expressions that are cached: together at most 53 MiB."""
+"""The number of large compiled expressions to cache. All cached expressions together use at most 53 MiB."""
 
 STEPS_MAX = 1 << 22
-"""The budget of an event, a gossip query or a template. A step takes 20 ns at the worst, usually under 1."""
+"""The search budget for an event, a gossip query or a template.
+
+A step takes at most 20 ns, and usually less than 1 ns.
+"""
 STEPS_PER_SEARCH = 128
 
 
 class BadRegexp(ValueError):
-    """An expression that is wrong, too large, or too costly for the texts at hand; the message says which."""
+    """Raised when a regular expression is invalid, too large, or too expensive for the given input."""
 
 
 class Budget:
-    """The steps that the searches for one request may still take."""
+    """The remaining number of regex search steps allowed for one request."""
 
     def __init__(self, steps: int = STEPS_MAX) -> None:
         self.left = steps
@@ -108,7 +115,7 @@ def _compile(text: str, size: int, width: int, groups: bool) -> Regexp:
     except re2.error as error:
         raise BadRegexp(_in_go_words(error.args[0].decode(errors="replace"), text)) from None
     finally:
-        re2.purge()  # its own cache counts entries, not bytes
+        re2.purge()  # the library's cache limits entries, not bytes
 
 
 _small = lru_cache(SMALL_KEPT_MAX)(_compile)
@@ -149,7 +156,7 @@ _PIECE = patterns.pattern(
     re.DOTALL,
 )
 REPEAT_MAX = 1000
-"""RE2's own limit, which it names in its error."""
+"""RE2's limit on counted repeats. RE2 itself reports the error for larger counts."""
 
 
 @lru_cache(SMALL_KEPT_MAX)
@@ -160,10 +167,10 @@ def _measure(text: str) -> tuple[int, int]:
     """
     size, width, first = 0, 1, ""
     opened: list[tuple[int, int]] = []
-    before = size, width  # the sums in front of what a repeat would repeat
+    before = size, width  # the totals before the element that a repeat operator would apply to
     for piece in _PIECE.finditer(text):
         kind, word = piece.lastgroup, piece[0]
-        if word == r"\C":  # one byte of a character: RE2 has it, Go does not
+        if word == r"\C":  # matches a single byte, which RE2 supports but Go does not
             raise BadRegexp(r"error parsing regexp: invalid escape sequence: `\C`")
         if kind == "open":
             opened.append((size, width))
