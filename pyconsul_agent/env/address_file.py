@@ -1,7 +1,8 @@
 """The address file of a container: the agent writes the URL of its HTTP API there, and commands read it.
 
-The environment names the file; without the variable there is none. So `docker exec c pyconsul members` and the image's
-HEALTHCHECK find an agent that listens on one interface only. Imports nothing heavy: a health check starts often.
+An environment variable specifies the path, and no file is used if it is unset. The file lets `docker exec c pyconsul
+members` and the image's HEALTHCHECK find an agent that listens on only one interface. This module avoids heavy imports
+because health checks run frequently.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""The addresses of tagged EC2 instances or ECS tasks: a program that the agent runs for each look-up.
+"""A helper program that the agent runs to look up the addresses of tagged EC2 instances or ECS tasks.
 
-It reads the settings of `provider=aws` as JSON. Its last line is a JSON list, or with exit code 1 the reason.
+It reads the `provider=aws` settings as JSON. Its last output line is a JSON list or, with exit code 1, the error.
 
-botocore holds the interpreter's lock while it loads its models, keeps their memory, and cannot be interrupted. In a
-process of its own none of that reaches the agent, and each look-up has fresh credentials. It imports nothing of ours.
+botocore holds the GIL while it loads its models, never frees their memory, and cannot be interrupted. A separate
+process shields the agent from this, and gives each lookup fresh credentials. It imports no pyconsul modules.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ATTEMPTS = 5
 CONNECT_S, READ_S = 5.0, 20.0
 INSTANCES_PER_PAGE = 1000
 TASKS_PER_CALL = 100
-"""The most that DescribeInstances and DescribeTasks allow."""
+"""The largest page sizes that DescribeInstances and DescribeTasks allow."""
 REASON_CHARS_MAX = 400
 
 OTHER_NAMES = {"AWS_ACCESS_KEY": "AWS_ACCESS_KEY_ID", "AWS_SECRET_KEY": "AWS_SECRET_ACCESS_KEY"}
@@ -46,7 +46,8 @@ def session_as_in_go() -> Any:
             os.environ.setdefault(name, os.environ[other])
     session = botocore.session.get_session()
     if not session.get_config_variable("ca_bundle") and not os.environ.get("REQUESTS_CA_BUNDLE"):
-        session.set_config_variable("ca_bundle", ssl.get_default_verify_paths().cafile)  # None: botocore's own
+        # None selects botocore's bundled CAs.
+        session.set_config_variable("ca_bundle", ssl.get_default_verify_paths().cafile)
     return session
 
 
@@ -139,7 +140,7 @@ def main() -> int:
     settings = json.load(sys.stdin)
     try:
         print(json.dumps(addresses(settings)))
-    except Exception as error:  # the edge of the process
+    except Exception as error:  # top-level error handler
         print(reason(error, settings))
         return 1
     return 0

@@ -3,13 +3,13 @@
 `real` implements them; `sim.env` simulates them.
 
 Time. Timers are asyncio's own (`timeouts.sleep`, `asyncio.timeout`, `loop.call_at`): the real loop runs them in real
-time, `sim.loop` in virtual time. Code that needs to *read* a clock asks `env.clock`; `clock.monotonic()` has the same
+time, `sim.loop` in virtual time. Code that needs to *read* a clock uses `env.clock`; `clock.monotonic()` has the same
 base as `loop.time()`.
 
 Network. Both ends are asyncio protocols and transports, so that asyncio streams run unchanged on simulated links.
-Errors of the operating system leave this package as `errors.NetError` and its children.
+Operating system errors are raised as `errors.NetError` or its subclasses.
 
-Files. Small files only (keyrings, persisted services, snapshots of serf); the raft log has its own seam,
+Files. Small files only (keyrings, persisted services, serf snapshots); the raft log has its own interface,
 `runtime.raft.storage`.
 """
 
@@ -28,11 +28,11 @@ T = TypeVar("T")
 ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)
 
 Address = tuple[str, int]
-"""(ip, port), numeric."""
+"""A numeric (IP address, port) pair."""
 
 
 class Clock(Protocol):
-    """Reads clocks; never waits."""
+    """The interface for reading clocks. Its methods never block."""
 
     def monotonic(self) -> float:
         """Return monotonic seconds, on the same time base as `loop.time()`."""
@@ -74,7 +74,7 @@ class Listener(Protocol):
 
 
 class Net(Protocol):
-    """Connections of one host."""
+    """The interface for listening and connecting on one host's network."""
 
     async def listen(
         self, factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, *, tls: ssl.SSLContext | None = None
@@ -136,7 +136,10 @@ class Net(Protocol):
         mode: int,
         owner: tuple[int, int] = (-1, -1),
     ) -> Listener:
-        """Listen at `path`; `owner` is user and group, -1 for the process's own. Raises NetError."""
+        """Listen on the Unix socket at `path`.
+
+        `owner` is a (user, group) pair, where -1 means the process's own ID. Raises NetError.
+        """
 
     async def connect_unix(
         self, factory: Callable[[], ProtocolT], path: str
@@ -144,7 +147,10 @@ class Net(Protocol):
 
 
 class Files(Protocol):
-    """The file system. Paths are text; missing files raise FileNotFoundError, other failures OSError."""
+    """The file system interface.
+
+    Paths are strings. Missing files raise FileNotFoundError, and other failures raise OSError.
+    """
 
     def exists(self, path: str) -> bool: ...
     def is_dir(self, path: str) -> bool: ...
@@ -197,11 +203,11 @@ class ProcessResult(Record):
     timed_out: bool = False
     output_total: int = 0
     errors: bytes = b""
-    """The start of stderr, if it was asked for separately. `output` is then stdout alone."""
+    """The start of stderr, if it was captured separately. `output` then contains only stdout."""
 
 
 class Process(Protocol):
-    """Child processes, each in a process group of its own that is killed as a whole."""
+    """Runs child processes, each in its own process group so that it can be killed with its descendants."""
 
     async def run(
         self,
@@ -378,7 +384,7 @@ class Writer(asyncio.StreamWriter):
         """Do nothing. The owner closes the writer, and an unclosed transport emits its own warning."""
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """See asyncio."""
+        """Write data to the stream, without raising if the connection is closed."""
         try:
             super().write(data)
         except RuntimeError:
@@ -386,7 +392,7 @@ class Writer(asyncio.StreamWriter):
                 raise
 
     def writelines(self, data: Iterable[bytes | bytearray | memoryview]) -> None:
-        """See asyncio."""
+        """Write several buffers to the stream, without raising if the connection is closed."""
         self.write(b"".join(data))  # asyncio's version in 3.12 and 3.13.0 ignores slow and lost peers
 
 
@@ -465,5 +471,5 @@ def stream_protocol(
 async def serve_streams(
     net: Net, handler: StreamHandler, host: str, port: int, *, limit: int = STREAM_BUFFER_BYTES
 ) -> Listener:
-    """Listen and call `handler(reader, writer)` in a task per connection; the handler owns the writer's closing."""
+    """Listen and call `handler(reader, writer)` in a task per connection. The handler must close the writer."""
     return await net.listen(lambda: stream_protocol(handler, asyncio.StreamReader(limit=limit)), host, port)

@@ -1,11 +1,15 @@
-"""A monotonic clock that goes on while the machine is suspended. All processes of a machine read the same time."""
+"""A monotonic clock that keeps running while the machine is suspended, and is shared by all its processes."""
 
 from __future__ import annotations
 
 import time
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC) if hasattr(time, "clock_gettime") else None
-"""On macOS CLOCK_MONOTONIC counts sleep, and `time.monotonic` does not. Windows has only the latter, where it does."""
+"""The ID of the clock that includes time spent suspended.
+
+On macOS, CLOCK_MONOTONIC includes it but `time.monotonic` does not. Windows has only `time.monotonic`, which includes
+it.
+"""
 
 
 def now() -> float:

@@ -1,6 +1,6 @@
-"""Reads the fields of X.509 certificates, and makes signing requests.
+"""Parses X.509 certificates and creates signing requests.
 
-The library that does it is imported at the first use.
+The `cryptography` library is imported on first use.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pyconsul_agent import patterns
 from pyconsul_agent.record import Record
 
 HOST = patterns.pattern(r"(\*\.)?[A-Za-z0-9_.:-]+")
-"""The names and addresses that may be requested."""
+"""Matches the host names and addresses that may be requested in a certificate."""
 
 
 class Certificate(Record):
@@ -55,7 +55,7 @@ def read_certificate(der: bytes) -> Certificate:
     try:
         usages = set(found.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
     except x509.ExtensionNotFound:
-        usages = {ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}  # it may be used for everything
+        usages = {ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}  # the certificate's usage is unrestricted
     any_usage = ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE in usages
     return Certificate(
         subject=found.subject.rfc4514_string(),

@@ -1,4 +1,4 @@
-"""Many deadlines on one event loop timer, for waits that usually end early.
+"""Multiplexes many deadlines onto one event loop timer, for waits that usually end early.
 
 A loop timer costs half a kilobyte and a microsecond to create and cancel, and ten thousand blocked reads with their
 connections would need twenty thousand. Here, deadlines are grouped by instant. Instants are `GRAIN_S` apart, or one
@@ -15,7 +15,10 @@ from typing import Protocol
 GRAIN_S = 1 / 32
 FAR_S = 32.0
 FAR_GRAINS = 32
-"""Grains between distant instants. This keeps instants in the thousands, since an empty one is kept until it is due."""
+"""The spacing of distant deadline groups, in units of `GRAIN_S`.
+
+This limits the groups to a few thousand, since an empty group is kept until it is due.
+"""
 
 
 def outside_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
@@ -24,7 +27,7 @@ def outside_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
 
 
 class Waits(Protocol):
-    """Something with a deadline."""
+    """An object that is notified when its deadline expires."""
 
     def late(self) -> None:
         """Handle the expiry of the deadline."""

@@ -1,7 +1,7 @@
-"""Raises and budgets the process's limit of file descriptors, so that running out does not end a server.
+"""Raises and budgets the file descriptor limit, so that running out of descriptors does not crash a server.
 
-So this process takes as many as it may have, and what outsiders and definitions bring (clients, checks, their programs)
-leaves some for its own work: the connections of the cluster, the log and the snapshots.
+The process raises its limit as far as it can. Clients, checks and check programs must leave some descriptors free for
+cluster connections, the Raft log and snapshots.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ It is not the maximum allowed, because children inherit it and some close every 
 """
 
 OPEN_MAX = 10_240
-"""macOS may call its hard limit infinite and still refuse more than this."""
+"""The fallback descriptor limit. macOS may report an unlimited hard limit but still reject higher values."""
 
 TO_ACCEPT = 0.25
 """The fraction of the limit that must be free to accept another client."""

@@ -1,6 +1,7 @@
 """Makes a fast-forwarded clock wait for work outside the event loop: threads, child processes, other servers.
 
-Without that, a check whose server answers within a millisecond would time out, because hours pass meanwhile.
+Otherwise, a check whose server responds within a millisecond would time out, because the clock would advance by hours
+while it waits.
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ def _let_go() -> None:
     # A connection that has just been accepted, or is not being read, is in no selector.
     accepted = {descriptor for descriptor in _open() if _is_among(_port(descriptor, is_connected=True), ports)}
     for selector in _selectors:
-        with suppress(AttributeError, ValueError):  # poll has no descriptor, and that of kqueue is not inherited
+        with suppress(AttributeError, ValueError):  # poll has no descriptor, and kqueue's is not inherited
             watched.add(selector.fileno())  # type: ignore[attr-defined]
     nothing = os.open(os.devnull, os.O_RDWR)
     for descriptor in watched | accepted:
@@ -113,9 +113,9 @@ def _borrowed(descriptor: int) -> Iterator[_socket.socket]:
     if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
         raise OSError("no socket")
     default_s = socket.getdefaulttimeout()
-    socket.setdefaulttimeout(None)  # a default would make it non-blocking, for the parent too
+    socket.setdefaulttimeout(None)  # a default timeout would make the socket non-blocking, in the parent too
     try:
-        sock = _socket.socket(fileno=descriptor)  # so would the class that gevent puts into `socket`
+        sock = _socket.socket(fileno=descriptor)  # gevent's patched socket class would also make it non-blocking
     finally:
         socket.setdefaulttimeout(default_s)
     try:

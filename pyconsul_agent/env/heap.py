@@ -1,8 +1,8 @@
-"""Tunes garbage collection and releases free memory, in an agent that has its process to itself.
+"""Tunes garbage collection and releases free memory, in an agent that runs in its own process.
 
-A full collection walks every object, which at 50,000 services stops the loop for half a second. Rows have no cycles,
-so whatever survives a slow collection is frozen: later ones skip it, and reference counts still free it. A cycle that
-was frozen and dies later stays until the heap has doubled and a thaw is due.
+A full collection walks every object, which at 50,000 services stops the loop for half a second. Rows have no cycles, so
+whatever survives a slow collection is frozen: later collections skip it, and reference counts still free it. A cycle
+that was frozen and dies later stays until the heap has doubled and a thaw is due.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ THRESHOLDS = (10_000, 4, 2)
 SLOW_S = 0.015
 UPKEEP_S = 10.0
 THAW_EVERY = 360
-"""The number of upkeep rounds between checks for a thaw (one hour)."""
+"""The number of maintenance rounds (one hour) between checks for whether to unfreeze the heap."""
 
 
 class Heap:

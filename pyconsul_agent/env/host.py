@@ -1,4 +1,4 @@
-"""Reads this process's statistics from /proc and the interpreter; what cannot be read is zero."""
+"""Reads this process's statistics from /proc and the interpreter. Unavailable values are reported as zero."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class RealHost:
-    """`Host` of the operating system."""
+    """The `Host` implementation for a real process."""
 
     def __init__(self) -> None:
         self._gc_ns = 0
@@ -47,7 +47,7 @@ class RealHost:
         )
 
     def takes_clients(self) -> bool:
-        """See `Host`."""
+        """Return whether enough file descriptors are free to accept more clients."""
         return would_accept_client()
 
     def _collected(self, phase: str, info: Mapping[str, int]) -> None:

@@ -1,8 +1,9 @@
-"""Jobs: light tasks for requests, which start and resume inside I/O callbacks, without a turn of the event loop.
+"""Lightweight request tasks (jobs) that start and resume directly inside I/O callbacks.
 
-asyncio's own task takes a turn of the loop for each of these. A `Job` is a third-party task in the sense of "Extending
-asyncio" in Python's documentation: `current_task()` returns it, `all_tasks()` lists it, it has a context of its own,
-and timeouts, `wait_for` and task groups cancel it as they do any task. It is never given to `create_task`.
+A regular asyncio task needs an event loop iteration each time it starts or resumes. A `Job` is a third-party task in
+the sense of "Extending asyncio" in Python's documentation: `current_task()` returns it, `all_tasks()` lists it, it has
+a context of its own, and timeouts, `wait_for` and task groups cancel it as they do any task. It is never passed to
+`create_task`.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class Pending(Generic[T]):
         self._is_set, self._result = True, result
         waiter = self._waiter
         if type(waiter) is Job:
-            if waiter.awaited is self:  # else its cancellation is on its way
+            if waiter.awaited is self:  # otherwise the job is about to be cancelled
                 waiter.resume()
         elif waiter is not None and not waiter.done():
             waiter.set_result(None)
@@ -60,7 +61,7 @@ class Pending(Generic[T]):
 
 
 class Job(asyncio.Future[None]):
-    """The task of one request. Its error goes to the loop's exception handler, whenever it is raised."""
+    """A lightweight task that handles one request. Any exception it raises goes to the loop's exception handler."""
 
     __slots__ = ("_cancellations", "_context", "_must_cancel", "_work", "awaited")
 
@@ -68,7 +69,7 @@ class Job(asyncio.Future[None]):
     _context: Context
     _cancellations: int
     _must_cancel: bool
-    """Whether its next step raises CancelledError, since there was no future to cancel."""
+    """Whether the job's next step raises CancelledError, since there was no future to cancel."""
     awaited: Pending[Any] | asyncio.Future[Any] | None
     """What the job is waiting for. None while it is running or its next step is scheduled."""
 
@@ -101,7 +102,7 @@ class Job(asyncio.Future[None]):
             self.set_result(None)
         except CancelledError:
             super().cancel()
-        except Exception as error:  # the edge of a task: it must not reach the callback that has brought the reply
+        except Exception as error:  # a job's exception must not propagate to the callback that resumed it
             self.set_exception(error)
             loop.call_exception_handler({"message": "Request failed", "exception": self.exception()})
         else:
@@ -113,10 +114,11 @@ class Job(asyncio.Future[None]):
             _leave_task(loop, task)
 
     def _wait_for(self, awaited: Any) -> None:
-        if not asyncio.isfuture(awaited):  # `sleep(0)`, or a `Pending` that its cancellation overtakes
+        if not asyncio.isfuture(awaited):  # `sleep(0)`, or a `Pending` awaited by a job that is being cancelled
             self._loop.call_soon(self._step, context=self._context)
             return
-        awaited._asyncio_future_blocking = False  # the handshake of futures and tasks: others may await it now
+        # As asyncio tasks do, reset the flag so that others can await the future.
+        awaited._asyncio_future_blocking = False
         awaited.add_done_callback(self._step, context=self._context)
         self.awaited = awaited
         if self._must_cancel and awaited.cancel():
@@ -162,12 +164,12 @@ class Job(asyncio.Future[None]):
 
 def start(loop: asyncio.AbstractEventLoop, work: Work) -> Job | None:
     """Start `work` as a job (see `Job.resume`). Return None if it finishes immediately."""
-    job = Job(loop=loop)  # Future's own constructor: one in Python would cost a call for each request
+    job = Job(loop=loop)  # use Future's constructor, because a Python one would add a call to each request
     job._work, job._context, job._cancellations, job._must_cancel = work, copy_context(), 0, False
     job.resume()
     if job.done():
         return None
     _register_task(job)  # type: ignore[arg-type]
     if (adopt := getattr(loop, "adopt", None)) is not None:
-        adopt(job, job._context)  # the simulator throws it away with its process, as it does every task
+        adopt(job, job._context)  # the simulator discards jobs with their process, like all tasks
     return job

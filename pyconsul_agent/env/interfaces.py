@@ -1,4 +1,4 @@
-"""Addresses of this machine's network interfaces, from `getifaddrs(3)`; the default route from /proc."""
+"""Reads this machine's interface addresses from `getifaddrs(3)`, and its default route from /proc."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _IfAddrs._fields_ = [
 
 
 class RealInterfaces:
-    """`Interfaces` of the operating system."""
+    """The `Interfaces` implementation that queries the operating system."""
 
     def addresses(self) -> list[InterfaceAddress]:
         """Return the IPv4 and IPv6 addresses of interfaces that are up, in kernel order. Raises OSError."""

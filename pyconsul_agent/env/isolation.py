@@ -26,7 +26,7 @@ def isolated(env: Env, own_port: Address) -> Env:
 
 
 class _ListeningNet:
-    """Implements `Net`."""
+    """A `Net` that can listen, but can connect only to the agent's own port."""
 
     def __init__(self, net: Net, own_port: Address) -> None:
         self._net = net
@@ -49,13 +49,13 @@ class _ListeningNet:
     async def datagrams(
         self, receive: Callable[[bytes, Address], None], host: str, port: int, *, connected: object = None
     ) -> Datagrams:
-        if connected is not None or port == 0:  # such a socket is opened in order to send
+        if connected is not None or port == 0:  # this kind of socket is only opened for sending
             raise NetError(REFUSAL)
         return _MuteDatagrams(await self._net.datagrams(receive, host, port))
 
 
 class _MuteDatagrams:
-    """Implements `Datagrams`."""
+    """A `Datagrams` implementation that never sends anything."""
 
     def __init__(self, socket: Datagrams) -> None:
         self._socket = socket
@@ -82,7 +82,7 @@ class _OwnAddressOnly(Resolver):
 
 
 class _NoProcesses:
-    """Implements `Process`."""
+    """A `Process` implementation that refuses to run programs."""
 
     async def run(self, *arguments: Any, **options: Any) -> NoReturn:
         raise OSError(errno.EPERM, "programs cannot be run during a trial restore")

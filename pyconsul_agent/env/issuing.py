@@ -1,8 +1,8 @@
 """Creates keys and X.509 certificates, for `consul tls` and for Connect's CA.
 
-Texts are PEM; bad input raises ValueError.
+Keys and certificates are passed as PEM strings. Invalid input raises ValueError.
 
-The library takes long to load: import this module where the first certificate is needed.
+The `cryptography` library is slow to load, so import this module only when a certificate is needed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MALFORMED = (
     x509.DuplicateExtension,
     x509.UnsupportedGeneralNameType,
 )
-"""What the library raises for input that it cannot read."""
+"""The exceptions that `cryptography` raises for input that it cannot parse."""
 
 
 class Template(Record, kw_only=True):
@@ -156,7 +156,7 @@ def load_certificate(text: str) -> x509.Certificate:
     data = pem_bytes(text)
     try:
         found = x509.load_pem_x509_certificate(data)
-        _ = found.extensions, found.subject, found.public_key()  # parsed only when asked for
+        _ = found.extensions, found.subject, found.public_key()  # the library parses this lazily
     except MALFORMED:
         raise ValueError("the certificate is malformed") from None
     return found

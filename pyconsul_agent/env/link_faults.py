@@ -1,7 +1,7 @@
-"""Fault injection on real sockets: links between parties of one event loop can be cut, slowed, or lose datagrams.
+"""Fault injection on real sockets: links between parties on one event loop can be cut, slowed, or lose datagrams.
 
-A cut link is silent, as a real partition is: dials time out, datagrams vanish, and what is written to a connection
-arrives when the link is back. One end of each connection applies the fault to both directions.
+A cut link is silent, as a real partition is: dials time out, datagrams vanish, and data written to a connection arrives
+when the link is restored. One end of each connection applies the fault to both directions.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ class _Connection(asyncio.Protocol):
         self._carry(self._in, self._received, data)
 
     def _received(self, data: bytes) -> None:
-        self._above.data_received(data)  # by now it may be another protocol
+        self._above.data_received(data)  # the protocol may have been replaced in the meantime
 
     def eof_received(self) -> bool:
         self._in.send(self._ended)
@@ -192,7 +192,7 @@ class _Connection(asyncio.Protocol):
     def _shut_down(self) -> None:
         try:
             self._below.write_eof()
-        except OSError:  # the peer has reset it meanwhile
+        except OSError:  # the peer has already reset the connection
             self.abort()
 
     def close(self) -> None:
@@ -215,7 +215,7 @@ class _Connection(asyncio.Protocol):
 
 
 class Network:
-    """Parties by name, where they listen, and the link between any two."""
+    """A set of named parties, their listening addresses, and the links between them."""
 
     def __init__(self) -> None:
         self.listening: dict[Address, str] = {}
@@ -242,12 +242,12 @@ class PartyNet:
         return None if other == self._name else self._network.link(self._name, other)
 
     async def listen(self, factory: Factory, host: str, port: int, **options: Any) -> Listener:
-        """See Net. Datagrams to the same address and port count as this party's too."""
+        """Accept TCP connections, and assign the address and port to this party for both TCP and UDP."""
         self._network.listening[host, port] = self._name
         return await self._net.listen(factory, host, port, **options)
 
     async def connect(self, factory: Factory, host: str, port: int, *, timeout_s: float = 10.0, **options: Any) -> Any:
-        """See Net."""
+        """Open a TCP connection, applying the faults of the link to the destination."""
         link = self._link((host, port))
         if link is None:
             return await self._net.connect(factory, host, port, timeout_s=timeout_s, **options)
@@ -264,7 +264,7 @@ class PartyNet:
     async def datagrams(
         self, receive: Callable[[bytes, Address], None], host: str, port: int, **options: Any
     ) -> Datagrams:
-        """See Net."""
+        """Bind a UDP socket whose traffic is subject to link faults."""
         return _Datagrams(await self._net.datagrams(receive, host, port, **options), self._link, self._chance)
 
 
@@ -284,7 +284,7 @@ class _Datagrams:
 
 
 class BehindLink:
-    """`Net` whose accepted TCP connections all come over one link."""
+    """A `Net` that routes all accepted TCP connections through one link."""
 
     def __init__(self, net: Net, link: Link) -> None:
         self._net, self._link = net, link
@@ -292,5 +292,5 @@ class BehindLink:
         self.datagrams, self.questions, self.group = net.datagrams, net.questions, net.group
 
     async def listen(self, factory: Factory, host: str, port: int, **options: Any) -> Listener:
-        """See Net."""
+        """Accept TCP connections, applying the link's faults to each."""
         return await self._net.listen(lambda: _Connection(self._link, factory()), host, port, **options)

@@ -1,6 +1,6 @@
 """`Log`, the logging protocol that components use. Implemented by `telemetry.logging`; tests pass a recorder.
 
-User-visible events are logged by name, once, and the log knows both of their texts (classic and modern). Names::
+User-visible events are logged by name, and the logger chooses their classic or modern wording. Names::
 
     bootstrap_warning expect_warning(count) agent_running web_interface(address)
     join_start(pool, addresses) join_done(pool, count) join_failed(pool, error)
@@ -26,10 +26,10 @@ from typing import Protocol
 
 
 class Log(Protocol):
-    """A named logger. Messages are constant text; what varies goes into pairs."""
+    """A named logger. Messages are constant strings, and variable data goes in key-value pairs."""
 
     def event(self, name: str, /, **fields: object) -> None:
-        """Log a user-visible event of the table above."""
+        """Log one of the user-visible events listed in the module docstring."""
 
     def trace(self, message: str, /, **pairs: object) -> None: ...
     def debug(self, message: str, /, **pairs: object) -> None: ...
@@ -38,4 +38,4 @@ class Log(Protocol):
     def error(self, message: str, /, **pairs: object) -> None: ...
 
     def named(self, name: str) -> Log:
-        """A child logger, `parent.name`."""
+        """Return a child logger named `parent.name`."""

@@ -78,7 +78,7 @@ class _Selector(selectors.DefaultSelector):
 
 
 class TurnableLoop(asyncio.SelectorEventLoop):
-    """asyncio's loop with a clock that can be turned forward."""
+    """An asyncio event loop whose clock can be fast-forwarded."""
 
     def __init__(self) -> None:
         self._turnable = _Selector()
@@ -125,27 +125,27 @@ class TurnableLoop(asyncio.SelectorEventLoop):
 
 
 class TurnableClock:
-    """`env.base.Clock` of a TurnableLoop."""
+    """The `env.base.Clock` implementation for a TurnableLoop."""
 
     def __init__(self, loop: TurnableLoop) -> None:
         self._loop = loop
-        # The date is read once, so that a test which travels in time does not take the agent along.
+        # Read the date only once, so that a test that mocks the time does not affect the agent.
         self._boot_ns = time.clock_gettime_ns(time.CLOCK_REALTIME) - round(boot_clock.now() * 1e9)
 
     def monotonic(self) -> float:
-        """See Clock."""
+        """Return the loop's monotonic time in seconds, including skipped time."""
         return self._loop.time()
 
     def lag(self, due: float) -> float:
-        """See Clock."""
+        """Return how many seconds the loop is behind the deadline `due`."""
         return max(self._loop.time() - due, 0.0)
 
     def boottime(self) -> float:
-        """See Clock."""
+        """Return monotonic seconds for leases and TTLs, including skipped time."""
         return self._loop.time()
 
     def wall_ns(self) -> int:
-        """See Clock."""
+        """Return the wall-clock time in nanoseconds since 1970."""
         return self._boot_ns + round((boot_clock.now() + self._loop.ahead_s) * 1e9)
 
 
@@ -167,7 +167,7 @@ def at_once(work: Coroutine[Any, Any, T]) -> T:
 
 
 class LoopThread:
-    """Runs a TurnableLoop until `close`. Nothing but `run`, `call` and `close` may be used from other threads."""
+    """Runs a TurnableLoop until `close`. Only `run`, `call` and `close` may be used from other threads."""
 
     def __init__(self, name: str, kind: type[TurnableLoop] = TurnableLoop) -> None:
         prepare_certificates()
@@ -176,7 +176,7 @@ class LoopThread:
         self._thread = threading.Thread(target=self._main, name=name, daemon=True)
         try:
             self._thread.start()
-        except RuntimeError:  # the system has no more threads
+        except RuntimeError:  # the system cannot start another thread
             self.loop.close()
             raise
 
@@ -198,7 +198,7 @@ class LoopThread:
         try:
             return outcome.result()
         finally:
-            outcome.cancel()  # after Ctrl-C it must not go on
+            outcome.cancel()  # the work must not continue after Ctrl-C
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the loop's thread and await it without blocking the caller's asyncio or trio loop.

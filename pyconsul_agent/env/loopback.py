@@ -16,10 +16,13 @@ from pyconsul_agent.errors import ConfigError
 NETWORK = "127.64.0.0/10"
 """The network from which addresses are picked at random. It is unused by default."""
 VARIABLE = "PYCONSUL_LOOPBACK"
-"""Environment variable that names another network, or SHARED."""
+"""The environment variable that overrides `NETWORK` with another network or with SHARED."""
 SHARED = "127.0.0.1"
 SHARED_PORTS = range(10_000, 32_768)
-"""Below the ports that systems give to outgoing connections, which could take one while its agent is down."""
+"""The ports for agents that share an address.
+
+They are below the ephemeral range, so an outgoing connection cannot take an agent's port while the agent is down.
+"""
 TRIES = 16
 
 _given: deque[int] = deque(maxlen=2000)
@@ -28,7 +31,7 @@ _given: deque[int] = deque(maxlen=2000)
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """An address, and the port of each purpose."""
+    """An agent's address and its ports, by purpose."""
 
     address: str
     ports: dict[str, int]

@@ -1,4 +1,4 @@
-"""Chooses the event loop of our own processes: uvloop where it is installed."""
+"""Selects the event loop for pyconsul's own processes, preferring uvloop if it is installed."""
 
 from __future__ import annotations
 

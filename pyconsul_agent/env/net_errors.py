@@ -1,7 +1,7 @@
-"""Turns the operating system's network errors into ours: one line each, in the style of Go's `net`.
+"""Converts operating system network errors to NetError, with one-line messages in the style of Go's `net`.
 
-`real` and the simulator raise only these for dialling and listening. An established connection reports its end to
-`connection_lost(exc)` or from a stream's `read` as OSError.
+`real` and the simulator raise only these errors when dialing and listening. A failure on an established connection is
+reported as OSError, through `connection_lost(exc)` or a stream's `read`.
 """
 
 from __future__ import annotations

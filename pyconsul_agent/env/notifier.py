@@ -1,4 +1,4 @@
-"""`Notifier`, a condition that cannot lose a wake-up, because the waiter names the version that it has seen.
+"""`Notifier`, a condition that cannot lose a wake-up, because the waiter passes the version that it has seen.
 
 An `asyncio.Event` that is cleared or replaced loses any change between checking the state and waiting, if there is an
 `await` between the two. Every wait on a `Notifier` takes a version or a predicate.

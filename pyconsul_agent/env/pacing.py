@@ -14,7 +14,7 @@ T = TypeVar("T")
 PER_ITERATION = 4
 WAKES_PER_ITERATION = 64
 ROWS_PER_WAKE = 32
-"""A woken sleeper counts as one extra wake-up for every this many rows that it will read."""
+"""The number of rows read by a woken waiter that count as one extra wake-up."""
 
 
 class Pacer:
@@ -43,7 +43,7 @@ async def paced(steps: Generator[None, None, T]) -> T:
 
 
 class WakeQueue:
-    """Wakes at most `WAKES_PER_ITERATION` sleepers in an iteration, in order; the first ones without delay."""
+    """Wakes waiters in order, at most `WAKES_PER_ITERATION` per loop iteration. The first batch wakes immediately."""
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[Callable[[], None], int]] = deque()

@@ -22,7 +22,7 @@ exec({source!r}, vars(sys.modules[{name!r}]))
 
 @cache
 def text(name: str) -> str:
-    """Return the content of a file, by its path in the package. Only constants may name one. Raises OSError."""
+    """Return the content of a file, by its path in the package. The path must be a constant. Raises OSError."""
     return (PACKAGE / name).read_text("utf-8")
 
 

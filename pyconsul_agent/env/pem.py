@@ -1,7 +1,7 @@
-"""Reads PEM files of certificates and keys, also with a BOM, as UTF-16, with CRLF, with text around blocks,
-indented as in YAML, or on one line as in a variable.
+"""Reads certificates and keys from PEM files.
 
-Errors name the file and what is wrong with it, never what it holds: it may be a private key.
+It tolerates a BOM, UTF-16, CRLF, text around the blocks, YAML-style indentation, and PEM on a single line as in an
+environment variable. Errors name the file and the problem, but never quote the contents, which may be a private key.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from pyconsul_agent import patterns
 
 Read = Callable[[str], bytes]
-"""Gives a file's content. Raises OSError."""
+"""A function that returns a file's content. Raises OSError."""
 
 BLOCK = patterns.pattern(r"-----BEGIN ([A-Z0-9 ]+)-----([^-]*(?:-(?!----)[^-]*)*)-----END \1-----")
 BEGIN = "-----BEGIN "
@@ -36,7 +36,7 @@ def read_file(path: str) -> bytes:
 def plain_text(data: bytes) -> str:
     """Decode text, removing any byte order mark and normalizing line endings."""
     encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-    if 0 in data[:2] and any(data[:2]):  # UTF-16 without a mark
+    if 0 in data[:2] and any(data[:2]):  # UTF-16 without a BOM
         encoding = "utf-16-le" if data[0] else "utf-16-be"
     return data.decode(encoding, "replace").replace("\r\n", "\n").replace("\r", "\n")
 
@@ -99,7 +99,7 @@ def is_encrypted(key: str) -> bool:
 def _lacking(path: str, what: str, text: str) -> ValueError:
     """Return the error for a file that lacks the expected block, naming its actual format if recognized."""
     form = ""
-    if text.startswith("0\ufffd"):  # a sequence with a long length
+    if text.startswith("0\ufffd"):  # a DER sequence with a long-form length
         form = " in PEM form: the file is binary, possibly DER or PKCS #12"
     elif text.lstrip().startswith(BEGIN_IN_BASE64):
         form = " in PEM form: the file is base64-encoded PEM, so decode it first"
@@ -130,7 +130,8 @@ def client_authorities(file: str, folder: str) -> list[bytes]:
     if file or not folder:
         return authorities(file, read_file) if file else []
     paths = [path for path in sorted(_files_below(folder)) if os.access(path, os.R_OK)]
-    paths = [path for path in paths if _has_certificate(read_pem(path, read_file))]  # a folder may hold other files too
+    # The directory may contain other files too.
+    paths = [path for path in paths if _has_certificate(read_pem(path, read_file))]
     found = [der for path in paths for der in authorities(path, read_file)]
     if not found:
         raise ValueError("no CAs found")

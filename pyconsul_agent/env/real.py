@@ -1,7 +1,7 @@
-"""The real implementation of `Env`: `real_env()` is the only place where an agent meets real clocks and disks.
+"""The real implementation of `Env`: `real_env()` is the only place where an agent gets real clocks and disks.
 
-Works under asyncio's loop and uvloop. Sockets are in `real_net`, names in `resolver`, children in `real_process`,
-addresses in `interfaces`.
+Works under asyncio's loop and uvloop. Sockets are in `real_net`, name resolution in `resolver`, child processes in
+`real_process`, and interface addresses in `interfaces`.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ QUEUE_MAX = 64
 
 
 class RealClock:
-    """`Clock` of the operating system."""
+    """The `Clock` implementation that reads the operating system's clocks."""
 
-    # The functions themselves: one request reads the clock a dozen times.
+    # Bind the functions directly, because one request reads the clock a dozen times.
     monotonic = staticmethod(time.monotonic)
     wall_ns = staticmethod(time.time_ns)
 
@@ -48,7 +48,7 @@ class RealClock:
 
 
 class RealFiles:
-    """`Files` of the operating system."""
+    """The `Files` implementation that uses the real file system."""
 
     def exists(self, path: str) -> bool:
         return os.path.exists(path)
@@ -105,7 +105,7 @@ class RealFiles:
             raise
 
         def unlock() -> None:
-            fcntl.flock(descriptor, fcntl.LOCK_UN)  # closing is not enough: forked children have it too
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # closing is not enough, because forked children share the lock
             os.close(descriptor)
 
         return unlock
@@ -139,12 +139,12 @@ class RealFiles:
 
     def space(self, path: str) -> tuple[int, int]:
         disk = os.statvfs(path)
-        has_inodes = disk.f_favail > 0 or not disk.f_files  # some file systems count none
+        has_inodes = disk.f_favail > 0 or not disk.f_files  # some file systems do not report inodes
         return disk.f_bavail * disk.f_frsize if has_inodes else 0, disk.f_blocks * disk.f_frsize
 
 
 class RealBlocking:
-    """`Blocking` on threads."""
+    """The `Blocking` implementation that uses real threads."""
 
     def __init__(self) -> None:
         self._workers: list[RealWorker] = []

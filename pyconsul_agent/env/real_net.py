@@ -1,4 +1,4 @@
-"""Sockets of the operating system, by asyncio or uvloop. Hosts are numeric addresses; names are `Resolver`'s work."""
+"""Real sockets on asyncio or uvloop. Hosts must be numeric addresses; use `Resolver` for host names."""
 
 from __future__ import annotations
 
@@ -25,14 +25,23 @@ Factory = Callable[[], asyncio.BaseProtocol]
 
 BACKLOG = 1024
 ACCEPTORS = 8
-"""libuv accepts one connection of a descriptor in a turn of the loop. With so many copies of a listening socket, the
-requests of new connections share their writes to a server, and a busy loop does not starve a burst of them."""
+"""The number of duplicates of each listening socket.
+
+libuv accepts only one connection per descriptor in each loop iteration. With duplicates, requests from new connections
+can be batched into one write to a server, and a busy loop does not starve a burst of connections.
+"""
 KEEPALIVE_S = 15
-"""Idle time before the first probe and between probes, as Go does it; with 9 probes a dead peer is noticed in 150 s."""
+"""The idle time before the first TCP keep-alive probe and between probes, as in Go.
+
+With 9 probes, a dead peer is detected in 150 s.
+"""
 
 KEEPALIVE_PROBES = 9
 DRAIN_MAX = 64
-"""Datagrams read in one wake-up: asyncio's own transport reads one per turn and is four times slower."""
+"""The maximum number of datagrams read per wake-up.
+
+asyncio's transport reads one per loop iteration, which is four times slower.
+"""
 
 DATAGRAM_BYTES_MAX = 65536
 UDP_BUFFER_BYTES = 2 * 1024 * 1024
@@ -49,7 +58,7 @@ def set_stream_options(sock: socket.socket) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
         ("TCP_KEEPIDLE", KEEPALIVE_S),
-        ("TCP_KEEPALIVE", KEEPALIVE_S),  # its name on macOS
+        ("TCP_KEEPALIVE", KEEPALIVE_S),  # the option's name on macOS
         ("TCP_KEEPINTVL", KEEPALIVE_S),
         ("TCP_KEEPCNT", KEEPALIVE_PROBES),
     ):
@@ -59,14 +68,14 @@ def set_stream_options(sock: socket.socket) -> None:
 
 
 class RealListener:
-    """`Listener` on an asyncio server."""
+    """A `Listener` backed by an asyncio server."""
 
     def __init__(self, server: asyncio.Server, local: Address, unix_path: str | None = None) -> None:
         self._server = server
         self._local = local
         self._unix_path = unix_path
         self.copies: list[asyncio.Server] = []
-        """Servers on copies of the socket."""
+        """The asyncio servers that accept on duplicates of the listening socket."""
 
     @property
     def local(self) -> Address:
@@ -83,7 +92,7 @@ class RealListener:
                     loop.remove_reader(sock.fileno())
                 await sleep(0)
         finally:
-            # Not `wait_closed`: from Python 3.12 on it waits for the accepted connections, which live on.
+            # Avoid `wait_closed`: since Python 3.12 it waits for accepted connections, which stay open.
             self._server.close()
         if self._unix_path is not None:
             with contextlib.suppress(FileNotFoundError):
@@ -93,7 +102,7 @@ class RealListener:
 
 
 class RealDatagrams:
-    """`Datagrams`: a bound UDP socket, read in a loop until it is empty."""
+    """A `Datagrams` implementation that drains a bound UDP socket in a loop."""
 
     def __init__(
         self,
@@ -103,7 +112,7 @@ class RealDatagrams:
         failed: Callable[[NetError], None] | None = None,
     ) -> None:
         self.dropped = 0
-        """Datagrams that the operating system did not take."""
+        """The number of datagrams that the operating system refused to send."""
         self._loop = loop
         self._socket = sock
         self._receive = receive
@@ -152,7 +161,7 @@ class Refusal(asyncio.Protocol):
     """A protocol that aborts a connection for which there are not enough descriptors."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See asyncio."""
+        """Abort the new connection."""
         cast(asyncio.Transport, transport).abort()
 
 
@@ -168,7 +177,10 @@ async def _serving(creating: Coroutine[Any, Any, asyncio.Server]) -> asyncio.Ser
 
 
 class RealNet:
-    """`Net` on the running loop. `for_users`: it leaves descriptors for the cluster's own connections."""
+    """The `Net` implementation for the running event loop.
+
+    With `for_users`, it leaves file descriptors free for the cluster's own connections.
+    """
 
     def __init__(self, *, for_users: bool = False) -> None:
         self._for_users = for_users
@@ -235,13 +247,13 @@ class RealNet:
                 step = "tls handshake"
                 name = (server_name or host) if tls is not None else None
                 transport, protocol = await loop.create_connection(factory, sock=sock, ssl=tls, server_hostname=name)
-                sock = None  # the transport's now
+                sock = None  # the transport now owns the socket
                 return transport, protocol
         except ssl.SSLError as error:
             raise DialError(f"dial tcp {where}: {tls_reason(error)}") from error
         except socket.gaierror as error:
             raise DialError(f"dial tcp {where}: {host} is not an IP address") from error
-        except OSError as error:  # TimeoutError is one
+        except OSError as error:  # includes TimeoutError
             raise dial_failure("tcp", where, error, step=step) from error
         except OverflowError as error:
             raise DialError(f"dial tcp {where}: invalid port") from error
@@ -297,7 +309,7 @@ class RealNet:
     async def listen_unix(
         self, factory: Factory, path: str, *, mode: int, owner: tuple[int, int] = (-1, -1)
     ) -> Listener:
-        """Listen at `path`; a socket file that a crash left there is replaced, any other file is an error."""
+        """Listen on the Unix socket at `path`. A stale socket file is replaced, but any other file is an error."""
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         sock.setblocking(False)
         try:
@@ -343,7 +355,7 @@ async def connect_socket(sock: socket.socket, to: Any) -> None:
     try:
         sock.connect(to)
         return
-    except BlockingIOError:  # under way
+    except BlockingIOError:  # the connection is in progress
         loop = asyncio.get_running_loop()
     done = asyncio.Event()
     loop.add_writer(sock, done.set)

@@ -1,7 +1,7 @@
-"""Child processes of the operating system, each the leader of a process group that is killed as a whole.
+"""Runs child processes, each in its own process group so that it can be killed with its descendants.
 
-Started by `subprocess` and watched here, not by the loop's own means: uvloop forks, and stands still until the child
-has begun (12 ms on a busy machine); `subprocess` uses vfork (2 ms).
+Children are started with `subprocess` and monitored here rather than by the event loop. uvloop forks and blocks until
+the child has started (12 ms on a busy machine), whereas `subprocess` uses vfork (2 ms).
 """
 
 from __future__ import annotations
@@ -21,16 +21,19 @@ from pyconsul_agent.record import replace
 READ_BYTES = 64 * 1024
 BURST_BYTES_MAX = 1024 * 1024
 BURST_PAUSE_S = 0.05
-"""A child that writes without end is read at 20 MiB/s at most, so that reading it does not fill this process's time."""
+"""The pause between bursts of a child's output.
+
+It limits reading to 20 MiB/s, so that a child that writes endlessly cannot monopolize this process.
+"""
 ERRORS_BYTES_MAX = 1024
 POLL_S = 0.02
 """The interval at which a child is polled when pidfd is unavailable."""
 
 
 class _Child:
-    """A running child: keeps the last `output_bytes_max` bytes of what it writes, feeds it `stdin`, sees its end.
+    """Manages a running child: feeds it `stdin`, keeps its last `output_bytes_max` output bytes, and detects its exit.
 
-    `out` is our end of the pipe that it writes to, and closed with the child.
+    `out` is the read end of the child's output pipe, and is closed together with the child.
     """
 
     def __init__(
@@ -47,7 +50,7 @@ class _Child:
         self._loop = asyncio.get_running_loop()
         self.exited: asyncio.Future[None] = self._loop.create_future()
         self.ended: asyncio.Future[None] = self._loop.create_future()
-        """The child has exited and its output is closed, also by those who inherited it."""
+        """Resolves once the child has exited and every process that inherited its output pipe has closed it."""
         self._stdin = memoryview(stdin)
         self._max = output_bytes_max
         self._on_output = on_output
@@ -64,7 +67,7 @@ class _Child:
         try:
             self._pidfd = os.pidfd_open(popen.pid)
             self._loop.add_reader(self._pidfd, self._look)
-        except (AttributeError, OSError):  # this Python or this kernel has none
+        except (AttributeError, OSError):  # this Python or kernel does not support pidfd
             self._pidfd = -1
             self._look()
 
@@ -102,7 +105,7 @@ class _Child:
             self._stdin = self._stdin[os.write(self._popen.stdin.fileno(), self._stdin) :]
         except (BlockingIOError, InterruptedError):
             return
-        except OSError:  # it does not want the rest
+        except OSError:  # the child has stopped reading its input
             self._stdin = memoryview(b"")
         if not self._stdin:
             self._close_stdin()
@@ -116,7 +119,7 @@ class _Child:
     # --- its end ----------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
-        """Reap it if it has exited."""
+        """Reap the child if it has exited."""
         self._poll = None
         if self._popen.poll() is None:
             if self._pidfd < 0:
@@ -149,7 +152,7 @@ class _Child:
 
 
 class _Errors:
-    """Keeps the start of what a child writes to a standard error of its own.
+    """Captures the beginning of a child's stderr when it is separate from stdout.
 
     The pipe is emptied at intervals, which also limits how fast a child can write to it.
     """
@@ -169,7 +172,7 @@ class _Errors:
             self.text = (self.text + os.read(self._pipe, BURST_BYTES_MAX))[:ERRORS_BYTES_MAX]
 
     def close(self) -> None:
-        """Read the rest, and close the pipe."""
+        """Read the remaining output and close the pipe."""
         self._timer.cancel()
         self._read()
         os.close(self._pipe)
@@ -177,7 +180,7 @@ class _Errors:
 
 
 class RealProcess:
-    """`Process` on the running loop."""
+    """The `Process` implementation for the running event loop."""
 
     async def run(
         self,
@@ -190,9 +193,9 @@ class RealProcess:
         on_output: Callable[[bytes], None] | None = None,
         separate_errors: bool = False,
     ) -> ProcessResult:
-        """Run a program. Raises OSError when it cannot be started; a time-out is part of the result.
+        """Run a program. Raises OSError if it cannot be started. A timeout is reported in the result.
 
-        `exit_code` is minus the signal's number when a signal ended it.
+        If a signal killed the program, `exit_code` is the negated signal number.
         """
         check_room()
         if not separate_errors:
@@ -213,10 +216,10 @@ class RealProcess:
         on_output: Callable[[bytes], None] | None,
         stderr: int = subprocess.STDOUT,
     ) -> ProcessResult:
-        # A pipe of ours: in Python 3.11.2 `Popen` leaks what it opened when no descriptor is left for the next.
+        # Create the pipe here: in Python 3.11.2, `Popen` leaks the descriptors it has opened if it runs out of them.
         out, theirs = os.pipe()
         try:
-            popen = subprocess.Popen(  # noqa: S603 - returns when the child has begun; what is run is the caller's
+            popen = subprocess.Popen(  # noqa: S603 - the caller vets the command; returns once it has started
                 list(arguments),
                 stdin=subprocess.DEVNULL if stdin is None else subprocess.PIPE,
                 stdout=theirs,

@@ -1,8 +1,8 @@
-"""A UDP server socket that reads until it is empty, and answers at once where that can be done.
+"""A UDP server that drains its socket on each wake-up, and responds immediately where possible.
 
 One wake-up serves many datagrams, with two system calls and little else each: asyncio's own transport reads one per
-turn of the loop. A socket on a wildcard address asks the kernel which address each question came to, and answers from
-there: resolvers take no reply from elsewhere.
+loop iteration. A socket on a wildcard address asks the kernel which address each request was sent to, and responds from
+that address, because resolvers ignore replies from any other.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 from pyconsul_agent.env.base import V4_IN_V6, Address, as_ipv4
 
 DRAIN_MAX = 64
-"""Datagrams read in one wake-up, so that the rest of the process has its turn."""
+"""The maximum number of datagrams read per wake-up, so that other work is not starved."""
 
 BATCH_MAX = 16
 """The number of datagrams read, processed and sent as a batch, which uses less CPU than handling them singly."""
@@ -35,7 +35,7 @@ Receive = Callable[[bytes, Address, Callable[[bytes], None]], None]
 
 
 class RealUDPServer:
-    """`env.base.Datagrams`, made by `Net.questions`."""
+    """The `env.base.Datagrams` implementation that `Net.questions` returns."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class RealUDPServer:
         receive: Receive,
     ) -> None:
         self.dropped = 0
-        """Datagrams that the operating system did not take."""
+        """The number of datagrams that the operating system refused to send."""
         self._loop = loop
         self._socket = sock
         self._quick = quick
@@ -138,7 +138,7 @@ def answer_from(ancillary: list[tuple[int, int, bytes]]) -> list[tuple[int, int,
     """
     for level, kind, data in ancillary:
         if level == socket.IPPROTO_IP and kind == IP_PKTINFO and len(data) >= 12:
-            local = data[4:8] if any(data[4:8]) else data[8:12]  # macOS fills in only the header's
+            local = data[4:8] if any(data[4:8]) else data[8:12]  # macOS fills in only the header address
             return [(level, kind, bytes(4) + local + bytes(4))]
         if level == socket.IPPROTO_IPV6 and len(data) >= 20:
             interface = data[16:20] if data[0] == 0xFE and data[1] & 0xC0 == 0x80 else bytes(4)

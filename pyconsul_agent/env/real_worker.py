@@ -1,7 +1,7 @@
 """A thread for blocking work.
 
-Every transaction of the raft log passes through here. An executor would add a second future, three locks, and work on
-the thread after it has woken the loop, which then has to wait for the interpreter's lock.
+Every Raft log transaction passes through here. An executor would add a second future, three locks, and work on the
+thread after it has woken the loop, which then has to wait for the GIL.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Job = tuple[Callable[[], Any], "asyncio.Future[Any]"]
 
 
 class RealWorker:
-    """`Worker`: one thread, started by the first job, and a bounded queue."""
+    """A `Worker` with a bounded queue and one thread, which starts with the first job."""
 
     def __init__(self, name: str, *, queue_max: int) -> None:
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
@@ -44,7 +44,7 @@ class RealWorker:
         self._closed = True
         self._end()
         if self._thread.ident is not None:
-            # The join may take as long as the longest job, so it must not stop the loop; a thread of its own waits.
+            # Joining may take as long as the longest job, so wait in a separate thread instead of blocking the loop.
             await asyncio.to_thread(self._thread.join)
 
 
@@ -59,7 +59,7 @@ def _perform(work: Callable[[], Any], future: asyncio.Future[Any]) -> None:
         return
     try:
         result = work()
-    except BaseException as error:  # whatever the job raised belongs to its caller
+    except BaseException as error:  # any exception from the job is passed to its caller
         _tell(future, future.set_exception, error)
     else:
         _tell(future, future.set_result, result)

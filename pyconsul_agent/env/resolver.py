@@ -26,7 +26,7 @@ class RealResolver:
         self._running: dict[str, asyncio.Future[tuple[list[str], str]]] = {}
 
     async def resolve(self, host: str) -> list[str]:
-        """See `Resolver`."""
+        """Return the IP addresses of `host`, IPv4 first. Raises NetError."""
         with contextlib.suppress(ValueError):
             return [str(ipaddress.ip_address(host))]
         addresses, problem = await asyncio.shield(self._running.get(host) or self._begin(host))
@@ -48,7 +48,7 @@ class RealResolver:
 
         def work() -> None:
             found = look_up(host)
-            with contextlib.suppress(RuntimeError):  # the loop has ended meanwhile
+            with contextlib.suppress(RuntimeError):  # the loop has already closed
                 loop.call_soon_threadsafe(end, found)
 
         try:

@@ -13,12 +13,12 @@ from pyconsul_agent.errors import NetError
 
 OPERATION_S = 120.0
 SLOWEST_BYTES_PER_S = 64 * 1024
-"""A copy gets additional time for its size at this rate."""
+"""The slowest expected transfer rate, used to extend a copy's timeout according to its size."""
 OUTPUT_BYTES_MAX = 1024 * 1024
 
 
 class S3Bucket:
-    """Every method raises NetError with the cause and the fix. `settings` are those of `backup.s3`."""
+    """A client for the S3 bucket configured in `backup.s3`. Every method raises NetError with the cause and the fix."""
 
     def __init__(self, process: Process, environ: Mapping[str, str], settings: Mapping[str, Any]) -> None:
         self._process = process
@@ -30,19 +30,22 @@ class S3Bucket:
         return f"s3://{self._settings['bucket']}/{self._settings['prefix']}{name}"
 
     async def sizes(self, containing: str, wanted: Sequence[str]) -> dict[str, int]:
-        """Return the sizes of the objects whose names contain a text. Of very many: the last, and the wanted ones."""
+        """Return the sizes of the objects whose names contain a substring.
+
+        If there are too many, return only the last ones and those that were explicitly requested.
+        """
         return dict(await self._run("sizes", OPERATION_S, containing=containing, wanted=wanted))
 
     async def copy(self, path: str, size: int, *, exists: bool) -> None:
-        """Upload a file under its name and read it back. If the object `exists` and is equal, upload nothing."""
+        """Upload a file and verify it by reading it back. Skip the upload if the object `exists` and is identical."""
         await self._run("copy", OPERATION_S + size / SLOWEST_BYTES_PER_S, path=path, exists=exists)
 
     async def delete(self, names: Sequence[str]) -> None:
-        """Delete objects."""
+        """Delete the named objects from the bucket."""
         await self._run("delete", OPERATION_S, names=names)
 
     async def _run(self, operation: str, timeout_s: float, **arguments: object) -> Any:
-        """Run the program. Secrets reach it on its standard input, which other users cannot read."""
+        """Run the helper program. Secrets are passed on stdin, which other users cannot read."""
         request = {"operation": operation, "settings": self._settings, "arguments": arguments}
         try:
             result = await self._process.run(
@@ -56,7 +59,8 @@ class S3Bucket:
             raise NetError(f"cannot start {sys.executable}: {error.strerror or error}") from None
         if result.timed_out:
             raise NetError(f"the store did not finish within {timeout_s:.0f}s: check the network and the store")
-        last_line = result.output.decode(errors="replace").strip().rpartition("\n")[2]  # warnings come before it
+        # Warnings may precede the result.
+        last_line = result.output.decode(errors="replace").strip().rpartition("\n")[2]
         if result.exit_code != 0:
             raise NetError(last_line or f"the copying process exited with code {result.exit_code}")
         try:

@@ -3,7 +3,7 @@
 It reads a JSON object with `operation`, `settings` and `arguments`. Its last line is the result as JSON, or with exit
 code 1 the cause and the fix. It runs in its own process for the reasons given in `aws_lookup`.
 
-Error messages of the store and of botocore can quote a request or a credential, so none of them is printed.
+Error messages from the store and from botocore can quote a request or a credential, so none of them is printed.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ CAUSES_BY_ERROR = (
 
 
 class CopyDiffers(Exception):
-    """The store returned other bytes than it was given."""
+    """Raised when the object that was read back differs from the uploaded file."""
 
 
 class Bucket:
-    """The objects directly below the prefix. `settings` are those of `backup.s3`."""
+    """Provides access to the objects directly under the prefix. `settings` contains the `backup.s3` settings."""
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
         self._name = settings["bucket"]
@@ -91,7 +91,10 @@ class Bucket:
         )
 
     def sizes(self, containing: str, wanted: Sequence[str]) -> dict[str, int]:
-        """Return the sizes of the objects whose names contain a text: the last `LISTED_MAX`, and the wanted ones."""
+        """Return the sizes of the objects whose names contain a substring.
+
+        The result is limited to the last `LISTED_MAX` objects and those that were explicitly requested.
+        """
         found = {}
         paginator = self._client.get_paginator("list_objects_v2")
         for page in paginator.paginate(Bucket=self._name, Prefix=self._prefix, Delimiter="/"):
@@ -102,7 +105,7 @@ class Bucket:
         return {name: found[name] for name in (*sorted(found)[-LISTED_MAX:], *wanted) if name in found}
 
     def copy(self, path: str, exists: bool) -> None:
-        """Upload a file under its name and read it back. If the object `exists` and is equal, upload nothing."""
+        """Upload a file and verify it by reading it back. Skip the upload if the object `exists` and is identical."""
         key = self._prefix + os.path.basename(path)
         with open(path, "rb") as file:
             sha256 = hashlib.file_digest(file, "sha256").digest()
@@ -116,7 +119,7 @@ class Bucket:
             raise CopyDiffers
 
     def delete(self, names: Sequence[str]) -> None:
-        """Delete objects, one request each: not every compatible store deletes several at once."""
+        """Delete objects one at a time, because not every S3-compatible store supports batch deletion."""
         for name in names:
             self._client.delete_object(Bucket=self._name, Key=self._prefix + name)
 
@@ -129,7 +132,7 @@ class Bucket:
 
 
 def cause_and_fix(error: Exception) -> str:
-    """Describe an error in one line that quotes no message."""
+    """Describe an error's cause and fix in one line, without quoting the original message."""
     if isinstance(error, exceptions.ClientError):
         code = str(error.response.get("Error", {}).get("Code"))
         status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
@@ -150,7 +153,7 @@ def cause_and_fix(error: Exception) -> str:
 
 
 def main() -> int:
-    """Perform the operation on the standard input, and return the exit code."""
+    """Read an operation from stdin, perform it, and return the exit code."""
     request = json.load(sys.stdin)
     try:
         bucket = Bucket(request["settings"])
@@ -160,7 +163,7 @@ def main() -> int:
             "delete": bucket.delete,
         }
         print(json.dumps(operations[request["operation"]](**request["arguments"])))
-    except Exception as error:  # the edge of the process
+    except Exception as error:  # top-level error handler
         print(cause_and_fix(error))
         return 1
     return 0

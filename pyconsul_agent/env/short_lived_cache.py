@@ -1,4 +1,4 @@
-"""A short-lived cache for results that all the watchers woken by one change need alike."""
+"""A short-lived cache for results that are shared by all watchers woken by the same change."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         """
         while (value := self.get(key)) is None and (done := self._in_work.get(key)) is not None:
             await done.wait()
-            await self._pacer.turn()  # hundreds may have waited, and each has work to do with the value
+            await self._pacer.turn()  # there may be hundreds of waiters, and each has to process the value
         if value is not None:
             return value
         done = self._in_work[key] = asyncio.Event()

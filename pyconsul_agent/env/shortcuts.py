@@ -1,4 +1,4 @@
-"""The on/off switch of the fast paths of HTTP, DNS and RPC (docs/internals/decisions/0016-plain-reads.md)."""
+"""The on/off switch for the HTTP, DNS and RPC fast paths (docs/internals/decisions/0016-plain-reads.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Signals of the operating system, by name."""
+"""Handles operating system signals and reports them by name."""
 
 from __future__ import annotations
 

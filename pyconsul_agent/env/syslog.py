@@ -1,4 +1,4 @@
-"""The local syslog as a place for log lines: a sink as in `telemetry.sinks`, which takes lines and never raises."""
+"""A log sink for the local syslog. Like those in `telemetry.sinks`, it accepts lines and never raises."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ _LEVEL = patterns.pattern(r'\[(TRACE|DEBUG|INFO|WARN|ERR|ERROR)\]\s+|"@level":"(
 
 
 class SyslogSink:
-    """Sends each line to the local syslog, which has its own time stamps: what precedes the level is left out.
+    """Sends each line to the local syslog, omitting the text before the level because syslog adds its own timestamp.
 
-    Datagrams, or a stream where the local syslog has one: its records end with a zero octet, as glibc sends them.
-    Never waits: what a full socket does not take is lost. Raises OSError when there is no syslog, ValueError for an
-    unknown facility.
+    It uses a datagram socket, or a stream socket if syslog provides one. Stream records end with a NUL byte, as in
+    glibc. It never blocks, so lines are dropped if the socket is full. Raises OSError if syslog is unavailable, and
+    ValueError for an unknown facility.
     """
 
     def __init__(self, facility: str, *, path: str = SYSLOG_PATH) -> None:

@@ -1,7 +1,7 @@
-"""Notices to the service manager (systemd's `Type=notify`): the agent is ready, reloads, stops.
+"""Notifies the service manager (systemd's `Type=notify`) when the agent is ready, reloading or stopping.
 
-sd_notify(3): datagrams of `NAME=value` lines to the unix socket that NOTIFY_SOCKET names; a name that begins with `@`
-is an abstract one. Without the variable nobody waits for a word.
+As described in sd_notify(3), notifications are datagrams of `NAME=value` lines sent to the Unix socket in
+NOTIFY_SOCKET. A name that starts with `@` is an abstract socket. If the variable is unset, nothing is sent.
 """
 
 from __future__ import annotations

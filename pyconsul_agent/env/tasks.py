@@ -1,4 +1,4 @@
-"""Ownership of asyncio tasks: those of a component end with it."""
+"""Ties asyncio tasks to the component that owns them, so that they stop when the component does."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pyconsul_agent.env.log import Log
 
 
 class TaskOwner:
-    """Starts tasks, keeps them until they end, and cancels what is left. A task that fails is logged, never lost."""
+    """Starts tasks, tracks them until they finish, and cancels the rest on close. Task failures are always logged."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
@@ -40,7 +40,7 @@ class TaskOwner:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def close(self) -> None:
-        """Cancel every task (but the caller's own) and wait until they have ended."""
+        """Cancel every task except the caller's, and wait for them to finish."""
         tasks = [task for task in self._tasks if task is not asyncio.current_task()]
         for task in tasks:
             task.cancel()

@@ -1,7 +1,7 @@
-"""An agent's TLS contexts, made from its configuration.
+"""An agent's TLS contexts, built from its configuration.
 
-`AgentTLS` holds an agent's contexts. A reload makes new ones from the files of that moment and, if all are good, puts
-them in place at once: connections that exist keep theirs, new ones see the new certificates and rules.
+`AgentTLS` holds an agent's contexts. A reload builds new contexts from the current files and, if all are valid, swaps
+them in atomically. Existing connections keep their contexts, and new connections use the new certificates and rules.
 """
 
 from __future__ import annotations
@@ -53,7 +53,10 @@ RPC_PROTOCOLS = {"consul/rpc-single": 0, "consul/raft": 1, "consul/rpc-multi": 4
 
 
 class TLSSettings(Record, kw_only=True):
-    """How one of an agent's ports, and the calls that belong to it, use TLS. Names are those of VERSIONS and SUITES."""
+    """The TLS settings for one of an agent's ports and the related outgoing calls.
+
+    Version and cipher suite names are keys of VERSIONS and SUITES.
+    """
 
     ca_file: str = ""
     ca_path: str = ""
@@ -176,7 +179,7 @@ class Contexts(Record):
     rpc_anonymous: ssl.SSLContext | None = None
     """The context for connections that start with byte 7, from agents that have no certificate yet."""
     rpc_native: ssl.SSLContext | None = None
-    """For connections that begin with TLS itself."""
+    """The context for connections that start directly with a TLS handshake."""
     rpc_calls: ssl.SSLContext | None = None
     """The context for calls to servers. None means that they are unencrypted."""
     https: ssl.SSLContext | None = None
@@ -208,9 +211,10 @@ class AgentTLS:
         self._admitting: tuple[TLSMaterial, ssl.SSLContext | None] | None = None
 
     def admit(self, roots: Callable[[], list[str]]) -> None:
-        """Let the server port, and nothing else, also accept clients of these authorities (PEM), which may change.
+        """Make the server port, and no other port, also accept clients of these CAs (PEM), which may change.
 
-        Of a chain only the first counts: a company's root above Connect's signs for others too.
+        Only the first certificate of a chain is trusted, because a corporate root above the Connect CA also signs
+        unrelated certificates.
         """
         self._roots = roots
 
@@ -370,7 +374,7 @@ def bounded_reader(files: Files) -> Read:
 
     def read(path: str) -> bytes:
         if files.exists(path) and not files.is_file(path):
-            raise OSError(0, "not a regular file")  # a pipe would stop the agent
+            raise OSError(0, "not a regular file")  # reading a pipe would block the agent
         data = files.read(path, bytes_max=FILE_BYTES_MAX + 1)
         if len(data) > FILE_BYTES_MAX:
             raise OSError(0, f"longer than {FILE_BYTES_MAX >> 20} MiB")

@@ -1,4 +1,4 @@
-"""TLS contexts for calls to other programs. The blocking client uses them, so this needs the standard library alone."""
+"""TLS contexts for outgoing calls. The blocking client uses this module, so it imports only the standard library."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Matches host names with certificates by the rules of Go's `crypto/x509`, at each handshake of a client context.
 
-OpenSSL's own rules differ: it falls back to the common name, takes a final dot for part of a name, and lets no wildcard
-cover a label with an underscore. So it verifies the chain alone, and every name is matched here.
+OpenSSL's own rules differ: it falls back to the common name, treats a trailing dot as part of the name, and does not
+let a wildcard match a label with an underscore. OpenSSL therefore verifies only the chain, and this module matches all
+names.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 
 class CheckedObject(ssl.SSLObject):
-    """A connection that carries no data before `check` has passed, also where the handshake is implicit."""
+    """A TLS connection that carries no data until `check` has passed, even if the handshake is implicit."""
 
     check: Check | None = None
 
@@ -118,11 +119,14 @@ class CheckedSocket(ssl.SSLSocket):
 
 
 class ClientContext(ssl.SSLContext):
-    """A client's context whose `check_hostname` means `verify_name`. Any library that takes a context can use it."""
+    """A client context that implements `check_hostname` with `verify_name`.
+
+    It works with any library that accepts an SSL context.
+    """
 
     sslobject_class = CheckedObject
     sslsocket_class = CheckedSocket
-    check_hostname = True  # hides OpenSSL's switch, which stays off
+    check_hostname = True  # shadows OpenSSL's setting, which stays disabled
 
     def __new__(cls) -> Self:
         context = super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)

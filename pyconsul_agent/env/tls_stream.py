@@ -70,7 +70,10 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         server_name: str | None = None,
         session: ssl.SSLSession | None = None,
     ) -> None:
-        """`server_name` is sent, and checked if the context says so; `session` is one to resume."""
+        """Create the TLS layer.
+
+        `server_name` is sent as SNI, and verified if the context requires it. `session` is a TLS session to resume.
+        """
         self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.tls = context.wrap_bio(
             self._in, self._out, server_side=server_side, server_hostname=server_name, session=session
@@ -143,7 +146,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             self._flush()
             return
         except (ssl.SSLError, ssl.CertificateError) as error:
-            self._flush()  # the alert that tells the peer why
+            self._flush()  # send the alert that explains the failure
             self._fail(error)
             return
         self._flush()
@@ -242,7 +245,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._below.write(self._out.read())
 
     def write_eof(self) -> None:
-        """Tell the peer that nothing more comes; it may go on sending."""
+        """Half-close the connection. The peer can continue to send."""
         if self._open and not self._closing:
             self._say_end()
 
