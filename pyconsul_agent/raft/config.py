@@ -1,6 +1,6 @@
 """The settings of the raft core.
 
-Durations in seconds, already scaled by `performance.raft_multiplier` where that applies.
+Durations are in seconds, already scaled by `performance.raft_multiplier` where that applies.
 """
 
 from __future__ import annotations
@@ -12,7 +12,10 @@ SILENCE_MIN_S = 1.2
 
 
 class RaftConfig(GoStruct):
-    """Defaults are Consul's with raft_multiplier 1; `scaled` makes those of another multiplier."""
+    """Raft timing and limits.
+
+    The defaults match Consul with `raft_multiplier` 1. Use `scaled` for other multipliers.
+    """
 
     protocol_version: int = 3
     heartbeat_timeout_s: float = 1.0
@@ -28,11 +31,11 @@ class RaftConfig(GoStruct):
     pre_vote: bool = True
     """Begin a new term only when a quorum has said that it would vote for us."""
     fast_bootstrap: bool = True
-    """Campaign at once after a bootstrap of a virgin cluster (promise P17)."""
+    """Whether to campaign immediately after bootstrapping a new cluster (promise P17)."""
 
     append_entries_max: int = 64
     append_bytes_max: int = 1 << 20
-    """Data bytes of one AppendEntries request (one entry may exceed it)."""
+    """The maximum data size of one AppendEntries request. A single entry may exceed it."""
     group_after: int = 4
     """While this many entries are waiting for a quorum, new entries are held back and then sent together."""
     spare_pause_s: float = 0.025
@@ -50,9 +53,10 @@ class RaftConfig(GoStruct):
 
     @staticmethod
     def scaled(multiplier: int) -> RaftConfig:
-        """Consul's timing for `performance.raft_multiplier` = 1..10.
+        """Return a configuration with Consul's timing for a `performance.raft_multiplier` from 1 to 10.
 
-        compat: at 1 and 2 Consul gives up before SILENCE_MIN_S. Reads do not depend on it, they have their own lease.
+        compat: at 1 and 2, Consul times out sooner than SILENCE_MIN_S. Reads are unaffected because they have their own
+        lease.
         """
         return RaftConfig(
             heartbeat_timeout_s=max(1.0 * multiplier, SILENCE_MIN_S),

@@ -1,8 +1,7 @@
 """The entry point of the raft state machine: dispatches each input to its rule, and returns the effects.
 
-It holds no rule itself.
-
-It must not know clock, disk, network or state machine; see `raft.types` for the contract with its driver.
+This module contains no protocol rules. It must not access the clock, disk, network or state machine; see `raft.types`
+for the contract with its driver.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ class Raft:
     """One server's part in the consensus protocol.
 
     Every input takes `now` (monotonic seconds, never smaller than before). After any input call `ready` until it
-    gives None, and arm one timer for the latest `ready.deadline` (or the property `deadline`).
+    returns None, and arm one timer for the latest `ready.deadline` (or the property `deadline`).
     """
 
     def __init__(
@@ -85,12 +84,12 @@ class Raft:
         snapshotting.load(s, initial)
         s.timer_at = now + s.random_timeout(config.heartbeat_timeout_s)
         if s.term:
-            s.bound_until = now + config.read_lease_s  # whom we followed before the restart is forgotten
+            s.bound_until = now + config.read_lease_s  # we do not know which leader we followed before the restart
         election.started(s, now)
         s.event("raft_follower", address=me.address, leader="")
         self._s = s
 
-    # -- inputs of peers and time -------------------------------------------------------------------------------
+    # -- inputs from peers and time -----------------------------------------------------------------------------
     def receive(self, token: int, request: RaftRequest, now: float) -> None:
         """Handle a peer's request. A later Ready contains exactly one Reply with `token`.
 
@@ -171,7 +170,7 @@ class Raft:
         """Treat the leader as timed out, so that the election timer fires at `due`. Used by scenario files."""
         election.expire(self._s, due)
 
-    # -- inputs of our own server -------------------------------------------------------------------------------
+    # -- inputs from this server --------------------------------------------------------------------------------
     def keep_trailing(self, entries: int) -> None:
         """Set how many log entries are kept after future snapshots, so that slow followers can catch up."""
         self._s.config = replace(self._s.config, trailing_logs=entries)
@@ -282,7 +281,8 @@ class Raft:
                 install = s.installing.effect
             elif s.reverting:
                 revert = s.revert_given = True
-        committed = () if install or revert or not room else self._committed()  # first: it may bring the log's ID
+        # Do this first, because a committed entry may set the log ID.
+        committed = () if install or revert or not room else self._committed()
         hard = self._hard_state() if s.hard_dirty or s.standing_dirty else None
         trims = log.truncate_from is not None or log.compact_to is not None or s.settle
         stores = bool(entries) or hard is not None or install is not None or revert or trims
@@ -409,7 +409,7 @@ class Raft:
     # -- read-only views ----------------------------------------------------------------------------------------
     @property
     def deadline(self) -> float | None:
-        """When `tick` must be called at the latest."""
+        """The latest time at which `tick` must be called."""
         s = self._s
         if s.stopped:
             return None
@@ -443,7 +443,7 @@ class Raft:
 
     @property
     def refusals(self) -> Mapping[str, Refusal]:
-        """The servers that refused us a vote since a leader was last known, by ID."""
+        """The servers that have denied this server a vote since it last had a leader, by ID."""
         return self._s.refusals
 
     @property
@@ -458,7 +458,7 @@ class Raft:
 
     @property
     def last_index(self) -> int:
-        """Highest index of log or snapshot, durable or not."""
+        """The highest index in the log or snapshot, whether or not it is durable."""
         return self._s.log.last
 
     def entries_after(self, index: int, bytes_max: int) -> list[LogEntry] | None:
@@ -488,7 +488,7 @@ class Raft:
 
     @property
     def committed_configuration(self) -> tuple[int, Configuration]:
-        """(index, configuration) that a snapshot must carry."""
+        """The committed configuration that a snapshot must include, as (index, configuration)."""
         return membership.committed_configuration(self._s)
 
     @property
@@ -517,12 +517,12 @@ class Raft:
 
     @property
     def log_state(self) -> int:
-        """Whether this server's log is known to hold everything that it has acknowledged: a LogState."""
+        """The LogState that indicates whether this server's log is known to contain every entry it has acknowledged."""
         return self._s.log_state
 
     @property
     def is_stray(self) -> bool:
-        """Whether this server has given way to another cluster, and must serve nothing from its own data."""
+        """Whether this server has yielded to another cluster, and must not serve any of its own data."""
         return self._s.is_stray
 
     def foreign_servers(self, now: float) -> list[str]:
@@ -558,7 +558,7 @@ class Raft:
 
     @property
     def is_transferring(self) -> bool:
-        """Whether this leader is handing over, and so refuses proposals."""
+        """Whether this leader is transferring leadership, and is therefore refusing proposals."""
         return self._s.transfer is not None
 
     def lease_valid(self, now: float) -> bool:

@@ -165,15 +165,15 @@ def _electors(s: State) -> Sequence[Server]:
 
 
 def _is_quorum(s: State, server_ids: set[str], weak: Mapping[str, int]) -> bool:
-    """Whether these servers can elect us.
+    """Return whether these servers can elect us.
 
     After a recovery an acknowledged entry may be on one survivor alone, so a majority proves nothing: only a log that
     every survivor accepts holds all such entries.
 
-    `weak` has the other voters that may have lost their logs. Suppose that A and B commit an entry while C is down,
-    and that B then loses its disk and A stops. The votes of B and C are a majority, but none of them has the entry. So
-    the voters with complete logs must meet every quorum without the help of the weak ones. That also covers a vote that
-    B gave in this term and has forgotten.
+    `weak` has the other voters that may have lost their logs. Suppose that A and B commit an entry while C is down, and
+    that B then loses its disk and A stops. The votes of B and C are a majority, but neither has the entry. So the
+    voters with complete logs must intersect every quorum without the help of the weak ones. That also covers a vote
+    that B cast in this term and has forgotten.
 
     Servers that merely started empty are usually new. If every voter agrees, no better log exists, and waiting for one
     would stop the cluster forever. A lone voter proves nothing that way: it may be replaying an old configuration.
@@ -300,7 +300,7 @@ def vote_request(s: State, token: int, request: RequestVoteRequest, now: float) 
 
 
 def _weakness(s: State, request: RequestVoteRequest | RequestPreVoteRequest) -> int:
-    """Return the LogState under which our vote counts. In a cluster's first election, an empty log has lost nothing."""
+    """Return the LogState to report with our vote. In a cluster's first election, an empty log counts as complete."""
     is_founding = s.log_state == LogState.NEW and request.last_log_index <= 1
     return LogState.COMPLETE if is_founding else s.log_state
 

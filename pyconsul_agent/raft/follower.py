@@ -30,7 +30,7 @@ UNPROVEN = "a restored snapshot here was never replicated"
 
 def append_entries(s: State, token: int, request: AppendEntriesRequest, now: float) -> None:
     """Handle an AppendEntries request, following the steps of section 4.5."""
-    last = s.log.last  # as it was when the request came in
+    last = s.log.last  # the value when the request arrived
     if not _follow(s, request.term, request.addr or request.leader or b"", request.id or b"", now):
         s.reply(token, _response(s, last, success=False))
         return

@@ -1,11 +1,11 @@
 """A leader that cannot do its work hands leadership to a server that can (docs/internals/raft.md#handover).
 
 Heartbeats need neither the disk nor an incoming connection, so no follower ever notices that these have failed. The
-leader has to notice, and it acts only on evidence that the other voters are a quorum that does better:
+leader has to notice, and it acts only on evidence that the other voters form a healthier quorum:
 
-* Its disk hangs or is far too slow. The leader times one entry after another, and compares its own disk with the
-  commit. An entry that is committed before it is durable here was stored by a quorum of the others. Equally slow disks
-  and a busy machine delay both times, so they never cause a handover.
+* Its disk hangs or is far too slow. The leader times one entry at a time, and compares its own write latency with the
+  commit latency. An entry that commits before it is durable locally was stored by a quorum of the other voters. Equally
+  slow disks or a busy machine increase both latencies, so they never cause a handover.
 * A quorum of the other voters report in their responses that they cannot connect to it.
 """
 
@@ -17,7 +17,7 @@ from pyconsul_agent.raft.state import State
 
 SLOW_WRITE_S = 1.0
 SLOW_FACTOR = 4.0
-"""A write is slow if it takes `SLOW_WRITE_S`, and this many times as long as the other voters needed."""
+"""A write is slow if it takes at least `SLOW_WRITE_S` and this many times as long as on the other voters."""
 STALL_S = 4.0
 """The total time of consecutive slow writes, the current one included, after which the leader hands over."""
 RETRY_S = 5.0

@@ -3,9 +3,9 @@
 Raft assumes that two entries with the same index and term are the same entry. That holds only within one cluster: every
 cluster begins with term 2 at index 2. So a log has an ID, which every request carries and every server checks first.
 
-A leader proposes the ID in a no-op entry, which Consul ignores. The first one that is committed counts. A server learns
-it from that entry or from a leader whose entries it accepts, and keeps it with its term. Consul and earlier releases
-send no ID, so a missing ID is never a reason to refuse a request.
+A leader proposes the ID in a no-op entry, which Consul ignores. The first ID to be committed wins. A server learns it
+from that entry or from a leader whose entries it accepts, and stores it with its term. Consul and earlier releases send
+no ID, so a missing ID is never a reason to refuse a request.
 """
 
 from __future__ import annotations
@@ -33,21 +33,24 @@ from pyconsul_agent.structs.raft import (
 PROPOSAL_PREFIX = b"pyconsul-log-id:"
 FOREIGN_SERVERS_MAX = 64
 FOREIGN_REMEMBERED_S = 30.0
-"""How long a server counts as foreign after the last refusal. A leader asks each of its peers far more often."""
+"""How long a server is considered part of another cluster after the last rejected request.
+
+A leader contacts each of its peers far more often than this.
+"""
 
 
 # -- getting an ID ----------------------------------------------------------------------------------------------
 def first_proposal(s: State) -> bytes | None:
-    """Return the data of a new leader's first entry: a proposal, if no other server can have an ID for this log."""
+    """Return the data for a new leader's first entry: a proposed log ID, if no other server can already have one."""
     is_alone = len(servers_of(s.latest)) == 1
     return _proposal(s) if s.log.last <= 1 or is_alone else None
 
 
 def later_proposal(s: State) -> bytes | None:
-    """Return a proposal for a log that began without an ID, once every peer has reported that it has none either.
+    """Propose an ID for a log that started without one, once every peer has reported that it has none either.
 
-    A quorum is not enough. A server that joined through a snapshot of Consul has never seen the entry with the ID. If
-    it proposed another while the only server that knows the first is down, that server would be refused on its return.
+    A quorum is not enough. A server that joined through a Consul snapshot has never seen the entry with the ID. If it
+    proposed another while the only server that knows the first is down, that server would be refused on its return.
     """
     if s.handed < s.term_start or s.transfer is not None or s.restoring:
         return None
@@ -86,7 +89,7 @@ def digest_of(entry: LogEntry) -> EntryDigest:
 def stored_digest(s: State, index: int) -> EntryDigest | None:
     """Return the digest of our entry at `index`, or None if there is none that can be compared.
 
-    Entry 1 never is: each founding server writes its own, with the servers in any order.
+    Entry 1 is never comparable: each founding server writes its own, with the servers in any order.
     """
     if index < 2 or not s.log.first <= index <= s.log.last:
         return None
@@ -110,10 +113,10 @@ def refusal(s: State, request: RaftRequest, now: float) -> str:
 
 
 def _has_diverged(s: State, request: AppendEntriesRequest) -> bool:
-    """Whether we have another entry under the index and term of the sender's previous one.
+    """Return whether our entry at the sender's previous index and term differs from the sender's entry.
 
-    This finds logs that have no ID yet, and the two halves of a cluster that went on separately after a recovery.
-    Consul before 1.10 drops the time of an entry, so a missing time is not compared.
+    This detects divergence in logs that have no ID yet, and between the two halves of a cluster that continued
+    separately after a recovery. Consul before 1.10 drops entry timestamps, so a missing time is not compared.
     """
     theirs, index = request.prev_log_digest, request.prev_log_entry
     ours = stored_digest(s, index) if s.log.term(index) == request.prev_log_term else None
@@ -131,7 +134,7 @@ def _has_live_leader(s: State, now: float) -> bool:
 
 
 def _is_known_voter(s: State, request: AppendEntriesRequest | InstallSnapshotRequest) -> bool:
-    """Whether the sender could have been elected, as far as we know. Without a configuration, any server could.
+    """Return whether the sender could have been elected, as far as we know. Without a configuration, any server could.
 
     If a real leader is unknown here because we lag, we follow it as soon as the former leader is silent.
     """
@@ -153,7 +156,7 @@ def _refuse(s: State, request: RaftRequest, now: float) -> str:
     if isinstance(request, AppendEntriesRequest) and request.claim is not None:
         _weigh_claim(s, request, request.claim, now)
     elif isinstance(request, RequestVoteRequest | RequestPreVoteRequest) and _is_sole_voter(s):
-        # The other cluster has no leader that could send a claim, perhaps because it misses this very server.
+        # The other cluster has no leader that could send a claim, perhaps because it needs this server for a quorum.
         _weigh_claim(s, request, Claim(voters=2, last_index=request.last_log_index), now)
     return ANOTHER_LOG
 
@@ -173,16 +176,16 @@ def foreign_servers(s: State, now: float) -> list[str]:
     return [server_id for server_id, met_at in s.foreign.items() if now - met_at < FOREIGN_REMEMBERED_S]
 
 
-# -- giving way -------------------------------------------------------------------------------------------------
+# -- yielding ---------------------------------------------------------------------------------------------------
 def _is_sole_voter(s: State) -> bool:
     return len(s.voting()) == 1 and is_voter(s.latest, s.me.id)
 
 
 def _weigh_claim(s: State, request: RaftRequest, claim: Claim, now: float) -> None:
-    """Stop serving if we are the stray one of two clusters that share a gossip pool.
+    """Stop serving if two clusters share a gossip pool and this server belongs to the losing one.
 
-    Client agents use any server of their pool, so keeping the logs apart is not enough: a stray founder would still
-    acknowledge their writes. A cluster of several voters that has a leader never gives way.
+    Client agents use any server in their pool, so keeping the logs apart is not enough: a stray founder would still
+    acknowledge their writes. A cluster of several voters that has a leader never yields.
     """
     is_sole_voter = _is_sole_voter(s)
     if s.is_stray or not (is_sole_voter or not s.leader_address) or not _is_outranked(s, request, claim):

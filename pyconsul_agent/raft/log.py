@@ -1,7 +1,7 @@
-"""The log as the core sees it: a bounded tail in memory over durable entries behind a LogReader.
+"""The Raft core's view of the log: a bounded in-memory tail, backed by durable entries from a LogReader.
 
-Positions, all inclusive: `first`..`last` exist, `stable` is the highest durable one, `offset` the first one in memory.
-A snapshot stands for everything up to `snapshot_index`. Docs: Ongaro's thesis 3.5 and 5.1.
+All positions are inclusive. Entries `first`..`last` exist, `stable` is the highest durable entry, and `offset` is the
+first entry in memory. A snapshot covers everything up to `snapshot_index`. See Ongaro's thesis, 3.5 and 5.1.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ def size_of(entry: LogEntry) -> int:
 
 
 class Log:
-    """Entries by index. Raises AssertionError for anything that would leave a hole.
+    """The Raft log. Any operation that would leave a gap raises AssertionError.
 
-    Always `first - 1 <= snapshot_index <= stable <= last` and `first <= offset <= stable + 1`. Without entries,
+    Invariants: `first - 1 <= snapshot_index <= stable <= last` and `first <= offset <= stable + 1`. Without entries,
     `first == last + 1`, and `last` and `last_term` are the snapshot's. Terms never decrease along the log.
     """
 
@@ -34,13 +34,13 @@ class Log:
         self.snapshot_index = snapshot.index if snapshot else 0
         self.snapshot_term = snapshot.term if snapshot else 0
         self.compact_to: int | None = None
-        """Stored entries up to here are to be deleted by the next Ready."""
+        """The index up to which the next Ready must delete stored entries."""
         self.truncate_from: int | None = None
-        """Stored entries from here on are to be deleted by the next Ready."""
+        """The index from which the next Ready must delete stored entries."""
         self._entries: list[LogEntry] = []
-        """Exactly the entries `offset`..`last`, so all that are not durable yet."""
+        """The in-memory entries `offset`..`last`, which include every entry that is not durable yet."""
         self._sizes: list[int] = []
-        """`size_of` each of `_entries`; `_bytes` is their sum."""
+        """The size of each entry in `_entries`. `_bytes` is their sum."""
         self._bytes = 0
         if initial.last_index and initial.last_index >= self.snapshot_index:
             if initial.first_index > self.snapshot_index + 1:
@@ -51,7 +51,10 @@ class Log:
                 self.compact_to = initial.last_index
             self.first, self.last, self.last_term = self.snapshot_index + 1, self.snapshot_index, self.snapshot_term
         self.stable = self.last
-        """Entries up to here are durable. It grows with `stored` and `reset`, and falls only with a truncation."""
+        """The index of the last durable entry.
+
+        It increases in `stored` and `reset`, and decreases only on truncation.
+        """
         self.offset = self.last + 1
         self._storing = self.stable
         """The value of `stable` once the current Ready is stored: `stable <= _storing <= last`."""
@@ -161,7 +164,7 @@ class Log:
         keep = self._config
         if len(self._entries) <= keep.memory_entries_max and self._bytes <= keep.memory_bytes_max:
             return
-        # Down to three quarters of the bounds, so that the list is not shifted for each entry.
+        # Trim to three quarters of the limits, so that the list is not shifted for each entry.
         by_count = len(self._entries) - keep.memory_entries_max * 3 // 4
         by_bytes = bisect_left([0, *accumulate(self._sizes)], self._bytes - keep.memory_bytes_max * 3 // 4)
         self._forget(max(self.offset, min(self.offset + max(by_count, by_bytes), self.stable + 1, index + 1)))

@@ -101,7 +101,7 @@ def change(s: State, wanted: Change, now: float) -> int:
 
 
 def step(s: State, now: float) -> None:
-    """Start the next change once the one before is committed."""
+    """Start the next membership change once the previous one is committed."""
     while s.changes and _may_start(s):
         ticket, wanted, until = s.changes[0]
         try:
@@ -173,7 +173,7 @@ def next_configuration(current: Configuration, current_index: int, wanted: Chang
 def _put(
     servers: list[Server], place: int | None, server: Server, suffrage: Suffrage, *, keep: tuple[Suffrage, ...]
 ) -> None:
-    """Add a server; one that already has a suffrage in `keep` only changes its address."""
+    """Add a server to a configuration. If it is already present with a suffrage in `keep`, update only its address."""
     if place is None:
         servers.append(replace(server, suffrage=int(suffrage)))
     elif servers[place].suffrage in keep:

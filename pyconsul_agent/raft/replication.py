@@ -2,10 +2,11 @@
 
 Implements docs/internals/raft.md 4.5 and 4.6; the follower's side is in `follower`.
 
-Per peer two streams: heartbeats (own requests, never behind entries) and entries. Entries go one request at a time
-until the first success, then many (pipeline) until an error or refusal. Heartbeats leave every 50 to 100 ms at any
-raft_multiplier: autopilot calls a server healthy only if it heard its leader within 200 ms, and the read lease lives
-from their answers. The reference gets the same from a constant trickle of empty appends, which we do not send.
+Each peer has two streams, so heartbeats never queue behind entries. Entries are sent one request at a time until the
+first success, and are then pipelined until an error or rejection. Heartbeats are sent every 50 to 100 ms regardless of
+raft_multiplier. Autopilot considers a server healthy only if it heard from its leader within 200 ms, and the read lease
+is renewed by heartbeat responses. hashicorp/raft achieves the same with a constant trickle of empty appends, which
+pyconsul does not send.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ BACKOFF_BASE_S = 0.01
 BACKOFF_FAILURES_MAX = 12
 
 
-# -- reign ------------------------------------------------------------------------------------------------------
+# -- leadership -------------------------------------------------------------------------------------------------
 def start(s: State, now: float) -> None:
     """Become the leader: set up the peers, then append the no-op entry that lets this term commit."""
     assert s.role is Role.CANDIDATE and not s.hard_dirty, s.role
@@ -155,7 +156,10 @@ def _choose_resting(s: State, now: float) -> None:
 
 
 def _knows_removal(peer: Peer) -> bool:
-    """Return whether a removed server has its removal and was sent the commit for it, so that it will not campaign."""
+    """Return whether a removed server has received its removal entry and was sent the commit for it.
+
+    Such a server will not campaign.
+    """
     return peer.match >= peer.leaving_index and peer.commit_sent >= peer.leaving_index
 
 

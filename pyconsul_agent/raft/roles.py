@@ -1,6 +1,6 @@
-"""The transition to follower, and the updates of term and known leader.
+"""Transitions a server to follower, and updates its term and known leader.
 
-Every rule uses them when it meets a higher term or a leader, or loses its quorum.
+The other Raft modules call these functions when the server sees a higher term or a leader, or loses its quorum.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def heard_leader(s: State, now: float) -> None:
     s.forget_at = None
     s.quick_tries = 0
     s.deferred = s.outranked = False
-    s.pre_vote = None  # to stand now would be a vote against the lease that we have just renewed
+    s.pre_vote = None  # campaigning now would violate the lease that we just renewed
     s.refusals.clear()
 
 

@@ -1,6 +1,7 @@
 """The state of one raft server with its invariants, and the primitives by which the rules emit effects.
 
-No rules here. The modules election, replication, lease, transfer, membership and snapshotting work on it.
+This module contains no protocol rules. Those are in `election`, `replication`, `lease`, `transfer`, `membership` and
+`snapshotting`.
 """
 
 from __future__ import annotations
@@ -35,13 +36,19 @@ class Sent(MutableRecord):
     previous: int
     """Index of the entry before those in the request. For a snapshot, the snapshot's index."""
     last: int
-    """The peer's log matches ours up to here if it accepts. `last == previous` when no entries are carried."""
+    """The index up to which the peer's log matches ours if it accepts the request.
+
+    It equals `previous` if the request has no entries.
+    """
     commit: int
     """The commit index in the request, or 0 for a snapshot."""
     at: float
-    """Send time. An acceptance extends the lease from here, not from its arrival."""
+    """The time when the request was sent.
+
+    If it is accepted, the lease is extended from this time, not from when the response arrives.
+    """
     size: int = 0
-    """Bytes of its entries, by `log.size_of`."""
+    """The total size of the request's entries, as measured by `log.size_of`."""
 
 
 class Peer(MutableRecord):
@@ -49,8 +56,11 @@ class Peer(MutableRecord):
 
     server: Server
     next: int
-    """Index of the next entry to send: `1 <= next <= log.last + 1`. It advances on sending while `pipelining`, else on
-    acceptance. A refusal or failure moves it back, a refusal even to `match` or below."""
+    """Index of the next entry to send: `1 <= next <= log.last + 1`.
+
+    It advances on sending while `pipelining`, and otherwise on acceptance. A refusal or failure moves it back. A
+    refusal can move it back to `match` or below.
+    """
     contact: float
     """When the peer last responded, even with an error; initially, when it became a peer.
 
@@ -59,19 +69,31 @@ class Peer(MutableRecord):
     heartbeat_at: float
     """When the next regular heartbeat is due."""
     match: int = 0
-    """Highest index up to which it has confirmed that its durable log equals ours; 0 until then. `match <= log.last`,
-    and it decreases only if the peer has lost entries. The commit index follows from the voters' `match`."""
+    """The highest index up to which the peer has confirmed that its durable log matches ours, initially 0.
+
+    It never exceeds `log.last`, and decreases only if the peer has lost entries. The commit index is derived from the
+    voters' `match` values.
+    """
     pipelining: bool = False
-    """False (probing): `appends` holds at most one request. True from an accepted AppendEntries until the next refusal,
-    failure or snapshot: requests leave without waiting, up to the `inflight_*` limits."""
+    """Whether requests are pipelined, up to the `inflight_*` limits.
+
+    Pipelining starts when an AppendEntries is accepted, and stops at the next rejection, failure or snapshot. Otherwise
+    the leader is probing, and `appends` contains at most one request.
+    """
     appends: dict[int, Sent] = field(default_factory=dict)
-    """Sequence -> request in flight. Emptied when one of them is refused or fails, so later replies are ignored."""
+    """The requests in flight, by sequence number.
+
+    Cleared when one of them is rejected or fails, so that later replies are ignored.
+    """
     appends_bytes: int = 0
     """The sum of `size` over `appends`."""
     snapshot_sequence: int = 0
-    """Sequence of the InstallSnapshot in flight, or 0. If set, `appends` holds only it and `pipelining` is off."""
+    """The sequence number of the InstallSnapshot in flight, or 0.
+
+    If set, that is the only request in `appends`, and `pipelining` is off.
+    """
     heartbeats: dict[int, float] = field(default_factory=dict)
-    """Sequence -> send time of the heartbeats in flight; at most `HEARTBEATS_IN_FLIGHT_MAX`."""
+    """The send times of the heartbeats in flight, by sequence number. There are at most `HEARTBEATS_IN_FLIGHT_MAX`."""
     failures: int = 0
     """Failed `appends` requests since the last success or sign of life. Determines the length of the backoff."""
     retry_at: float = 0.0
@@ -79,52 +101,66 @@ class Peer(MutableRecord):
     heartbeat_failures: int = 0
     """Heartbeats lost since the last sign of life. While it is not 0, no extra heartbeat is sent for `verifies`."""
     commit_known: int = 0
-    """Highest commit index that it has confirmed. 0 again after lost heartbeats, since it may have restarted."""
+    """The highest commit index that the peer has confirmed.
+
+    Reset to 0 after lost heartbeats, because the peer may have restarted.
+    """
     commit_sent: int = 0
-    """Highest commit index sent to it, capped at that request's `last`. A refusal or failure resets it to
-    `commit_known`."""
+    """The highest commit index sent to the peer, capped at that request's `last`.
+
+    A refusal or failure resets it to `commit_known`.
+    """
     commit_at: float | None = None
     """When to send the commit index without entries; None if that is not scheduled."""
     leased_at: float = float("-inf")
-    """Send time of the newest request that it accepted as our follower. Never decreases; the read lease rests on it."""
+    """The send time of the newest request that the peer accepted as our follower.
+
+    It never decreases, and the read lease is based on it.
+    """
     acknowledged: int = 0
-    """Highest sequence that it accepted as our follower. Never decreases; `verifies` are proven by it."""
+    """The highest sequence number that the peer accepted as our follower.
+
+    It never decreases, and is used to resolve `verifies`.
+    """
     served_at: float = float("-inf")
     """When the peer was last sent entries, or a heartbeat to confirm leadership."""
     rests_until: float = 0.0
     """The peer receives only regular heartbeats until this time. 0 if requests to it are not delayed."""
     leaving_index: int = 0
-    """0 for a server of the latest configuration. Else the index of its removal: it gets no more heartbeats, and is
-    dropped once it has that entry and was sent its commit, when a request fails, or at `leaving_until`."""
+    """The index of the entry that removed this peer, or 0 if the peer is in the latest configuration.
+
+    A removed peer gets no more heartbeats. It is dropped once it has that entry and was sent its commit, when a request
+    fails, or at `leaving_until`.
+    """
     leaving_until: float = 0.0
     """When to drop a removed peer. Only meaningful while `leaving_index` is set."""
     log_state: int = LogState.COMPLETE
     cannot_connect: bool = False
     """Whether the peer's last heartbeat response reported that it cannot connect to our server port."""
     lacks_log_id: bool = False
-    """It has accepted our entries in this term, and had no log ID then."""
+    """Whether the peer had no log ID when it accepted our entries in this term."""
     is_foreign: bool = False
-    """Its last response said that it has the log of another cluster."""
+    """Whether the peer's last response reported that its log belongs to another cluster."""
 
 
 class Fitness(MutableRecord):
-    """What `handover` knows about this leader's disk and port. It lasts for one term of leadership."""
+    """The health of this leader's disk and server port, as tracked by `handover` during one term of leadership."""
 
     timed_index: int = 0
     """The entry whose write is being timed, or 0."""
     timed_since: float = 0.0
     quorum_took_s: float | None = None
-    """How long the other voters needed to commit that entry, if they were faster than our disk."""
+    """How long the other voters needed to commit the timed entry, if they were faster than our disk."""
     slow_writes_s: float = 0.0
     """The total time of the consecutive slow writes before the one that is being timed."""
     has_complaints: bool = False
-    """Some peer may have `cannot_connect` set."""
+    """Whether any peer may have `cannot_connect` set."""
     is_handing_over: bool = False
     retry_at: float = float("-inf")
 
 
 class Ticket(MutableRecord):
-    """A caller that waits for the entry `index`."""
+    """A caller that is waiting for the log entry at `index`."""
 
     index: int
     ticket: int
@@ -137,19 +173,19 @@ class PreVote(MutableRecord):
     granted: set[str]
     """IDs of the servers that would vote for us, including our own."""
     requests: dict[int, str]
-    """Sequence -> voter's ID, for the requests whose responses still count."""
+    """The voter IDs of the outstanding pre-vote requests, by sequence number."""
     weak: dict[str, int] = field(default_factory=dict)
-    """Voter's ID -> LogState, for those in `granted` that may have lost entries."""
+    """The LogState of each voter in `granted` that may have lost entries, by voter ID."""
 
 
 class Transfer(MutableRecord):
-    """A leadership transfer under way. `sequence` is that of the TimeoutNow, 0 before it is sent."""
+    """A leadership transfer in progress. `sequence` identifies the TimeoutNow request, and is 0 until it is sent."""
 
     ticket: int
     target: str
-    """ID of the voter that is to lead. The TimeoutNow leaves once its `match` is `log.last`."""
+    """The ID of the intended new leader. The TimeoutNow is sent once its `match` reaches `log.last`."""
     until: float
-    """When the transfer fails. A change of target does not extend it."""
+    """The deadline for the transfer. Changing the target does not extend it."""
     sequence: int = 0
     others: list[str] = field(default_factory=list)
     """IDs of the voters to try next if the target is leaving."""
@@ -174,58 +210,78 @@ class State(MutableRecord):
     me: Server
     rng: random.Random
     log: Log
-    # term, vote, and what storage holds or is being given
+    # term, vote, and stored or pending state
     term: int = 0
     """The current term. It never decreases, and `term >= log.last_term`."""
     vote_term: int = 0
     """The term of our last vote: `vote_term <= term`. We vote for at most one candidate in a term."""
     voted_for: bytes = b""
-    """That candidate's address; empty before the first vote. It binds us only while `vote_term == term`."""
+    """The address of the candidate we last voted for, or empty if none.
+
+    The vote is binding only while `vote_term == term`.
+    """
     voted_id: str | None = None
-    """That candidate's ID, since another server may have taken over its address.
+    """The ID of the candidate we last voted for, since another server may have taken over its address.
 
     It is not stored. After a restart it is None, and even the same candidate is refused for the rest of `vote_term`.
     """
     hard_dirty: bool = False
-    """Term or vote have changed since a Ready last took them."""
+    """Whether the term or vote has changed since it was last included in a Ready."""
     hard_storing: bool = False
-    """The Ready under way stores term and vote; implies `storing`. While this or `hard_dirty` is set, every new message
-    goes to `after`."""
+    """Whether the current Ready is persisting the term and vote, which implies `storing`.
+
+    While this or `hard_dirty` is set, every new message goes to `after`.
+    """
     storing: bool = False
-    """A Ready with `must_sync` awaits its `advance`. There is at most one at a time."""
+    """Whether a Ready with `must_sync` is waiting for `advance`. There is at most one at a time."""
     storing_since: float = 0.0
     log_id: bytes = b""
     """The identity of our log; empty until one is known to be committed. It never changes afterwards."""
     new_log_id: bytes = b""
-    """The ID that we propose if we lead a log without one. Empty: we propose none."""
+    """The log ID to propose if we become the leader of a log without one. If empty, no ID is proposed."""
     log_state: int = LogState.COMPLETE
-    """Unless it is COMPLETE, our votes are weak (`election._is_quorum`)."""
+    """Whether our log is known to be complete.
+
+    Unless this is COMPLETE, our votes have limited weight (see `election._is_quorum`).
+    """
     yielded: bool = False
-    """We were the only voter and gave way to another cluster. We never stand again, until an operator recovers us."""
+    """Whether this server was the only voter and yielded to another cluster.
+
+    If so, it never campaigns again until an operator recovers it.
+    """
     standing_dirty: bool = False
-    """`log_id`, `log_state` or `yielded` have changed since a Ready last took them."""
+    """Whether `log_id`, `log_state` or `yielded` has changed since it was last included in a Ready."""
     snapshot: SnapshotMeta | None = None
     """The newest stored snapshot. Its index is `log.snapshot_index`."""
     configurations: list[tuple[int, Configuration]] = field(default_factory=list)
-    """(index, configuration) by ascending index. Only the first can be at or below `commit_index`; the last is in
-    effect. Empty until a bootstrap or a leader brings one."""
+    """The known configurations, as (index, configuration) pairs in index order.
+
+    Only the first can be at or below `commit_index`; the last is in effect. Empty until a bootstrap or a leader
+    provides one.
+    """
     # every role
     role: Role = Role.FOLLOWER
     stopped: bool = False
-    """Set by `Raft.stop` and never cleared; the role stays follower."""
+    """Whether `Raft.stop` was called. This is never cleared, and the server remains a follower."""
     leader_address: str = ""
-    """The leader of `term`, our own address while we lead; empty if none is known."""
+    """The address of the current term's leader, which may be this server, or empty if no leader is known."""
     leader_id: str = ""
-    """Its ID. May be empty although the address is known: raft 1.3 sends none, and `latest` may lack the address."""
+    """The leader's ID.
+
+    It may be empty even if the address is known: raft 1.3 sends none, and `latest` may lack the address.
+    """
     last_contact: float | None = None
-    """When we last accepted a leader's request, granted a vote or ceased to lead. Only reported; no rule reads it."""
+    """When we last accepted a leader's request, granted a vote or stepped down. Used only for reporting."""
     trusted_contact: float | None = None
-    """The same time for the election rules, which reset it to None when they give up on the leader early."""
+    """The election rules' copy of `last_contact`. It is reset to None when they give up on the leader early."""
     bound_until: float = float("-inf")
     """Until this time a leader's read lease may depend on us, so we neither vote for others nor drop that leader."""
     commit_index: int = 0
-    """Highest index known to be committed. Not stored: it starts at the snapshot's index, and decreases only when a
-    restore is reverted. It includes an `unproven` snapshot, so peers are told `committed` instead."""
+    """Highest index known to be committed.
+
+    Not stored: it starts at the snapshot's index, and decreases only when a restore is reverted. It includes an
+    `unproven` snapshot, so peers are sent `committed` instead.
+    """
     caught_up_at: int = 0
     """The first commit index since startup that was known to be current in the cluster, or 0."""
     handed: int = 0
@@ -236,52 +292,79 @@ class State(MutableRecord):
     """When to forget a leader whose process is known to be gone; never before `bound_until`. None without such
     evidence."""
     no_peers_told: bool = False
-    """The event `raft_no_peers` was emitted, and no configuration entry was appended since."""
+    """Whether `raft_no_peers` has been logged since the last configuration entry was appended."""
     quick_tries: int = 0
-    """Campaigns left that are repeated after `election.QUICK_DELAY_S` instead of an election timeout. Set to 0 when a
-    leader is heard or we become one."""
+    """The number of remaining campaigns to retry after `election.QUICK_DELAY_S` instead of an election timeout.
+
+    Reset to 0 when we hear from a leader or become the leader.
+    """
     lacked: int = 0
-    """Index of our latest configuration at the last time that a candidate was found to lack it."""
+    """The index of our latest configuration when we last saw a candidate whose log lacked it."""
     leaving: bool = False
-    """Set by `Raft.leave` and never cleared: we decline transfers, and let others stand first."""
+    """Whether `Raft.leave` was called.
+
+    This is never cleared. A leaving server declines leadership transfers and lets other servers campaign first.
+    """
     deferred: bool = False
     """Whether this leaving server has already postponed a campaign since it last heard from a leader."""
     installing: Installing | None = None
-    """While it is set, we refuse entries and further snapshots, and do not stand for election."""
+    """The snapshot that is being installed, if any.
+
+    During the installation, we reject entries and other snapshots, and do not campaign.
+    """
     foreign: dict[str, float] = field(default_factory=dict)
-    """Server's ID -> when it last turned out to have the log of another cluster; the oldest first."""
+    """When each server was last found to have another cluster's log, by server ID, oldest first."""
     diverged_from: tuple[bytes | None, int] | None = None
     """ID and term of a leader whose log differs from ours in an entry with the same index and term."""
     outranked: bool = False
-    """The leader of a larger or older cluster has claimed us, and we have had no leader of our own since."""
+    """Whether the leader of a larger or older cluster has claimed this server since we last had our own leader."""
     unreachable_leader: str = ""
     """The ID of a leader whose server port we cannot connect to."""
     # candidate
     pre_vote: PreVote | None = None
-    """The latest round, until a leader is heard, a vote is given or the term changes. `role` stays what it was."""
+    """The latest pre-vote round, which does not change `role`.
+
+    It is cleared when we hear from a leader, grant a vote or change terms.
+    """
     votes: set[str] = field(default_factory=set)
-    """IDs of the servers that voted for us in `term`; our own only once it is durable. Empty unless a candidate."""
+    """The IDs of the servers that voted for us in `term`.
+
+    Our own vote is included only once it is durable. Empty unless we are a candidate.
+    """
     weak_votes: dict[str, int] = field(default_factory=dict)
-    """Voter's ID -> LogState, for the others in `votes` that may have lost entries."""
+    """The LogState of each other voter in `votes` that may have lost entries, by voter ID."""
     vote_requests: dict[int, str] = field(default_factory=dict)
-    """Sequence -> voter's ID, of this election only."""
+    """The voter IDs of this election's vote requests, by sequence number."""
     refusals: dict[str, Refusal] = field(default_factory=dict)
-    """Voter's ID -> its last refusal since a leader was known. Used only for diagnostics."""
+    """Each voter's most recent refusal since we last had a leader, by voter ID. Used only for diagnostics."""
     from_transfer: bool = False
-    """This campaign began with a TimeoutNow: it has no pre-vote, and voters grant it although they have a leader."""
+    """Whether this campaign was started by a TimeoutNow.
+
+    If so, it skips the pre-vote, and voters grant their vote even if they have a leader.
+    """
     # leader
     term_start: int = 0
-    """Index of the Noop that began our leadership. Replicas are counted towards a commit only from there on, and reads
-    are proven and membership changes begun only once `commit_index >= term_start`."""
+    """The index of the no-op entry that started our leadership.
+
+    Only entries from this index onward are committed by counting replicas. Reads and membership changes wait until
+    `commit_index >= term_start`.
+    """
     fitness: Fitness = field(default_factory=Fitness)
     proposed_in_term: int = 0
     """The last term in which we proposed a log ID."""
     busy_at: float = float("-inf")
     """When several entries or `verify` calls were last waiting for a quorum at the same time."""
     released: int = 0
-    """Highest index that may go to peers: `released <= log.last` while we lead. Later entries form the next group."""
+    """The highest index that may be sent to peers.
+
+    On the leader, `released <= log.last`. Later entries form the next batch.
+    """
     peers: dict[str, Peer] = field(default_factory=dict)
-    """By ID: every other server of `latest`, and removed ones with a `leaving_index`. Empty unless we lead."""
+    """The replication state of each peer, by ID.
+
+    This covers every other server in `latest`, and removed servers with a `leaving_index`. Empty unless we are the
+    leader.
+    """
     tickets: deque[Ticket] = field(default_factory=deque)
     """Callers waiting for their entries, by ascending index, all above `handed`. When leadership ends, those at or
     below `commit_index` stay and the others fail."""
@@ -293,29 +376,43 @@ class State(MutableRecord):
     Each is (ticket, change, deadline for a quorum of the remaining voters to respond).
     """
     verifies: deque[tuple[int, int]] = field(default_factory=deque)
-    """(ticket, `sequence` when it was asked), oldest first; at most `VERIFIES_MAX`, none unless we lead. One is proven
-    when a quorum has acknowledged a higher sequence."""
+    """The pending leadership checks, as (ticket, `sequence` at request time) pairs, oldest first.
+
+    Only a leader has any, up to `VERIFIES_MAX`. A check succeeds when a quorum has acknowledged a higher sequence
+    number.
+    """
     transfer: Transfer | None = None
-    """Only while we lead. While it is set, proposals and membership changes are refused and the lease does not count.
+    """The leadership transfer in progress, if any.
+
+    During a transfer, the leader rejects proposals and membership changes, and its lease is invalid.
     """
     lease_void: bool = False
-    """We have sent a TimeoutNow, which may still win an election at any time: no lease for the rest of this term."""
+    """Whether the lease is void for the rest of this term.
+
+    This is set after sending a TimeoutNow, whose recipient could win an election at any time.
+    """
     restoring: bool = False
-    """We lead and are between `begin_restore` and `restored`: proposals are refused, membership changes wait."""
+    """Whether this leader is between `begin_restore` and `restored`.
+
+    During that time, proposals are rejected and membership changes wait.
+    """
     unproven: int = 0
     """Index of a restored user snapshot that no quorum is known to have, or 0.
 
     Entries up to this index must not be treated as committed.
     """
     settle: bool = False
-    """The restored snapshot has been committed, and the next Ready must report that to storage."""
+    """Whether the restored snapshot has been committed, and the next Ready must report that to storage."""
     reverting: bool = False
-    """A leader without the restored snapshot was elected, so we are reverting to the state before the restore."""
+    """Whether we are reverting to the pre-restore state because a leader without the restored snapshot was elected."""
     revert_given: bool = False
-    """A Ready has handed the revert to the driver; implies `reverting`."""
+    """Whether a Ready has passed the revert to the driver. Implies `reverting`."""
     # output, and caches
     sequence: int = 0
-    """The number of the last request. It only grows, across terms too, so it orders requests by when they were made."""
+    """The sequence number of the last request.
+
+    It increases monotonically, even across terms, so it orders requests by creation time.
+    """
     ticket: int = 0
     """The last ticket issued. Each ticket is resolved exactly once."""
     before: list[Outgoing] = field(default_factory=list)
@@ -325,9 +422,9 @@ class State(MutableRecord):
     answers: list[Answer] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     lease_end: tuple[int, Configuration | None, float] = (0, None, 0.0)
-    """Cache of `lease.has_no_rival`: a term, a configuration, and a time until which the lease holds for these two."""
+    """The cache for `lease.has_no_rival`: a term, a configuration, and the lease expiry computed for them."""
     _voting: tuple[Configuration, list[Server]] | None = None
-    """Cache of `voting`; valid while its configuration is the very object `latest`."""
+    """The cached result of `voting`, which is valid while its configuration is the same object as `latest`."""
 
     # -- views --------------------------------------------------------------------------------------------------
     @property
@@ -352,12 +449,12 @@ class State(MutableRecord):
 
     @property
     def recovering(self) -> bool:
-        """Whether our log still ends in the snapshot of a recovery: no leader has added to it since."""
+        """Whether our log still ends at a recovery snapshot, meaning that no leader has appended to it since."""
         return self.snapshot is not None and self.snapshot.recovered and self.log.last == self.snapshot.index
 
     @property
     def is_stray(self) -> bool:
-        """Whether our data belong to another cluster than the one that we are in."""
+        """Whether this server's data belongs to a different cluster from the one that it has joined."""
         return self.yielded or self.outranked
 
     def complete_log(self) -> None:

@@ -2,33 +2,35 @@
 
 The core (`raft.core.Raft`) is a state machine without clock, disk or network:
 
-    raft.receive(token, request, now)          a peer's request; `token` names it until its Reply comes out
-    raft.received_reply(sequence, reply, now)  the answer to a Request that came out, or an error text / None (lost)
-    raft.peer_reachable(id, now)               something was heard of that server: end its back-off
+    raft.receive(token, request, now)          a peer's request; `token` identifies it in the Reply
+    raft.received_reply(sequence, reply, now)  the response to a Request, an error text, or None if it was lost
+    raft.peer_reachable(id, now)               that server is reachable again, so end its backoff
     raft.peer_refused(id, now)                 evidence that its process is gone
     raft.tick(now)                             time has passed; call at `ready.deadline`
-    raft.bootstrap(configuration, now)         first configuration of a virgin server
+    raft.bootstrap(configuration, now)         first configuration of a new server
     raft.propose(kind, data, now, extensions, appended_at) -> ticket
-    raft.change(change, now) -> ticket         membership
+    raft.change(change, now) -> ticket         membership change
     raft.transfer(now, target) -> ticket       leadership transfer
-    raft.leave()                               this server is on its way out: others are to lead
+    raft.leave()                               this server is leaving, so another server should lead
     raft.verify(now) -> ticket                 a round of heartbeats that proves leadership
-    raft.snapshot_taken(meta, now)             the driver stored a snapshot; the log may be cut
+    raft.snapshot_taken(meta, now)             the driver stored a snapshot; the log may be compacted
     raft.begin_restore(now) / restored(meta, now)   a user's snapshot replaces the state machine
-                                                    (raft.snapshotting tells how that survives crashes)
-    ready = raft.ready(now)                    what to do now (None: nothing)
-    ready = raft.ready_to_apply(now)           optional, before `ready`: what is committed, with nothing to store
-    raft.advance(done, now)                    what has been done
+                                                    (raft.snapshotting explains how that survives crashes)
+    ready = raft.ready(now)                    the next batch of effects, or None
+    ready = raft.ready_to_apply(now)           optional, before `ready`: committed entries, with nothing to store
+    raft.advance(done, now)                    report that a Ready has been stored
 
-The driver performs a Ready in this order: `before_sync` leaves at once; `hard_state`, `truncate_from`, `entries`,
-`install`, `compact_to` become durable in one transaction; then `after_sync` leaves and `advance` is called.
-That split is the promise that nothing is acknowledged before it is durable, in one data type.
+The driver processes a Ready in this order. First it sends `before_sync`. Then it persists `hard_state`,
+`truncate_from`, `entries`, `install` and `compact_to` in one transaction. Finally it sends `after_sync` and calls
+`advance`. This order guarantees that nothing is acknowledged before it is durable.
 
-`advance` answers exactly those Readies whose `must_sync` is true; there is at most one of them at a time. Inputs and
-`ready` may be called while the disk works: such a Ready has only `before_sync`, `answers`, `events`, `deadline`, so
-that a heartbeat never waits for a disk. What comes in meanwhile becomes one transaction afterwards (group commit).
-A ticket is answered in the Ready that hands out its entry (or a later one): apply `committed`, then do `answers`.
-A Ready with `install` or `revert` stores nothing else but perhaps `hard_state`.
+Call `advance` only for a Ready whose `must_sync` is true. At most one such Ready is outstanding at a time. The input
+methods and `ready` may be called during a disk write. The resulting Ready has only `before_sync`, `answers`, `events`
+and `deadline`, so a heartbeat never waits for the disk. Writes that accumulate during that time form the next
+transaction (group commit).
+
+A ticket is resolved in the Ready that delivers its entry, or in a later one, so apply `committed` before handling
+`answers`. A Ready with `install` or `revert` stores nothing else, except possibly `hard_state`.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ from pyconsul_agent.structs.raft import (
 )
 
 UNEXPECTED_COMMAND = "unexpected command"
-"""The error text of a peer that does not know a request."""
+"""The error that a peer returns for an unknown request type."""
 LEAVING = "server is leaving"
 """The error text with which a leaving server declines a TimeoutNow (pyconsul only)."""
 ANOTHER_LOG = "the two servers have the logs of different clusters"
@@ -75,7 +77,7 @@ class Refusal(Record):
     asked_in_term: int
     term: int
     is_weak: bool = False
-    """The voter agreed, but it may have lost its log, so its vote counts only together with enough others."""
+    """Whether the voter agreed but may have lost its log, so that its vote counts only with enough other votes."""
 
 
 class HardState(Record):
@@ -87,14 +89,18 @@ class HardState(Record):
     log_id: bytes = b""
     log_state: int = LogState.COMPLETE
     yielded: bool = False
-    """`log_id`, `log_state` and `yielded` are described in `State`. Messages do not wait for them to be stored."""
+    """Whether this server has yielded to another cluster.
+
+    See `State` for details of `log_id`, `log_state` and `yielded`. Messages do not wait for these three fields to be
+    stored.
+    """
 
 
 class Request(Record, eq=False):
-    """Send `message` to `to`; hand its answer back under `sequence`.
+    """An effect that sends `message` to `to`. The driver reports the response under `sequence`.
 
-    `heartbeat` requests go over a connection of their own, not behind entries. For an InstallSnapshotRequest the
-    driver attaches the stream of its snapshot `snapshot_id`.
+    `heartbeat` requests use a separate connection, so they never queue behind entries. For an InstallSnapshotRequest
+    the driver attaches the stream of its snapshot `snapshot_id`.
     """
 
     sequence: int
@@ -124,16 +130,17 @@ class Answer(Record, eq=False):
 
 
 class InstallSnapshot(Record):
-    """Replace the log and the state machine by the received snapshot that the driver holds under `token`.
+    """Replace the log and the state machine with the received snapshot that the driver holds under `token`.
 
     Afterwards the stored log is empty and the next entry is `meta.index` + 1. `meta.id` is empty: the driver's store
-    names it. If it cannot be restored nothing may change; say so with `Done.installed` False and the reason.
+    assigns it. If the snapshot cannot be restored, the driver must change nothing, and must report `Done.installed` as
+    False with the reason.
     """
 
     token: int
     meta: SnapshotMeta
     unproven: bool = False
-    """Keep what is replaced (the snapshot before it, entries before its index) until `settle` or `revert`."""
+    """Whether to keep the previous snapshot and the earlier entries until `settle` or `revert`."""
 
 
 class Ready(Record, eq=False):
@@ -142,18 +149,18 @@ class Ready(Record, eq=False):
     before_sync: tuple[Outgoing, ...] = ()
     hard_state: HardState | None = None
     truncate_from: int | None = None
-    """Delete stored entries with index >= this, before appending."""
+    """If set, delete the stored entries from this index onward before appending."""
     entries: tuple[LogEntry, ...] = ()
     install: InstallSnapshot | None = None
     compact_to: int | None = None
-    """Delete stored entries with index <= this."""
+    """If set, delete the stored entries up to and including this index."""
     settle: bool = False
-    """The newest snapshot is committed, so the state kept from before it can be deleted."""
+    """Whether the newest snapshot is committed, so the state kept from before it can be deleted."""
     revert: bool = False
     """Discard the newest snapshot and the entries after it, and continue from the state kept from before it."""
     after_sync: tuple[Outgoing, ...] = ()
     committed: tuple[LogEntry, ...] = ()
-    """Newly committed entries in order, to be applied; each is given exactly once per process."""
+    """The newly committed entries to apply, in order. Each entry is delivered exactly once per process."""
     answers: tuple[Answer, ...] = ()
     events: tuple[Event, ...] = ()
     deadline: float | None = None
@@ -174,7 +181,7 @@ class Ready(Record, eq=False):
 
 
 class Done(Record, eq=False):
-    """What the driver has finished: the highest index that is durable, and whether an install succeeded."""
+    """The driver's report of completed work: the highest durable index, and whether an install succeeded."""
 
     stable_index: int = 0
     installed: bool | None = None
@@ -187,7 +194,7 @@ class Done(Record, eq=False):
 
 
 class Event(Record):
-    """Something an operator should see; `name` is a log event name, `fields` its values in order."""
+    """An event to log for the operator. `name` is the log event name, and `fields` contains its values in order."""
 
     name: str
     fields: tuple[tuple[str, object], ...] = ()
@@ -203,7 +210,7 @@ class Change(Record):
     server: Server = Server()
     previous_index: int = 0
     addresses: Mapping[str, str] = field(default_factory=dict)
-    """For `move_servers`: ID -> new address.
+    """The new address of each server by ID, for `move_servers`.
 
     One entry moves all servers, since two may have swapped addresses. This is safe because the voters do not change.
     """
@@ -221,11 +228,14 @@ class InitialState(Record):
     configurations: tuple[tuple[int, Configuration], ...] = ()
     """(index, configuration) of every configuration entry still in the log, in order."""
     unproven: bool = False
-    """The snapshot comes from a user restore and is not known to be committed. The state that it replaced is kept."""
+    """Whether the snapshot comes from a user restore and is not known to be committed.
+
+    The state that it replaced is kept.
+    """
 
 
 class LogReader(Protocol):
-    """Durable entries that the core no longer holds in memory. Reads are short and synchronous."""
+    """Reads durable entries that the core no longer holds in memory. Reads are short and synchronous."""
 
     def term(self, index: int) -> int | None:
         """Return the term of the stored entry, or None if it does not exist."""
