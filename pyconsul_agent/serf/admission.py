@@ -21,7 +21,7 @@ Veto = Callable[[Sequence[Member]], str | None]
 
 
 class Admission:
-    """The rules of one pool."""
+    """The admission rules of one gossip pool."""
 
     def __init__(self, networks: Sequence[str] | None, veto: Veto | None) -> None:
         """Set the rules.
@@ -57,6 +57,6 @@ class Admission:
 
 
 def same_identity(old_meta: bytes | None, new_meta: bytes | None) -> bool:
-    """Return whether both metas carry the same, non-empty node ID."""
+    """Return whether both nodes' metadata contains the same, non-empty node ID."""
     old = tags_of(old_meta or b"").get("id", "")
     return bool(old) and old == tags_of(new_meta or b"").get("id", "")

@@ -1,7 +1,7 @@
 """Serf's broadcast queues of intents, queries and user events, with tickets for senders that wait.
 
-Three queues, since intents go before queries and these before user events when a packet is short of space
-(docs/internals/gossip.md 8).
+There are three queues because, when packet space is limited, intents take priority over queries, and queries over user
+events (docs/internals/gossip.md 8).
 """
 
 from __future__ import annotations
@@ -13,14 +13,17 @@ from pyconsul_agent.swim.effects import LogLevel, LogLine, log_line
 
 
 class Broadcasts:
-    """The queues of one node. A ticket stands for one announcement whose sender waits for its last transmission."""
+    """One node's broadcast queues.
+
+    A ticket identifies a broadcast whose sender is waiting for its last transmission.
+    """
 
     def __init__(self, config: SerfConfig) -> None:
         self._config = config
         mult = config.retransmit_mult
         self.intents, self.queries, self.events = (TransmitLimitedQueue(mult) for _ in range(3))
         self._queues = (self.intents, self.queries, self.events)
-        self._tickets: dict[int, float] = {}  # ticket -> when waiting for its transmissions ends
+        self._tickets: dict[int, float] = {}  # ticket -> deadline for its transmissions
         self._ticket_count = 0
 
     def __len__(self) -> int:

@@ -1,4 +1,4 @@
-"""Lamport's clock: a counter that is always ahead of everything seen."""
+"""A Lamport clock: a counter that is always ahead of every time that it has seen."""
 
 from __future__ import annotations
 

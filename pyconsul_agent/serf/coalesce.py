@@ -87,7 +87,7 @@ class Coalescer(MutableRecord):
 
     @property
     def is_on(self) -> bool:
-        """Whether anything is held back at all."""
+        """Whether coalescing is enabled for any kind of event."""
         return self._member_window.is_on or self._user_window.is_on
 
     def apply(self, effects: Sequence[EffectT], now: float) -> list[EffectT | MemberEvent | UserEvent]:

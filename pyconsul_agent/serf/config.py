@@ -11,15 +11,18 @@ QUERY_RESPONSE_BYTES_MAX = 1024
 EVENT_SLOTS = 512
 """How many Lamport times back duplicate user events and queries are detected."""
 EVENTS_PER_SLOT_MAX = 512
-"""The maximum number of distinct events (or queries) per Lamport time. Further ones are dropped. Not in serf."""
+"""The maximum number of distinct events (or queries) per Lamport time.
+
+Further ones are dropped. Upstream serf has no such limit.
+"""
 INTENTS_MAX = 4096
-"""The maximum number of intents buffered for members that are not known yet. Not in serf."""
+"""The maximum number of intents buffered for members that are not known yet. Upstream serf has no such limit."""
 PENDING_QUERIES_MAX = 64
-"""The maximum number of this node's pending queries, including conflict queries. Not in serf."""
+"""The maximum number of this node's pending queries, including conflict queries. Upstream serf has no such limit."""
 
 
 class SerfConfig(GoStruct):
-    """Timing and limits of one pool. Spans in seconds."""
+    """The timing and limits of one gossip pool. Durations are in seconds."""
 
     pool: str = "lan"
     user_event_bytes_max: int = 512
@@ -52,7 +55,7 @@ class SerfConfig(GoStruct):
     answers_key_queries: bool = True
     """Whether to serve key queries.
 
-    Off with enrollment, as listing keys would reveal a new key to holders of the old.
+    Disabled with enrollment, because listing keys would reveal a new key to anyone who has the old one.
     """
     allowed_networks: tuple[str, ...] | None = None
-    """CIDRs that members may be in; None: any address."""
+    """The CIDR ranges that member addresses must be in, or None to allow any address."""

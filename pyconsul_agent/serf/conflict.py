@@ -1,4 +1,4 @@
-"""Resolves a conflict of two nodes over one name, by a majority vote of the pool (docs/internals/gossip.md 10)."""
+"""Resolves a name conflict between two nodes by a majority vote of the pool (docs/internals/gossip.md 10)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class NameVote(MutableRecord):
 
 
 class NameConflicts:
-    """Claims of two nodes to one name, as this node sees them."""
+    """Tracks conflicts in which two nodes claim the same name."""
 
     def __init__(
         self, name: str, ask_owner: Callable[[Node, float], int] | None, emit: Callable[[SerfEffect], None]
@@ -61,7 +61,7 @@ class NameConflicts:
             text = "Node name conflicts with another node. Names must be unique!"
             address = f"{other.address}:{other.port}"
             self._emit(log_line(LogLevel.ERROR, text, node=other.name, address=address))
-            if not same_identity(existing.meta, other.meta):  # else it is us, at an address we have left
+            if not same_identity(existing.meta, other.meta):  # otherwise it is this node at a previous address
                 self.taken_by = other.endpoint
             self._ask_for_our_name(existing, now)
         else:

@@ -119,7 +119,10 @@ class ServerInfo(Record, kw_only=True):
     expect: int = 0
     build: tuple[int, int, int] = (0, 0, 0)
     is_ours: bool = False
-    """Whether it runs pyconsul: it has our tag, or our default `build` tag, which lacks a revision."""
+    """Whether the server runs pyconsul.
+
+    It does if it has the pyconsul tag, or pyconsul's default `build` tag, which lacks a revision.
+    """
     protocol: int = 0
     raft_version: int = 0
     acls: str = ""
@@ -128,7 +131,7 @@ class ServerInfo(Record, kw_only=True):
     status: MemberStatus = MemberStatus.NONE
     features: dict[str, int] = field(default_factory=dict)
     abilities: tuple[str, ...] = ()
-    """The capabilities that it has beyond those of Consul and pyconsul 0.3.0."""
+    """The capabilities that the server has beyond those of Consul and pyconsul 0.3.0."""
 
     @property
     def short_name(self) -> str:
@@ -182,7 +185,7 @@ def parse_server(member: Member) -> ServerInfo | None:
 
 
 def grpc_ports(member: Member) -> dict[str, str]:
-    """Return the gRPC ports that a server of a later version announces, by tag."""
+    """Return the gRPC ports that a newer server announces, by tag."""
     return {name: str(port) for name in GRPC_PORT_TAGS if (port := _number(member.tags.get(name)) or 0) > 0}
 
 
@@ -192,7 +195,7 @@ def client_datacenter(member: Member) -> str | None:
 
 
 def parse_build(text: str) -> tuple[int, int, int] | None:
-    """The first "1.2.3" in a build tag.
+    """Parse the first version number, such as "1.2.3", in a build tag.
 
     >>> parse_build("1.10.11:abcdef")
     (1, 10, 11)
@@ -218,7 +221,7 @@ def wan_name(node: str, datacenter: str) -> str:
 
 
 def short_name(name: str, datacenter: str) -> str:
-    """Inverse of `wan_name`."""
+    """Strip the datacenter suffix from a WAN pool name. This is the inverse of `wan_name`."""
     return name.removesuffix("." + datacenter)
 
 
@@ -241,8 +244,8 @@ class LanRules(Record):
             if node_id:
                 if member.status is MemberStatus.LEFT:
                     continue
-                # compat: one that failed conflicts with nobody, or an agent that was renamed could not come back, nor
-                # anybody join those who remember its old name.
+                # compat: a failed member never conflicts. Otherwise a renamed agent could not rejoin, and no agent
+                # could join members that remember its old name.
                 failed = member.status is MemberStatus.FAILED
                 reason = None if failed else self._id_conflict(member, node_id, seen)
                 if reason is not None:
@@ -269,7 +272,8 @@ class LanRules(Record):
             return None
         if datacenter != self.datacenter:
             return f"Member '{member.name}' part of wrong datacenter '{datacenter}'"
-        # compat: Consul takes it; the two pools then merge for good, and every later join fails on the doubled IDs.
+        # compat: Consul accepts the member. The two pools then merge permanently, and every later join fails on
+        # duplicate IDs.
         if server and member.port == WAN_PORT and server.short_name != server.name and not server.wan_join_port:
             return (
                 f"Member '{member.name}' belongs to the WAN pool: join its LAN port (8301 by default), not {WAN_PORT}"

@@ -1,8 +1,9 @@
 """Vivaldi network coordinates: a point per node such that distances predict round-trip times.
 
-Own position moves a little with every measured ping (Dabek et al. 2004, with height; adjustment term after Lee et al.
-2010; a pull towards the origin against drift). Pure arithmetic: measuring is swim's, carrying is `wire.serf`'s. Seconds
-everywhere. The order of the floating-point operations is part of the contract, vectors compare results.
+The local coordinate moves a little with every measured ping (Dabek et al. 2004, with height; adjustment term after Lee
+et al. 2010; a pull towards the origin against drift). This module only does the arithmetic: `swim` takes the
+measurements, and `wire.serf` encodes coordinates. All times are in seconds. The order of floating-point operations must
+not change, because test vectors compare the results.
 """
 
 from __future__ import annotations
@@ -50,13 +51,13 @@ def distance_s(a: VivaldiCoordinate, b: VivaldiCoordinate) -> float:
 
 
 def distance_ns(a: VivaldiCoordinate, b: VivaldiCoordinate) -> int:
-    """Like `distance_s`, but in nanoseconds."""
+    """Estimate the round-trip time between two coordinates in nanoseconds."""
     if len(a.vec or ()) != len(b.vec or ()):
         raise CoordinateError("dimensions aren't compatible")
     raw = _raw_distance(a, b)
     adjusted = raw + a.adjustment + b.adjustment
     nanoseconds = (adjusted if adjusted > 0.0 else raw) * 1e9
-    return int(nanoseconds) if abs(nanoseconds) < DISTANCE_NS_MAX else DISTANCE_NS_MAX  # also when it is no number
+    return int(nanoseconds) if abs(nanoseconds) < DISTANCE_NS_MAX else DISTANCE_NS_MAX  # also covers NaN
 
 
 def is_valid(coordinate: VivaldiCoordinate) -> bool:
@@ -90,7 +91,7 @@ class CoordinateClient:
         self._samples = [0.0] * ADJUSTMENT_WINDOW
         self._sample_index = 0
         self._latencies: dict[str, tuple[float, ...]] = {}
-        self._cache: dict[str, array[float]] = {}  # as bare doubles: a third of the size
+        self._cache: dict[str, array[float]] = {}  # raw doubles use a third of the memory
         self.resets = 0
 
     @property
@@ -107,7 +108,10 @@ class CoordinateClient:
         return VivaldiCoordinate(vec=tuple(vec), error=error, adjustment=adjustment, height=height)
 
     def observe(self, node: str, other: VivaldiCoordinate, rtt_s: float) -> VivaldiCoordinate:
-        """Update from a ping of `node`, and remember its coordinate. Raises CoordinateError, changing nothing."""
+        """Update the local coordinate from a ping of `node`, and cache that node's coordinate.
+
+        If this raises CoordinateError, nothing has changed.
+        """
         if len(other.vec or ()) != len(self._me.vec or ()):
             raise CoordinateError("dimensions aren't compatible")
         if not is_valid(other) or not math.isfinite(_raw_distance(self._me, other)):

@@ -70,7 +70,7 @@ MESSAGE_BYTES_MAX = 16 * 1024
 
 
 class Serf:
-    """One node in one pool."""
+    """The serf state machine of one node in one gossip pool."""
 
     def __init__(
         self,
@@ -169,7 +169,7 @@ class Serf:
         return due
 
     def tick(self, now: float) -> None:
-        """Do what is due: reap, reconnect, prune, time out, flush the snapshot."""
+        """Run the tasks that are due: reaping, reconnects, pruning, timeouts and snapshot flushes."""
         self._now = now
         due = self.next_deadline()
         if due is None or now < due:
@@ -218,7 +218,7 @@ class Serf:
         self._collect()
 
     def _collect(self) -> None:
-        """Move what the parts produced into the effects."""
+        """Collect the pending output of the subcomponents as effects."""
         if self._table.changes:
             for change in self._table.changes:
                 self._effects.append(change)
@@ -358,7 +358,7 @@ class Serf:
         return self._intents.announce_leave(name, now, prune=prune)
 
     def user_event(self, name: str, payload: bytes, *, coalesce: bool = False) -> None:
-        """Broadcast a user event, delivered here too. Raises UserEventTooLong."""
+        """Broadcast a user event and deliver it locally. Raises UserEventTooLong."""
         limit = self.config.user_event_bytes_max
         message, data = self._events.stamp(name, payload, coalesce=coalesce, bytes_max=limit)
         self._events.hear(message)
@@ -442,7 +442,7 @@ class Serf:
         return self._admission.address_allowed(address)
 
     def same_identity(self, old_meta: bytes | None, new_meta: bytes | None) -> bool:
-        """Return whether both metas carry the same, non-empty node ID."""
+        """Return whether both nodes' metadata contains the same, non-empty node ID."""
         return same_identity(old_meta, new_meta)
 
     # --- views --------------------------------------------------------------------------------------------------
@@ -480,12 +480,12 @@ class Serf:
 
     @property
     def tags(self) -> Mapping[str, str]:
-        """Our tags."""
+        """The local node's tags."""
         return self._tags
 
     @property
     def coordinate(self) -> VivaldiCoordinate:
-        """Our coordinate."""
+        """The local node's network coordinate."""
         return self._coordinates.coordinate
 
     def cached_coordinate(self, name: str) -> VivaldiCoordinate | None:

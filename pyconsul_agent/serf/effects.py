@@ -10,14 +10,14 @@ from pyconsul_agent.wire.gossip import Address
 
 
 class SendUser(Record):
-    """Hand `data` to `Swim.send_user`: one message to one place."""
+    """An effect that sends `data` to a single address with `Swim.send_user`."""
 
     to: Address
     data: bytes
 
 
 class Reconnect(Record):
-    """Try to join a failed member again, quietly."""
+    """An effect that silently tries to reconnect to a failed member."""
 
     name: str
     to: Address
@@ -44,7 +44,7 @@ class IntentSent(Record):
 
 
 class QueryReceived(Record):
-    """A query for the application; answer with `Serf.respond`."""
+    """An incoming query for the application, which responds with `Serf.respond`."""
 
     ltime: int
     id: int
@@ -62,7 +62,7 @@ class QueryAnswered(Record):
 
 
 class QueryFinished(Record):
-    """Our query has reached its deadline."""
+    """A query sent by this node has reached its deadline."""
 
     id: int
 

@@ -1,7 +1,7 @@
-"""User events: each is delivered once, whatever number of times and ways it arrives (docs/internals/gossip.md 10).
+"""Delivers each user event once, no matter how often or by which path it arrives (docs/internals/gossip.md 10).
 
-A ring of the last 512 Lamport times remembers what was seen. The ring also travels in push/pulls, so that a node which
-missed a broadcast gets it there.
+A ring buffer records the events of the last 512 Lamport times. The buffer is also sent in push/pulls, so a node that
+missed a broadcast still receives the event.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class _Slot(MutableRecord):
 
 
 class UserEvents:
-    """The recently seen user events, and the clock that stamps this node's own."""
+    """The recently seen user events, and the clock that stamps this node's events."""
 
     def __init__(self, emit: Callable[[SerfEffect], None]) -> None:
         self._emit = emit

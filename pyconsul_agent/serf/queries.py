@@ -58,9 +58,9 @@ PING_QUERY = INTERNAL_PREFIX + "ping"
 CONFLICT_QUERY = INTERNAL_PREFIX + "conflict"
 
 OPEN_QUERIES_MAX = 256
-"""The maximum number of queries awaiting a response from the application. Not in serf."""
+"""The maximum number of queries awaiting a response from the application. Upstream serf has no such limit."""
 ANSWERS_MAX = 1 << 17
-"""The maximum number of acks and responses counted for one of this node's queries. Not in serf."""
+"""The maximum number of acks and responses counted for one of this node's queries. Upstream serf has no such limit."""
 RELAYS_MAX = 5
 """The maximum number of relayed copies of a response. Serf accepts any number up to 255 from any sender."""
 
@@ -98,14 +98,14 @@ class _Slot(MutableRecord):
 
 
 class OpenQuery(Record):
-    """A query that may be answered once, until `deadline` (monotonic s)."""
+    """A received query that accepts one response until `deadline` (in monotonic seconds)."""
 
     query: Query
     deadline: float
 
 
 class QueryBuffer:
-    """Queries seen, and those that still may be answered by the application."""
+    """Tracks the queries already seen, and the queries that the application can still respond to."""
 
     def __init__(self) -> None:
         self.clock = LamportClock()
@@ -168,7 +168,7 @@ class QueryHandler:
 
     @property
     def clock(self) -> LamportClock:
-        """Lamport time of queries."""
+        """The Lamport clock for queries."""
         return self._book.clock
 
     def ignore_before(self, ltime: int) -> None:

@@ -1,8 +1,8 @@
-"""Plans the search for servers that an agent met before and no longer sees.
+"""Plans the search for servers that an agent knew earlier but can no longer see.
 
 See docs/internals/reliability.md#one-cluster.
 
-Pure: the driver (runtime/gossip/search.py) dials, asks, and keeps what is remembered.
+This module does no I/O. The driver (runtime/gossip/search.py) dials, sends queries and persists the known servers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pyconsul_agent.structs.member import Member, MemberEvent, MemberEventKind, 
 from pyconsul_agent.wire.known_servers import KnownServer, KnownServers
 
 SERVERS_MAX = 64
-"""The maximum number of remembered servers. The one met longest ago is evicted first."""
+"""The maximum number of remembered servers. The least recently seen server is evicted first."""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.5, 10.0
 PAUSE_GROWTH = 1.5
 SETTLED_S = 600.0
@@ -37,7 +37,7 @@ class Round(Record):
 
 
 class Search:
-    """Plans the rounds of one agent's search in its LAN pool. A client that has a server looks for no other."""
+    """Plans the rounds of one agent's search in its LAN pool. A client that has a server does not search for more."""
 
     def __init__(self, own_id: str, datacenter: str, memory: KnownServers, now: float, *, is_server: bool) -> None:
         self._own_id = own_id
@@ -64,7 +64,7 @@ class Search:
         if server_id == self._own_id:
             return False
         if event.kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
-            self._left = False  # whoever has company did not leave it
+            self._left = False  # an agent that sees other members has not left the pool
             return self._meet(event.member)
         if event.kind is MemberEventKind.REAP:
             self._servers.pop(server_id, None)
@@ -83,7 +83,7 @@ class Search:
     def look(self, members: Sequence[Member], now: float, *, is_settled: bool) -> Round:
         """Plan a round for the servers missing from `members`.
 
-        `is_settled` means a known leader, or a server for a client.
+        `is_settled` means that a leader is known or, on a client agent, that a server is known.
         """
         if is_settled and now > self._ends:
             known = {member.tags.get("id") for member in members}
@@ -115,6 +115,6 @@ class Search:
         return info is not None and info.id != self._own_id
 
     def _missing(self, members: Sequence[Member]) -> tuple[KnownServer, ...]:
-        """Return the known servers that are absent or failed. One that was seen leaving is not missing."""
+        """Return the known servers that are absent or failed. A server that was seen leaving is not missing."""
         seen = {member.tags.get("id") for member in members if member.status is not MemberStatus.FAILED}
         return tuple(server for server in self._servers.values() if server.id not in seen)

@@ -1,7 +1,7 @@
-"""Decides the lines of serf's snapshot file and when they are written, so that a restarted agent finds its peers.
+"""Decides what to write to serf's snapshot file and when, so that a restarted agent finds its peers.
 
-Protocol: docs/internals/gossip.md, section 12. Lines are gathered and handed out at most every half second. Reading is
-`wire.serf_snapshot.replay`; the disk is the driver's.
+Protocol: docs/internals/gossip.md, section 12. Lines are batched and emitted at most every half second.
+`wire.serf_snapshot.replay` parses the file, and the driver performs the disk I/O.
 """
 
 from __future__ import annotations

@@ -233,7 +233,7 @@ class MemberTable(MutableRecord):
     # --- forgetting -------------------------------------------------------------------------------------------
 
     def prune_due(self, now: float) -> None:
-        """Erase pruned members whose time to leave is over; one that came back to life stays."""
+        """Erase pruned members whose grace period has expired, unless they have become alive again."""
         for name in [name for name, due in self.pending_prunes.items() if due <= now]:
             del self.pending_prunes[name]
             record = self.records.get(name)
@@ -241,7 +241,7 @@ class MemberTable(MutableRecord):
                 self._erase(name)
 
     def reap(self, now: float) -> None:
-        """Erase members that failed or left long ago, and intents that no member followed."""
+        """Erase members that failed or left long ago, and intents for members that never appeared."""
         for name in self._older(self.failed, now, self.config.reconnect_timeout_s):
             self._erase(name)
         for name in self._older(self.left, now, self.config.tombstone_timeout_s):
