@@ -1,5 +1,5 @@
 """The SWIM failure detector with Lifeguard, compatible with memberlist, as a state machine without I/O.
 
-Begin with `core`, then `members` (the records and their rules) and `probe`. `serf` is the layer above, and
+Start with `core`, then `members` (the records and their rules) and `probe`. `serf` is the layer above, and
 `runtime.gossip` the driver. Protocol: docs/internals/gossip.md.
 """

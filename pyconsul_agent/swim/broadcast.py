@@ -24,14 +24,14 @@ class _Entry(Record):
 
 
 class TransmitLimitedQueue:
-    """Broadcasts waiting for their transmissions. A message with a name replaces the one of the same name."""
+    """A queue of broadcasts awaiting transmission. A named message replaces any queued message with the same name."""
 
     def __init__(self, retransmit_mult: int) -> None:
         self._mult = retransmit_mult
         self._entries: SortedDict[_Key, _Entry] = SortedDict()
-        """In sending order, by (transmissions so far, -length, -id); at most `QUEUE_MAX`."""
+        """Up to `QUEUE_MAX` queued entries in sending order, keyed by (transmission count, -length, -id)."""
         self._by_name: dict[str, _Key] = {}
-        """The present key of each entry that has a name. No two entries share a name."""
+        """The current key of each entry that has a name. No two entries share a name."""
         self._finished: list[int] = []
         """Tickets of the entries that have left the queue since `take_finished`."""
         self._last_id = 0

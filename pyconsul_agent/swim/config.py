@@ -9,7 +9,7 @@ from pyconsul_agent.structs.base import GoStruct
 
 META_BYTES_MAX = 512
 HANDOFF_QUEUE_MAX = 1024
-"""Alive, suspect, dead and user messages waiting to be handled, in each of the two queues."""
+"""The capacity of each of the two queues for unprocessed alive, suspect, dead and user messages."""
 PUSH_PULL_STREAMS_MAX = 128
 """The maximum number of concurrent incoming push/pulls. The driver closes further ones without responding."""
 PUSH_PULL_SCALE_THRESHOLD = 32
@@ -20,7 +20,10 @@ MEMBERS_MAX = 1 << 20
 
 
 class SwimConfig(GoStruct):
-    """Timing and limits of one pool. Spans in seconds. Defaults: memberlist's LAN values, Consul's reclaim time."""
+    """The timing and limits of one gossip pool.
+
+    Durations are in seconds. The defaults are memberlist's LAN values, with Consul's reclaim time.
+    """
 
     protocol_min: int = 1
     protocol_max: int = 5
@@ -91,7 +94,7 @@ WAN = SwimConfig(
     extra_pings_max=0,
     compresses_packets=True,
     gossip_interval_s=0.5,
-    gossip_nodes=3,  # memberlist says 4; Consul's own WAN pool uses 3
+    gossip_nodes=3,  # memberlist uses 4; Consul's own WAN pool uses 3
     gossip_to_the_dead_s=60.0,
 )
 LOCAL = SwimConfig(

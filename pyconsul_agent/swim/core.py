@@ -68,7 +68,7 @@ COMPLAINTS_MAX = 20
 
 
 class Swim:
-    """One member of one pool."""
+    """The SWIM state machine of one member in one gossip pool."""
 
     def __init__(
         self, config: SwimConfig, *, name: str, advertise: Address, delegate: Delegate, rng: random.Random
@@ -106,20 +106,26 @@ class Swim:
         """When the next gossip round is due; None before `start`, as is `_push_pull_at`."""
         self._push_pull_at: float | None = None
         self._waiting: dict[int, float] = {}
-        """Ticket -> when waiting for its transmissions ends. Each leaves with exactly one `BroadcastFinished`."""
+        """The deadline of each awaited broadcast, by ticket. Each ticket produces exactly one `BroadcastFinished`."""
         self._last_ticket = 0
         self._lag_counted_at: float | None = None
         """When our own lag last raised the health score, which it does at most once per probe interval."""
         self._complaints = _LogThrottle()
         self._look_after_from = 0.0
-        """The earliest time of the next `_look_after`. The two below limit `_remind` and `_ask_for_news` alike."""
+        """The earliest time for the next `_look_after` call.
+
+        The next two fields rate-limit `_remind` and `_ask_for_news` in the same way.
+        """
         self._remind_from = 0.0
         self._ask_for_news_from = 0.0
 
     # --- driving ------------------------------------------------------------------------------------------------
 
     def start(self, now: float) -> None:
-        """Become alive with incarnation 1 and begin to probe, gossip and push/pull. ValueError if meta is too long."""
+        """Announce this node as alive with incarnation 1, and start probing, gossip and push/pull.
+
+        Raises ValueError if the node metadata is too long.
+        """
         self._members.announce(self._meta(), now)
         config, spread = self._config, self._rng.random
         self._prober.start(now + spread() * config.probe_interval_s)
@@ -149,7 +155,7 @@ class Swim:
         return due
 
     def tick(self, now: float) -> None:
-        """Do what is due: probes, suspicions, gossip, push/pull."""
+        """Run the tasks that are due: probes, suspicion timeouts, gossip and push/pull."""
         for number in self._streams.overdue(now):
             self.stream_failed(number, "no answer", now)
         self._prober.tick(now)
@@ -205,7 +211,10 @@ class Swim:
         self._streams.push_pull_with(source, name, join=False, now=now)
 
     def _ask_for_news(self, now: float) -> None:
-        """Start a rate-limited push/pull with a known member. A ping from an unknown node means that we missed news."""
+        """Start a rate-limited push/pull with a known member.
+
+        A ping from an unknown node means that we missed an update.
+        """
         if now >= self._ask_for_news_from:
             self._ask_for_news_from = now + self._scaled(ASK_FOR_NEWS_INTERVAL_S)
             self._push_pull(now)
@@ -296,7 +305,7 @@ class Swim:
         """
         match message:
             case PushPull():
-                # compat: the answer goes out before the peer's state is judged, so a refused join looks successful.
+                # compat: the response is sent before the peer's state is validated, so a refused join looks successful.
                 answer = encode_stream(self._streams.local_state(message.join))
                 error = self._streams.merge(message, message.join, now)
                 if error is not None:
@@ -390,7 +399,7 @@ class Swim:
 
     @property
     def local(self) -> Node:
-        """Our own record (after `start`)."""
+        """The local node's record, which is available after `start`."""
         return self._members.local
 
     @property
@@ -474,7 +483,7 @@ class Swim:
         for ticket in finished:
             if self._waiting.pop(ticket, None) is not None:
                 self._effects.append(BroadcastFinished(ticket, timed_out=False))
-        if self._waiting and not self._members.others_alive():  # nobody is left to hear it
+        if self._waiting and not self._members.others_alive():  # no member is left to receive the broadcast
             self._effects += [BroadcastFinished(ticket, timed_out=False) for ticket in self._waiting]
             self._waiting.clear()
         for ticket in [ticket for ticket, until in self._waiting.items() if until <= now]:

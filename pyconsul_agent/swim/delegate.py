@@ -42,4 +42,4 @@ class Delegate(Protocol):
         """Return whether a member's IP address is within the allowed CIDRs."""
 
     def same_identity(self, old_meta: bytes | None, new_meta: bytes | None) -> bool:
-        """Return whether both metas carry the same, non-empty node ID."""
+        """Return whether both nodes' metadata contains the same, non-empty node ID."""

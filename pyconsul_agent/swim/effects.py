@@ -1,4 +1,4 @@
-"""The failure detector's node record, and its effects for the driver and the layer above, to be done in order."""
+"""The failure detector's node record, and the effects that the driver and the layer above must handle in order."""
 
 from __future__ import annotations
 
@@ -15,15 +15,21 @@ class Node(Record, kw_only=True):
     address: str
     port: int
     meta: bytes | None = None
-    """Opaque bytes of the layer above (serf's tags); at most `META_BYTES_MAX`."""
+    """Opaque metadata from the layer above (serf's tags), up to `META_BYTES_MAX` bytes."""
     versions: bytes = b""
     """PMin PMax PCur DMin DMax DCur: the lowest, highest and current version of memberlist and of its delegate."""
     incarnation: int = 0
-    """Orders the news about this member; only the member itself counts it up. An alive message needs a higher number to
-    take effect, a suspect or dead message at least the same. It can fall only when the name moves to another address.
+    """The counter that orders updates about this member.
+
+    Only the member itself increments it. An alive message needs a higher number to take effect, and a suspect or dead
+    message needs at least the same number. It can decrease only when the name moves to another address.
     """
     state: NodeState = NodeState.DEAD
-    """ALIVE -> SUSPECT, and either -> DEAD or LEFT. Only an alive message leads back, and always to ALIVE."""
+    """The member's state.
+
+    ALIVE can change to SUSPECT, and either can change to DEAD or LEFT. Only an alive message reverses this, always to
+    ALIVE.
+    """
     changed_at: float = 0.0
     """When `state` last changed here, in monotonic seconds."""
 
@@ -39,7 +45,10 @@ class Node(Record, kw_only=True):
 
     @property
     def protocol_max(self) -> int:
-        """The highest memberlist protocol it understands: 3 answers TCP pings, 4 sends nacks, 5 checks CRCs."""
+        """The highest memberlist protocol version that the member supports.
+
+        Version 3 adds TCP pings, 4 adds nacks, and 5 adds CRCs.
+        """
         return self.versions[1] if len(self.versions) > 1 else 0
 
 
@@ -78,19 +87,19 @@ class NotifyJoin(Record):
 
 
 class NotifyLeave(Record):
-    """A node is gone; `node.state` says dead or left."""
+    """A node has failed or left. `node.state` indicates which."""
 
     node: Node
 
 
 class NotifyUpdate(Record):
-    """A living node changed its meta."""
+    """A live node has changed its metadata."""
 
     node: Node
 
 
 class NotifyConflict(Record):
-    """Two nodes claim one name; nothing was changed."""
+    """Two nodes claim the same name. The member list is unchanged."""
 
     existing: Node
     other: Node

@@ -1,12 +1,12 @@
 """Extra pings between the probes, which find dead members sooner.
 
-With one probe a second from each member, chance can leave a dead member unprobed for many seconds. So each probe goes
-with a few pings to random others. A member that does not respond is probed at once (`Prober`), but not suspected yet.
-memberlist sends no such pings, and its members see ordinary ones.
+With one probe a second from each member, chance can leave a dead member unprobed for many seconds. So each probe is
+accompanied by a few pings to random members. A member that does not respond is probed immediately (`Prober`), but not
+suspected yet. memberlist sends no such pings, and its members see them as ordinary pings.
 
-In a large pool, random pings would be most of the traffic. While it has no suspect, each member instead sends one ping
-to one of the three members that follow it by name, in turn. So each member has three watchers, and is pinged within
-three intervals even if two of them are dead or run Consul.
+In a large pool, random pings would be most of the traffic. While no member is suspected, each member instead sends one
+ping to one of the three members that follow it by name, in turn. So each member has three watchers, and is pinged
+within three intervals even if two of them are dead or run Consul.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ExtraPings:
         self._ping = ping
         self._waiting: dict[int, _Waiting] = {}
         self._watched: list[str] = []
-        """The members that have not had their turn in this round."""
+        """The watched members that have not been pinged yet in this round."""
 
     def next_deadline(self) -> float | None:
         """Return when the first pending ping times out, if there is one."""

@@ -37,7 +37,7 @@ class Introductions:
         incarnation = members.local.incarnation
         if incarnation != self._incarnation:
             if len(members) == 1:
-                return  # nobody to tell yet
+                return  # no members to notify yet
             self._incarnation = incarnation
             self._steps_left = self._config.introduction_steps
             self._told.clear()
@@ -45,7 +45,8 @@ class Introductions:
             return
         self._steps_left -= 1
         if self._steps_left == self._config.introduction_steps // 2:
-            self._told.clear()  # again: packets get lost, and an accusation may have come after the first
+            # Repeat, because packets get lost and an accusation may have arrived after the first round.
+            self._told.clear()
         chosen = members.choose(self._config.gossip_nodes, self._listens)
         for node in chosen:
             self._told.add(node.name)

@@ -1,6 +1,6 @@
-"""The keyring of gossip encryption: its keys, and the primary one that encrypts.
+"""The gossip encryption keyring: the installed keys, and the primary key that is used to encrypt.
 
-Data only: AES is the driver's, the file is the agent's.
+This module only stores the keys. The driver performs the encryption, and the agent manages the keyring file.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from pyconsul_agent.record import Record
 
 KEY_LENGTHS = frozenset({16, 24, 32})
 KEYS_MAX = 256
-"""Every key is tried on every packet that does not decrypt, so their number is bounded."""
+"""The maximum number of keys. It is limited because every key is tried on each packet that fails to decrypt."""
 
 
 class KeyringError(ConsulError):
@@ -36,7 +36,7 @@ class Keyring(Record):
 
     @property
     def primary(self) -> bytes:
-        """The key that encrypts."""
+        """The primary key, which is used to encrypt messages."""
         return self.keys[0]
 
     def add(self, key: bytes) -> Keyring:

@@ -1,7 +1,7 @@
 """SWIM's membership: the node records, and the rules by which alive, suspect and dead messages change them.
 
-Inputs are messages with `now`; outputs are broadcasts put in the queue and effects given to `emit`. Knows nothing of
-packets, probing or streams. Protocol: docs/internals/gossip.md, sections 7.1 to 7.3 and 7.7.
+Inputs are messages with `now`; outputs are broadcasts put in the queue and effects given to `emit`. This module knows
+nothing about packets, probing or streams. Protocol: docs/internals/gossip.md, sections 7.1 to 7.3 and 7.7.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ MOVE_MEMORY_S = 30.0
 
 
 class Membership:
-    """The records of one pool, our own among them."""
+    """The node records of one gossip pool, including the local node's."""
 
     def __init__(
         self,
@@ -78,32 +78,42 @@ class Membership:
         self._awareness = awareness
         self._emit = emit
         self.nodes: dict[str, Node] = {}
-        """By name; holds our own record from the first `announce` on, and that one is never SUSPECT and never dropped.
-        Dead and left members stay for at least `gossip_to_the_dead_s`. No other name is admitted at `MEMBERS_MAX`."""
+        """The node records by name.
+
+        The local record is added by the first `announce`, and is never SUSPECT or removed. Dead and left members are
+        kept for at least `gossip_to_the_dead_s`. New names are rejected once there are `MEMBERS_MAX` records.
+        """
         self.ring: list[str] = []
-        """The order of probing: each name of `nodes` exactly once. New names go in at a random place."""
+        """The probe order, with each name in `nodes` exactly once. New names are inserted at a random position."""
         self.suspicions: dict[str, Suspicion] = {}
-        """Has a name exactly while its record is SUSPECT."""
+        """The active suspicions by name. A name is present if and only if its record is SUSPECT."""
         self.leaving = False
-        """Set by `Swim.leave` and never cleared. From then on we refute nothing."""
+        """Whether `Swim.leave` was called. This is never cleared, and a leaving node does not refute accusations."""
         self._incarnation = 0
         """The highest incarnation that we have used. Never decreases, and stops at `INCARNATION_MAX`."""
         self._moves: dict[str, tuple[Alive, float]] = {}
-        """Name of `nodes` -> the last alive message that was refused for its new address, and when. It is tried again
-        if the old address turns out silent within `MOVE_MEMORY_S`."""
+        """The last alive message that was rejected because of a new address, and its time, by node name.
+
+        The message is retried if the old address stops responding within `MOVE_MEMORY_S`.
+        """
         self._refused: dict[str, float] = {}
-        """Name of `nodes` -> when its host last said that nobody listens. An answer or a new alive record removes it.
+        """When each node's host last reported a closed port, by node name.
+
+        A response or a new alive record clears the entry.
         """
         self.contested: set[str] = set()
-        """Names of `nodes` to probe out of turn: another address claims the name, or a probe proved nothing."""
+        """The nodes to probe early, because another address claims their name or a probe was inconclusive."""
         self.gone: dict[Address, str] = {}
-        """Endpoint -> name of another member that is DEAD (not LEFT) there. A packet from there is a sign of life."""
+        """The names of other DEAD (not LEFT) members, by endpoint.
+
+        A packet from such an endpoint suggests that the member is alive.
+        """
 
     # --- views --------------------------------------------------------------------------------------------------
 
     @property
     def local(self) -> Node:
-        """Our own record."""
+        """The local node's record."""
         return self.nodes[self.name]
 
     def __len__(self) -> int:
@@ -505,7 +515,7 @@ class Membership:
         old = [node for node in self.nodes.values() if node.is_gone and now - node.changed_at > limit]
         for node in old:
             if node.name == self.name:
-                continue  # a left agent still tells of itself
+                continue  # an agent that has left still reports its own state
             del self.nodes[node.name]
             self.gone.pop(node.endpoint, None)
             self._refused.pop(node.name, None)

@@ -42,19 +42,28 @@ class _Probe(MutableRecord):
     """A probe in progress."""
 
     node: Node
-    """The target's record when the probe began. A suspicion names this incarnation, so a later refutation beats it."""
+    """The target's record when the probe began.
+
+    A suspicion refers to this incarnation, so a later refutation overrides it.
+    """
     sequence_number: int
     sent_at: float
     ack_by: float
     """The deadline for a direct ack that yields a round-trip time. After it, other members are asked to ping."""
     ends_at: float
-    """Without an ack over UDP or TCP by then, the target is suspected, unless `was_deaf`."""
+    """The probe's deadline. If no UDP or TCP ack arrives by then, the target is suspected, unless `was_deaf` is set."""
     silent_since: float
     """When the first unacknowledged ping was sent: either this probe's, or an earlier extra ping."""
     asked_others: bool = False
-    """The indirect pings and the TCP ping were sent. That happens once: at `ack_by`, or when our ping bounces."""
+    """Whether the indirect pings and the TCP ping were sent.
+
+    That happens once: at `ack_by`, or when our ping bounces.
+    """
     nacks_expected: int = 0
-    """How many of those asked can send a nack. If the probe fails, each missing one counts against our own health."""
+    """The number of indirect probers that support nacks.
+
+    If the probe fails, each missing nack counts against the local health score.
+    """
     nacks: set[Address] = field(default_factory=set)
     """The members that have sent a nack: `len(nacks) <= nacks_expected`."""
     tcp_answered: bool = False
@@ -91,23 +100,28 @@ class Prober:
         self._streams = streams
         self._emit = emit
         self._sequence_number = 0
-        """The last one used, modulo 2**32. Probes, extra pings and relays share it, so an ack belongs to one of them.
+        """The last sequence number used, modulo 2**32.
+
+        Probes, extra pings and relays share it, so an ack belongs to one of them.
         """
         self._place = 0
         """The next position in `members.ring`. At the end it returns to 0, and the ring is pruned and shuffled."""
         self._regular: int | None = None
-        """The key in `_probes` of the probe that the interval began, or None. The next one waits until it has ended."""
+        """The key in `_probes` of the running periodic probe, or None.
+
+        The next periodic probe waits until it has finished.
+        """
         self._probes: dict[int, _Probe] = {}
         """Running probes by sequence number: the regular one, and follow-ups of unanswered extra pings."""
         self._extra = ExtraPings(config, members=members, awareness=awareness, ping=self._send_ping)
         self._relays: dict[int, _Relay] = {}
-        """Pings sent for others, by our own sequence number; at most `PENDING_ACKS_MAX`."""
+        """The pings relayed for other members, by local sequence number. There are at most `PENDING_ACKS_MAX`."""
         self._next_at: float | None = None
         """When the next regular probe is due; None before `start`."""
-        self._was_contested = False  # claims to others' names get at most every second probe
+        self._was_contested = False  # name conflicts use at most every second probe
 
     def start(self, at: float) -> None:
-        """Probe first at `at`, then every interval."""
+        """Schedule the first probe for time `at`, and another one every interval after that."""
         self._next_at = at
 
     def next_deadline(self) -> float | None:
@@ -229,7 +243,7 @@ class Prober:
             )
             if node.state == NodeState.ALIVE:
                 self._sender.send(encode_message(request), peer.endpoint)
-            else:  # who knows better than our suspicion says so
+            else:  # include the suspicion, so that a peer with newer information can correct it
                 self._sender.send_to_node([encode_message(request), self._suspicion(node)], peer)
         if config.tcp_pings and node.protocol_max >= PROTOCOL_TCP_PING:
             request_bytes = self.stream_ping(node.name, probe.sequence_number)

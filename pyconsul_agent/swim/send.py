@@ -1,6 +1,6 @@
 """Builds outgoing datagrams: piggybacked broadcasts, compound, compression, CRC.
 
-What leaves here needs only label and keys.
+The driver only has to add the label and encryption.
 
 Protocol: docs/internals/gossip.md, sections 1.2, 7.5 and 8.
 """
@@ -25,7 +25,7 @@ from pyconsul_agent.wire.gossip_packet import (
 USER_TYPE = b"\x08"
 PROTOCOL_CRC = 5
 COMPRESS_FROM = 128
-"""Shorter messages do not get shorter by compression, so it is not tried."""
+"""The minimum message size for compression. Shorter messages would not get any smaller."""
 
 
 class Sender:

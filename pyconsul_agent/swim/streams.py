@@ -58,7 +58,7 @@ class Streams:
         self._delegate = delegate
         self._emit = emit
         self._book: dict[int, OpenedStream] = {}
-        """By ID, each `OpenStream` whose outcome is not in yet. IDs start at 1 and are never used again."""
+        """Each `OpenStream` whose outcome is pending, by ID. IDs start at 1 and are never reused."""
         self._last_id = 0
 
     def open(

@@ -1,4 +1,4 @@
-"""One running suspicion: it starts long and shrinks with each independent confirmation (Lifeguard)."""
+"""The suspicion timer, which starts long and shrinks with each independent confirmation (Lifeguard)."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ class Suspicion:
 
     def __init__(self, suspector: str, needed: int, least_ns: int, most_ns: int, started: float) -> None:
         self._seen = {suspector}
-        """The first suspector and those who confirmed, so `len(_seen) == confirmations + 1`."""
+        """The nodes that raised or confirmed the suspicion, so `len(_seen) == confirmations + 1`."""
         self._needed = needed
         """The number of confirmations that reduces the timeout to `_least_ns`.
 
-        Further ones are ignored. 0 once hastened.
+        Further confirmations are ignored. `hasten` sets this to 0.
         """
         self._least_ns = least_ns
         self._most_ns = most_ns
         self._started = started
-        """The time from which the span counts; `backdate`, `restart` and `postpone` move it."""
+        """The start time of the timeout. `backdate`, `restart` and `postpone` adjust it."""
         self.confirmations = 0
         self.is_hastened = False
-        """The suspect's host has refused a packet or a connection. Never cleared."""
+        """Whether the suspect's host has refused a packet or a connection. Never cleared."""
         self.deadline = 0.0
-        """When the node is to be declared dead (s): `_started` plus the span for the present confirmations."""
+        """When to declare the node dead, in seconds: `_started` plus the timeout for the current confirmation count."""
         self._set_deadline()
 
     def _set_deadline(self) -> None:

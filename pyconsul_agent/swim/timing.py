@@ -1,4 +1,4 @@
-"""The formulas that make the failure detector scale with the pool. Integer nanoseconds in and out, exact as in Go."""
+"""Formulas that scale the failure detector with the pool size. Times are integer nanoseconds, to match Go exactly."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MILLISECOND = 1_000_000
 SIZES_MAX = 256
 """The number of pool sizes for which `extra_pings` is cached."""
 LOOKED_AT_INTERVALS, OVERLOOKED_CHANCE_MAX = 3, 1e-6
-"""The target for detection: the chance that a dead member goes unpinged for this many intervals stays below this."""
+"""The detection target: a number of intervals, and the maximum probability that a dead member goes unpinged so long."""
 
 
 def retransmit_limit(mult: int, node_count: int) -> int:
