@@ -1,5 +1,5 @@
-"""Envoy's configuration: its bootstrap, the resources of sidecars and gateways, and incremental xDS. Pure.
+"""Pure code that builds Envoy's bootstrap and the resources of sidecars and gateways, and implements delta xDS.
 
-Begin with `snapshot`, the model of a proxy, from which `resources` builds what `delta` sends. `interfaces.xds` serves
-the streams.
+Start with `snapshot`, the model of a proxy. `resources` builds Envoy resources from it, and `delta` decides when to
+send them. `interfaces.xds` serves the streams.
 """

@@ -1,4 +1,4 @@
-"""Envoy's access logs, from `AccessLogs` of proxy-defaults."""
+"""Builds Envoy's access log configuration from `AccessLogs` in proxy-defaults."""
 
 from __future__ import annotations
 

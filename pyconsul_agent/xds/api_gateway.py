@@ -1,7 +1,8 @@
 """Builds the listeners, route tables and secrets of an API gateway.
 
-Certificates are sent as secrets (SDS) rather than inside a listener. Envoy then takes a renewed one without closing
-connections, watches those that are files, and selects one by the server name that the client asks for.
+Certificates are sent as secrets (SDS) rather than inside a listener. Envoy then picks up a renewed certificate without
+closing connections, watches file-based certificates for changes, and selects a certificate by the server name that the
+client asks for.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class Port(Record):
 
     @property
     def protocol(self) -> str:
-        """`http` or `tcp`."""
+        """The port's protocol, either `http` or `tcp`."""
         return self.listeners[0].protocol
 
 
@@ -56,7 +57,10 @@ def ports_of(gateway: APIGateway) -> list[Port]:
 
 
 def upstreams_of(gateway: APIGateway) -> list[Upstream]:
-    """Return each service that a route leads to. It has one cluster, so the lowest limit that a route gives applies."""
+    """Return each service that a route targets.
+
+    Each service has a single cluster, so the lowest limit among its routes applies.
+    """
     given: dict[str, list[UpstreamLimits]] = {}
     for port in ports_of(gateway):
         for service in (each for route in port.routes for each in services_of(route)):
@@ -106,7 +110,10 @@ def listeners_and_secrets(snapshot: ProxySnapshot, port: Port) -> tuple[list[Doc
 
 
 def _require_known_fields(snapshot: ProxySnapshot, port: Port) -> None:
-    """Raise ValueError for a field of a later Consul. It may be a restriction, such as a listener's JWT policy."""
+    """Raise ValueError for a field from a later Consul version.
+
+    It may be a restriction, such as a listener's JWT policy.
+    """
     assert snapshot.api_gateway is not None
     unknown = unserved(replace(snapshot.api_gateway.entry, listeners=tuple(port.listeners)))
     if port.protocol == "tcp":
@@ -162,10 +169,10 @@ def _secret(certificate: Certificate) -> Document:
 
 
 def respelled(secret: Document) -> Document | None:
-    """Return a secret with another spelling of the same file, or None if it is inline.
+    """Return a copy of a secret with an equivalent but different file path, or None if the secret is inline.
 
-    Envoy rejects a secret whose files are missing, but remembers its hash, and then ignores the same secret when it
-    comes again. Offering the two spellings in turn makes it look for the files at each retry.
+    Envoy rejects a secret whose files are missing, but remembers its hash and ignores it if it is sent again.
+    Alternating between two paths makes Envoy look for the files on each retry.
     """
     pair = secret["tls_certificate"]
     if "filename" not in pair["certificate_chain"]:

@@ -44,7 +44,7 @@ class _Matcher(Record):
     rows: list[Document]
 
     def rank(self) -> tuple[int, int, int]:
-        """The longest path comes first, then the most headers, then the most query parameters."""
+        """Return the sort key: longest path first, then most headers, then most query parameters."""
         return -len(self.match.path.value), -len(self.match.headers or ()), -len(self.match.query or ())
 
 
@@ -133,7 +133,7 @@ def _condition(given: HTTPHeaderMatch | HTTPQueryMatch) -> Document:
 
 
 def _filters(rule: HTTPRouteRule, service: HTTPService) -> ServiceRouteDestination:
-    """Join the filters of a rule and of one of its services. Those of the service take precedence."""
+    """Merge a rule's filters with those of one of its services. The service's filters take precedence."""
     rewrite = service.filters.url_rewrite or rule.filters.url_rewrite
     retry = service.filters.retry_filter or rule.filters.retry_filter or RetryFilter()
     timeouts = service.filters.timeout_filter or rule.filters.timeout_filter or TimeoutFilter()
@@ -163,7 +163,7 @@ def _modifiers(*lists: Iterable[HTTPHeaderFilter] | None) -> HTTPHeaderModifiers
 
 
 def _as_weighted_clusters(shares: Sequence[tuple[int, list[Document]]]) -> list[Document] | None:
-    """Join the services into one route. Return None if they differ in more than their clusters and headers."""
+    """Combine the services into one route. Return None if they differ in more than their clusters and headers."""
     if any(len(rows) != 1 or "route" not in rows[0] for _, rows in shares):
         return None
     total = sum(weight for weight, _ in shares)

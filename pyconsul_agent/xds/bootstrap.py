@@ -26,7 +26,11 @@ CLUSTER_PARTS = ("custom_hash", "service_subset", "service", "namespace", "datac
 
 
 class Bootstrap(Record, kw_only=True):
-    """`agent` and `admin` are Envoy's addresses; `tls` is the common TLS context towards the agent."""
+    """The inputs for Envoy's bootstrap configuration.
+
+    `agent` and `admin` are addresses in Envoy's format, and `tls` is the common TLS context for connections to the
+    agent.
+    """
 
     proxy_id: str
     service: str
@@ -77,7 +81,8 @@ def document(given: Bootstrap, settings: Settings, environ: Mapping[str, str]) -
         "envoy_grpc": {"cluster_name": AGENT},
     }
     flush_ns = settings.duration_ns("envoy_stats_flush_interval")
-    patient = {**elements.BY_ADS, "initial_fetch_timeout": "0s"}  # else Envoy is ready after 15 s, with no listener
+    # Otherwise Envoy reports ready after 15 s, with no listener.
+    patient = {**elements.BY_ADS, "initial_fetch_timeout": "0s"}
     limits = {"name": "base", "static_layer": {"re2.max_program_size.error_level": REGEX_SIZE_MAX}}
     return _without_empty(
         admin=_without_empty(access_log=list(given.admin_logs) or _file_log(given.admin_log), address=given.admin),

@@ -1,8 +1,9 @@
-"""Joins a rule of an API gateway with the routes of its service's own router.
+"""Combines an API gateway rule with the routes of its service's own router.
 
-The router applies to the request as the gateway's filters leave it. But Envoy selects one route, once, by the request
-that the client sent. So each route of the router is translated back into a condition on that request. For example,
-if the gateway rewrites `/shop/` to `/`, the router's prefix `/admin` becomes the prefix `/shop/admin`.
+The router applies to the request after the gateway's filters have modified it. But Envoy selects a route only once,
+based on the request that the client sent. So each route of the router is translated back into a condition on that
+request. For example, if the gateway rewrites `/shop/` to `/`, the router's prefix `/admin` becomes the prefix
+`/shop/admin`.
 
 compat: Consul skips the service's router.
 """
@@ -29,7 +30,7 @@ class _Path(Record):
     match: Document
     rewrite: Document
     conditions: Sequence[Document] = ()
-    """Further conditions on the header `:path`, because a match has only one path field."""
+    """Additional conditions on the `:path` header, needed because a match has only one path field."""
 
 
 def chained(match: Document, filters: ServiceRouteDestination, inner_rows: Sequence[Document]) -> list[Document]:
@@ -54,12 +55,12 @@ def chained(match: Document, filters: ServiceRouteDestination, inner_rows: Seque
         action = {**inner["route"], **handling, "prefix_rewrite": None, **path.rewrite}
         rows.append({"match": joined, "route": action, **header_fields(elements.header_changes(filters), inner)})
         if joined == match:
-            return rows  # this route takes all requests
+            return rows  # this route matches all requests
     return [*rows, {"match": match, **UNAVAILABLE}]
 
 
 def header_fields(first: Document, second: Document) -> Document:
-    """Join the header changes of two routes or clusters, as if the second were applied after the first."""
+    """Merge the header changes of two routes or clusters, as if the second were applied after the first."""
     found: Document = {}
     for side in ("request", "response"):
         add, remove = f"{side}_headers_to_add", f"{side}_headers_to_remove"
@@ -81,8 +82,8 @@ def header_fields(first: Document, second: Document) -> Document:
 def _header_conditions(conditions: Sequence[Document], changes: HTTPHeaderModifiers | None) -> list[Document] | None:
     """Return the router's conditions that depend on the client, or None if the route can never match.
 
-    A header that the gateway sets or removes is decided here. A client must not be able to reach a route by sending
-    a header that the gateway removes.
+    Conditions on headers that the gateway sets or removes are evaluated here. A client must not be able to reach a
+    route by sending a header that the gateway removes.
     """
     changes = changes or HTTPHeaderModifiers()
     added, removed = changes.add or {}, changes.remove or ()
@@ -124,7 +125,7 @@ def _matches(matcher: Document, text: str) -> bool:
 
 
 def _path(outer: Document, outer_rewrite: str, inner: Document, inner_rewrite: str) -> _Path | None:
-    """Join the gateway's path match with the router's. Return None if no request can have both."""
+    """Combine the gateway's path match with the router's. Return None if no request can match both."""
     own = {name: outer[name] for name in PATH_FIELDS if name in outer}
     if "prefix" in outer:
         return _below_prefix(outer["prefix"], outer_rewrite, inner, inner_rewrite)
@@ -187,7 +188,7 @@ def _literal(text: str, ignores_case: bool) -> str:
 
 
 def _literal_start(regex: str) -> tuple[str, str]:
-    """Split an expression into the text with which all its matches start, and the rest."""
+    """Split a regular expression into its literal prefix and the remainder."""
     regex = regex.removeprefix("^")
     depth = 0
     for token in re.findall(r"\\.|\[\^?\]?(?:\\.|[^\]])*\]|.", regex):
@@ -208,7 +209,7 @@ def _accepts(match: Document, path: str) -> bool:
 
 
 def _rewritten(match: Document, rewrite: str, path: str) -> str:
-    """Return what a route makes of a path that it matches, or nothing if it has no rewrite."""
+    """Apply a route's rewrite to a path that it matches. The result is empty if the route has no rewrite."""
     if rewrite and "prefix" in match:
         return rewrite + path[len(match["prefix"]) :]
     return rewrite

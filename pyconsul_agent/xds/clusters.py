@@ -1,4 +1,4 @@
-"""The cluster of each resolver of a discovery chain, and its endpoints."""
+"""Builds the Envoy cluster and endpoints for each resolver in a discovery chain."""
 
 from __future__ import annotations
 
@@ -82,10 +82,11 @@ def of_resolver(
     *,
     has_tls: bool = True,
 ) -> list[Part]:
-    """Return the clusters and endpoints of a resolver. `report` is told what is left out. Raises ValueError.
+    """Return the clusters and endpoints of a resolver. Omissions are passed to `report`. Raises ValueError.
 
-    Failover is a priority of one cluster. But a gateway routes by the server name and a peer has roots of its own, and
-    a cluster has only one of each. Then each target gets a cluster, and an aggregate cluster puts them in order.
+    Failover normally uses priorities within one cluster. However, a cluster has only one server name and one set of
+    roots, while gateways route by server name and each peer has its own roots. In those cases, each target gets its own
+    cluster, and an aggregate cluster orders them.
     """
     name, targets, here = cluster_name(resolved.chain, node), _targets(resolved.chain, node), snapshot.datacenter
     groups = {name: targets}
@@ -114,7 +115,7 @@ def of_resolver(
 
 
 def with_endpoints(cluster: Document, assignment: Document) -> list[Part]:
-    """Return a cluster and its endpoints. Envoy resolves host names only in a cluster that holds them itself."""
+    """Return a cluster and its endpoints. Envoy resolves host names only if they are inline in the cluster."""
     rows = (row for group in assignment["endpoints"] for row in group["lb_endpoints"])
     if all(elements.is_ip(row["endpoint"]["address"]["socket_address"]["address"]) for row in rows):
         return [(CLUSTERS, cluster), (ENDPOINTS, assignment)]
@@ -180,7 +181,7 @@ def balancing(balancer: LoadBalancer) -> Document:
 
 
 def is_ready(resolved: ResolvedUpstream, here: str) -> bool:
-    """Return whether each resolver has a healthy endpoint of its own, or else knows all about all its targets."""
+    """Return whether each resolver has a healthy primary endpoint, or else has all of its targets fully loaded."""
 
     def is_known(target: DiscoveryTarget) -> bool:
         has_gateways = target.id in resolved.gateways or not gateway_datacenter(target, here)
@@ -199,7 +200,7 @@ def _is_any_healthy(rows: Iterable[Document]) -> bool:
 
 
 def _of(resolved: ResolvedUpstream, target: DiscoveryTarget, here: str, report: Report) -> list[Document]:
-    """Return the endpoints of a target. A gateway is a healthy one only while an instance behind it is healthy."""
+    """Return the endpoints of a target. A gateway counts as healthy only while an instance behind it is healthy."""
     instances, via = resolved.instances.get(target.id, ()), gateway_datacenter(target, here)
     if target.peer and peers.imported_meta(instances, resolved.trusts.get(target.peer.lower())) is None:
         return []

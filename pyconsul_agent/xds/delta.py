@@ -1,9 +1,9 @@
 """Incremental xDS for one stream: what Envoy has, what it should have, and which responses are due.
 
-Each type has at most one response under way. Clusters and endpoints go before the listeners and routes that use them,
+Each type has at most one response in flight. Clusters and endpoints go before the listeners and routes that use them,
 filters go before the routes that need their results, and clusters are removed last. A rejected response is sent again
-resource by resource, so that a bad one holds up no other. A listener is removed when Envoy rejects every form of it
-that has the current intentions.
+resource by resource, so that one bad resource does not block the others. A listener is removed when Envoy rejects every
+form of it that has the current intentions.
 """
 
 from __future__ import annotations
@@ -27,16 +27,18 @@ from pyconsul_agent.wire.xds import (
 NAME_CHARACTERS_MAX = 1024 * 1024
 """The maximum combined length of the subscribed names of each resource type."""
 UNKNOWN = ""
-"""The version of a resource that Envoy may have in any form."""
+"""The placeholder version for a resource whose state in Envoy is unknown."""
 
 Resources = Mapping[str, Mapping[str, Resource]]
 """Resources, keyed by type and then by name."""
 
 
 class _Subscription(MutableRecord):
-    """`names` None means all. `versions` are those last sent; `suspects` were in a rejected response.
+    """Envoy's subscription to one resource type.
 
-    `rules` are those of the listeners that Envoy has accepted. `errors` are Envoy's reasons by rejected version.
+    `names` is None for a wildcard subscription. `versions` contains the versions last sent, and `suspects` the
+    resources that were in a rejected response. `rules` contains the intention digests of the listeners that Envoy
+    accepted. `errors` contains Envoy's error for each rejected version.
     """
 
     names: set[str] | None
@@ -170,7 +172,7 @@ class Delta:
 
 
 def _changed(subscription: _Subscription, wanted: Mapping[str, Resource]) -> dict[str, Resource]:
-    """Return the resources to send next: a single suspect, or else all that have changed."""
+    """Return the resources to send next: one from a rejected response, or else all that have changed."""
     changed = {}
     for name, offered in wanted.items():
         resource = (offered.fallback or offered) if offered.version in subscription.rejected else offered

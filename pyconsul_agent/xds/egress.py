@@ -24,7 +24,10 @@ def server_name(snapshot: ProxySnapshot, service: str, address: str) -> str:
 def addresses(
     snapshot: ProxySnapshot, service: str, config: DestinationConfig, report: Callable[[str], None]
 ) -> dict[str, str]:
-    """Return the addresses by their server name. Of two with one name, such as a.b-c and a-b.c, the first is kept."""
+    """Return the addresses, keyed by server name.
+
+    If two addresses map to the same name, such as a.b-c and a-b.c, the first is kept.
+    """
     found: dict[str, str] = {}
     for address in config.addresses or ():
         first = found.setdefault(server_name(snapshot, service, address.lower()), address.lower())
@@ -50,7 +53,7 @@ def cluster(snapshot: ProxySnapshot, egress: Egress, name: str) -> Document:
 
 
 def endpoints(egress: Egress, name: str, report: Callable[[str], None]) -> Document:
-    """Return the gateways as the endpoints of that cluster."""
+    """Return the terminating gateways as the endpoints of a destination's cluster."""
     rows = list(clusters.lb_endpoints(egress.gateways, report, only_passing=False))
     return {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]}
 

@@ -83,7 +83,10 @@ def header_matchers(match: ServiceRouteHTTPMatch | IntentionHTTPPermission) -> l
 
 
 def _header_value(value: str) -> str:
-    """Double each `%` that starts no variable, which Envoy would reject. compat: Consul sends it unescaped."""
+    """Escape each `%` that does not start a variable, because Envoy would reject it.
+
+    compat: Consul sends it unescaped.
+    """
     return _PERCENT.sub(lambda found: "%%" if found[0] == "%" else found[0], value)
 
 
@@ -127,7 +130,7 @@ def http_proxy(stat_prefix: str, more: Document, *filters: Document) -> Document
     return extension(
         "envoy.filters.network.http_connection_manager",
         HTTP_PROXY,
-        # Traces are continued but never begun.
+        # Propagate existing traces, but never start new ones.
         {"stat_prefix": stat_prefix, "http_filters": [*filters, router], "tracing": {"random_sampling": {}}, **more},
     )
 

@@ -1,6 +1,6 @@
 """Envoy's resources for inbound mesh traffic to a destination, and for a sidecar's exposed paths.
 
-All raise ValueError.
+The builders raise ValueError for invalid configuration.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def guarded_routes(snapshot: ProxySnapshot, destination: Destination, name: str,
     rules = _rules(destination, is_http=True)
     check = typed("envoy.extensions.filters.http.rbac.v3.RBACPerRoute", {"rbac": {"rules": rules}})
     route: Document = {"match": {"prefix": "/"}, "route": action, "typed_per_filter_config": {HTTP_RBAC: check}}
-    if not _shows_client(snapshot, destination):  # the rules for peers have read it by now
+    if not _shows_client(snapshot, destination):  # the peer RBAC rules have already read the header
         route["request_headers_to_remove"] = [peer_rbac.CLIENT_HEADER]
     return elements.route_table(name, [route])
 
@@ -97,7 +97,10 @@ def jwt_verifiers(destination: Destination) -> tuple[jwt.Verifiers, list[str]]:
 
 
 def _jwt_filters(destination: Destination) -> list[Document]:
-    """Return the filter for a user's listener. That has the rules in it, so the two change together."""
+    """Return the JWT filter for a user-defined listener.
+
+    Such a listener has inline rules, so the filter and the rules are updated together.
+    """
     verifiers, _ = jwt_verifiers(destination)
     return [jwt.http_filter(jwt.FILTER, verifiers)] if verifiers else []
 
@@ -153,7 +156,10 @@ def public_listener(snapshot: ProxySnapshot, destination: Destination, cluster: 
 
 
 def _secure(snapshot: ProxySnapshot, destination: Destination, chain: Document) -> None:
-    """Put mutual TLS and intentions before a user's filter chain: for each request if it ends in an HTTP filter."""
+    """Add mutual TLS and intentions to a user-defined filter chain.
+
+    Intentions are enforced per request if the chain ends in an HTTP filter.
+    """
     chain["transport_socket"] = tls.inbound(snapshot, destination)
     filters = chain.setdefault("filters", [])
     last = filters[-1].get("typed_config", {}) if filters else {}

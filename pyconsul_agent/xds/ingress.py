@@ -1,4 +1,4 @@
-"""The listeners and routes of an ingress gateway. All raise ValueError."""
+"""Builds the listeners and routes of an ingress gateway. The builders raise ValueError for invalid configuration."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def _http(
         if not service.hosts:
             raise ValueError(f"service {name} has a certificate but no hosts")
         match = {"server_names": _unseen((each.partition(":")[0] for each in service.hosts), server_names)}
-        if not match["server_names"]:  # a chain without any would match all
+        if not match["server_names"]:  # a chain without server names would match every connection
             continue
         tables.append({"name": f"{given.port}_{name}", "virtual_hosts": [host]})
         socket = _listener_tls(snapshot, given, service.tls.sds)

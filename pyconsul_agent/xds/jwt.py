@@ -1,12 +1,13 @@
-"""Builds Envoy's filter that verifies JWTs, the clusters that fetch their keys, and the RBAC matchers for their claims.
+"""Builds Envoy's JWT filter, the clusters that fetch signing keys, and the RBAC matchers for claims.
 
-The filter refuses no request. It puts the payload of each valid token into the request's metadata, and the RBAC rules
-decide. So whatever keeps the filter from working (a missing provider, rejected keys, a key server that is down)
+The filter never rejects a request. It puts the payload of each valid token into the request's metadata, and the RBAC
+rules decide. So whatever keeps the filter from working (a missing provider, rejected keys, a key server that is down)
 leaves the metadata empty, and every rule that needs a token denies.
 
-Every HTTP listener names the filter, and its configuration is a resource of its own. A change of the listener would not
-reach open connections until Envoy has drained them, which takes up to ten minutes. They would accept a revoked key
-until then. And after the first requirement is written, they would have new rules but no filter, and deny every token.
+Every HTTP listener references the filter by name, and its configuration is a resource of its own. A change to the
+listener would not reach open connections until Envoy has drained them, which takes up to ten minutes. They would accept
+a revoked key until then. And after the first requirement is written, they would have new rules but no filter, and deny
+every token.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from pyconsul_agent.xds import elements
 FILTER = "envoy.filters.http.jwt_authn"
 MESSAGE = "envoy.extensions.filters.http.jwt_authn.v3.JwtAuthentication"
 FETCH_TIMEOUT_NS = 5_000_000_000
-"""The default of `RequestTimeoutMs`. Requests wait for a fetch, so there must be a limit."""
+"""The default for `RequestTimeoutMs`. Requests wait for a fetch, so there must be a limit."""
 RETRY_INTERVAL_NS = 1_000_000_000
 UINT32_MAX = 2**32 - 1
 DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 class Verifier(Record):
-    """A provider in the form in which Envoy uses it. `cluster` fetches remote keys."""
+    """A JWT provider in Envoy's format. `cluster` is used to fetch remote keys."""
 
     issuer: str
     config: Document
@@ -49,7 +50,7 @@ Verifiers = Mapping[str, Verifier]
 def verifiers(
     intentions: Sequence[Intention], entries: Mapping[str, JWTProviderConfigEntry], *, is_http: bool
 ) -> tuple[Verifiers, list[str]]:
-    """Return the providers that the intentions name and Envoy can use, and the problems with them."""
+    """Return the referenced JWT providers that Envoy can use, and the problems found in the providers."""
     names = sorted(required_providers(intentions))
     if names and not is_http:
         return {}, [Unsupported.JWT_WITHOUT_HTTP.refusal()]
@@ -68,12 +69,12 @@ def verifiers(
 
 
 def resource_name(service: str) -> str:
-    """Return the name under which a proxy asks for the filter of a destination."""
+    """Return the xDS resource name of a destination's JWT filter."""
     return f"jwt_authn/{service}"
 
 
 def discovered_filter(service: str, source: Document) -> Document:
-    """Return the filter of a listener that stands for the resource. It must precede the RBAC filter."""
+    """Return the listener's reference to the JWT filter resource. It must precede the RBAC filter."""
     discovery = {"config_source": source, "default_config": typed(MESSAGE, {}), "type_urls": [TYPE_PREFIX + MESSAGE]}
     return {"name": resource_name(service), "config_discovery": discovery}
 
@@ -106,7 +107,7 @@ def satisfied(required: IntentionJWTRequirement, usable: Verifiers) -> Document 
 
 
 def not_satisfied(required: IntentionJWTRequirement, usable: Verifiers) -> Document | None:
-    """Return the RBAC permission that matches a request without such a token. None if that cannot be established."""
+    """Return the RBAC permission that matches requests without a required token, or None if that is undecidable."""
     providers = required.providers or ()
     if required.unknown or not all(_can_check(each, usable) for each in providers):
         return None
@@ -145,7 +146,10 @@ def _payload_key(provider: str) -> str:
 
 
 def _verifier(name: str, entry: JWTProviderConfigEntry) -> Verifier:
-    """Translate a config entry. Raises ValueError for one that Envoy would reject or enforce only in part."""
+    """Convert a `jwt-provider` entry to a `Verifier`.
+
+    Raises ValueError if Envoy would reject the provider or enforce it only in part.
+    """
     if unknown := unserved(entry):
         raise ValueError(f"this agent does not know the {unknown[0]}")
     if not entry.issuer:
@@ -184,7 +188,10 @@ def _duration_ns(field: str, value: int) -> int:
 
 
 def _locations(entry: JWTProviderConfigEntry) -> Document:
-    """Envoy has one `forward` for all headers. As in Consul, the last header decides."""
+    """Return the provider fields that specify where to look for tokens.
+
+    Envoy has a single `forward` setting for all headers. As in Consul, the last header's value is used.
+    """
     locations = entry.locations or ()
     headers = [each.header for each in locations if each.header is not None]
     return {
@@ -196,7 +203,11 @@ def _locations(entry: JWTProviderConfigEntry) -> Document:
 
 
 def _local_keys(local: LocalJWKS) -> Document:
-    """Check the form of inline keys here, because Envoy would reject the whole filter, with the other providers."""
+    """Return the source of a local key set.
+
+    Inline keys are validated here, because Envoy would otherwise reject the whole filter, including the other
+    providers.
+    """
     if not local.jwks:
         return {"filename": local.filename}
     try:
@@ -210,9 +221,12 @@ def _local_keys(local: LocalJWKS) -> Document:
 
 
 def _remote_keys(remote: RemoteJWKS, cluster: str) -> Document:
-    """Keys are fetched by the first request that needs them, because a filter that is updated has no start to delay.
+    """Return the settings for fetching a remote key set.
 
-    compat: Consul 1.16 rounds the timeout down to seconds, and takes the nanoseconds of the cache for seconds.
+    Keys are fetched by the first request that needs them, because a dynamically updated filter has no startup phase in
+    which to wait for them.
+
+    compat: Consul 1.16 rounds the timeout down to seconds, and misreads the cache duration's nanoseconds as seconds.
     """
     timeout_ns = _unsigned("RequestTimeoutMs", remote.request_timeout_ms) * 1_000_000
     config: Document = {
@@ -232,7 +246,7 @@ def _remote_keys(remote: RemoteJWKS, cluster: str) -> Document:
 
 
 def _key_server(name: str, remote: RemoteJWKS) -> Document:
-    """Return the cluster of the server in the URI."""
+    """Return the cluster for the key server in the JWKS URI."""
     url, options = urlsplit(remote.uri), remote.jwks_cluster or JWKSCluster()
     if url.scheme not in DEFAULT_PORTS or not url.hostname:
         raise ValueError("URI must begin with http:// or https:// and a host")
@@ -253,7 +267,10 @@ def _key_server(name: str, remote: RemoteJWKS) -> Document:
 
 
 def _tls(host: str, options: JWKSCluster) -> Document:
-    """compat: Consul 1.16 sends no SNI, and accepts a certificate of the trusted CA for any name."""
+    """Return the TLS settings for connecting to a key server.
+
+    compat: Consul 1.16 sends no SNI, and accepts a certificate from the trusted CA for any name.
+    """
     context: Document = {"tls_params": {"tls_maximum_protocol_version": "TLSv1_3"}}
     is_address = elements.is_ip(host)
     if options.tls_certificates is not None:

@@ -1,6 +1,6 @@
 """Builds Envoy's listeners and their filters, with the proxy's settings that apply to all of them.
 
-All raise ValueError.
+The builders raise ValueError for invalid configuration.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Builds the resources of a mesh gateway, which routes each connection by the server name in its TLS hello.
 
 It passes TLS through, except for calls from a cluster peer to an exported service that speaks HTTP. Envoy compares
-server names in lower case. All functions raise ValueError.
+server names in lower case. The builders raise ValueError for invalid configuration.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ CALLER_ONLY = {
     "forward_client_cert_details": "SANITIZE_SET",
     "set_current_client_cert_details": dict.fromkeys(("subject", "cert", "chain", "uri"), True),
 }
-"""Replaces the caller's `x-forwarded-client-cert`. Without DNS names, which sidecars do not expect after the URI."""
+"""The settings that replace the caller's `x-forwarded-client-cert` header.
+
+DNS names are omitted, because sidecars do not expect them after the URI.
+"""
 
 
 def exported_chain(chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
@@ -112,9 +115,9 @@ class MeshGateway:
         self._chains[server_name] = {"filters": [listeners.tcp_filter(self._snapshot.service, stat_prefix, cluster)]}
 
     def _by_server_name(self, pattern: str, stat_prefix: str) -> None:
-        """Pass connections to the cluster that is named as the server.
+        """Pass connections to the cluster whose name matches their SNI.
 
-        compat: Consul does so for any name, which also opens the clusters of Envoy's bootstrap, such as the agent's.
+        compat: Consul does so for any name, which also exposes the clusters in Envoy's bootstrap, such as the agent's.
         """
         self._forward(pattern, stat_prefix, pattern)
         self._chains[pattern]["filters"].insert(0, BY_SERVER_NAME)

@@ -1,4 +1,4 @@
-"""The listener of an upstream, and its routes from the routers and splitters of the discovery chain."""
+"""Builds an upstream's listener, and its routes from the routers and splitters in the discovery chain."""
 
 from __future__ import annotations
 

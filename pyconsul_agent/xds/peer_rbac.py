@@ -2,12 +2,13 @@
 
 Each origin gets the rules of its own intentions, under a condition that only callers of that origin meet.
 
-Over TCP a peer's caller shows its own certificate. Envoy verifies that with the roots of the trust domain in its first
-URI, but RBAC matches any of its names. A peer's CA could add a second name from another domain, so a certificate that
-has names from two trusted domains belongs to no origin.
+Over TCP a peer's caller presents its own certificate. Envoy verifies that with the roots of the trust domain in its
+first URI, but RBAC matches any of its names. A peer's CA could add a second name from another domain, so a certificate
+that has names from two trusted domains belongs to no origin.
 
-Over HTTP our mesh gateway has ended the caller's TLS, and has replaced `x-forwarded-client-cert` with one entry for
-the caller. The sidecar appends an entry for the gateway. The header counts only on a connection from that gateway.
+Over HTTP our mesh gateway has terminated the caller's TLS, and has replaced `x-forwarded-client-cert` with one entry
+for the caller. The sidecar appends an entry for the gateway. The header is trusted only on a connection from that
+gateway.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ _URI = r"[ -+\--:<-~]*"
 _OTHER_FIELDS = r"[ -.0-~]*"
 _ENTRY = f"By={_URI};{_OTHER_FIELDS};URI={_URI}"
 TWO_ENTRIES = f"{_ENTRY},{_ENTRY}(?:;{_OTHER_FIELDS})?"
-"""A header in which only the two `By` and the two `URI` have a slash, and none of them has a comma or semicolon.
+"""Matches a header where only the two `By` and two `URI` values contain a slash, and none has a comma or semicolon.
 
-A caller can choose the subject and the further names of its certificate. In a header of this form, it cannot have put
-an identity there. The identities are not part of the expression, because Envoy rejects expressions of that size.
+A caller can choose the subject and the alternative names of its certificate. In a header of this form, it cannot have
+put an identity there. The identities are not part of the expression, because Envoy rejects expressions of that size.
 """
 IS_SERVICE: Document = {"authenticated": {"principal_name": {"contains": "/ns/default/dc/"}}}
 
@@ -47,13 +48,14 @@ def rules(destination: Destination, *, is_http: bool, verifiers: jwt.Verifiers) 
 
     found, callers = policies(destination.intentions), destination.peers
     if is_http:
-        # Also without peers: a gateway's connection outlives the listener that admitted it, and gets the new routes.
+        # This applies even without peers: a gateway's connection outlives the listener that accepted it, and gets the
+        # new routes.
         found = _restricted(found, [IS_SERVICE])
     elif callers is not None:
         found = _restricted(found, _only_of(callers.own, callers))
     for trust in callers.trusts if callers is not None else ():
         assert callers is not None
-        # Peers with one trust domain cannot be told apart, so a denial for one of them comes first.
+        # Peers that share a trust domain are indistinguishable, so a denial for any of them takes precedence.
         own = [each for each in callers.intentions if each.source_peer.lower() in trust.peers]
         own.sort(key=lambda each: each.action != "deny")
         if is_http:
@@ -86,7 +88,7 @@ def _through_gateway(origin: PeerTrust, callers: PeerCallers) -> list[Document]:
 
 
 def _forwarded(service: str) -> Document:
-    """Match the service in the first entry."""
+    """Match the calling service in the first `x-forwarded-client-cert` entry."""
     return _in_header({"contains": f"{rbac.uri_suffix(service)},By=spiffe://"})
 
 

@@ -1,4 +1,4 @@
-"""Decides which roots of cluster peers are trusted, and reads how an imported service is called."""
+"""Decides which root certificates of cluster peers to trust, and how to connect to imported services."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ NO_BUNDLE = (
 
 
 def trusts(bundles: Iterable[TrustBundle], own_domain: str) -> tuple[dict[str, PeerTrust], dict[str, str]]:
-    """Return the trust in each usable peer, and why each other peer is not trusted.
+    """Return the trust domain and roots of each usable peer, and the reason why each other peer is not trusted.
 
-    A peer states its own trust domain. Federated datacenters share theirs, together with their roots. So where several
-    peers state one domain, only the roots that all of them have are trusted: none can add a root to another's domain.
+    Each peer declares its own trust domain, and federated datacenters share a domain and its roots. If several peers
+    declare the same domain, only their common roots are trusted, so no peer can add a root to another's domain.
     """
     by_domain: dict[str, list[TrustBundle]] = {}
     for bundle in bundles:
@@ -54,9 +54,9 @@ def trusts(bundles: Iterable[TrustBundle], own_domain: str) -> tuple[dict[str, P
 
 
 def imported_meta(instances: Sequence[CheckServiceNode], trust: PeerTrust | None) -> PeeringServiceMeta | None:
-    """Return the one server name, the identities and the protocol of an imported service. None if it cannot be called.
+    """Return an imported service's server name, identities and protocol, or None if it cannot be called.
 
-    The peer wrote these, so names outside its trust domain are dropped.
+    These values come from the peer, so names outside its trust domain are dropped.
     """
     given = (each.service.connect.peer_meta for each in instances if each.service is not None)
     meta = next((each for each in given if each is not None), None)

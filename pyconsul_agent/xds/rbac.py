@@ -1,7 +1,7 @@
-"""Intentions as Envoy's RBAC rules.
+"""Translates intentions into Envoy RBAC rules.
 
-compat: the rules always list what is allowed, where Consul lists the exceptions to the default. Whatever they fail to
-name is therefore denied.
+compat: the rules always list what is allowed, whereas Consul lists the exceptions to the default. Anything that the
+rules do not list is therefore denied.
 """
 
 from __future__ import annotations
@@ -17,19 +17,22 @@ from pyconsul_agent.xds.elements import header_matchers, string_matcher
 
 ANY: Document = {"any": True}
 AMBIGUOUS_PATHS: list[Document] = [{"contains": text, "ignore_case": True} for text in ("//", "%2f", "%5c")]
-"""An application may read these as another path, so they match every path that is denied."""
+"""Matchers for paths that an application might interpret as a different path. They match every deny rule on a path."""
 
 
 PrincipalOf = Callable[[str], Document]
 
 
 def uri_suffix(service: str) -> str:
-    """Return the end of a service's identity, which is the same in every datacenter."""
+    """Return the suffix of a service's identity, which is the same in every datacenter."""
     return Identity("", "", service).uri.partition("/dc/")[2]
 
 
 def certified(service: str) -> Document:
-    """Match a service by its certificate. No regular expression: Envoy rejects those of long names as too large."""
+    """Match a service by its certificate.
+
+    This avoids a regular expression, which Envoy would reject as too large for a long service name.
+    """
     return {"authenticated": {"principal_name": {"suffix": uri_suffix(service)}}}
 
 
@@ -70,7 +73,10 @@ def rules(
 
 
 def _requests(intention: Intention, default_allow: bool, verifiers: jwt.Verifiers) -> list[Document]:
-    """Return what an intention allows its source to request. Its own JWT requirement applies to all of that."""
+    """Return the permissions that an intention grants its source.
+
+    The intention's JWT requirement applies to all of them.
+    """
     if intention.permissions:
         permitted = _permitted(intention.permissions, default_allow, verifiers)
     else:
@@ -86,10 +92,10 @@ def _requests(intention: Intention, default_allow: bool, verifiers: jwt.Verifier
 def _permitted(
     permissions: Sequence[IntentionPermission], default_allow: bool, verifiers: jwt.Verifiers
 ) -> list[Document]:
-    """The first permission whose HTTP conditions match decides, else the default.
+    """Build the rules for a permission list: the first permission that matches applies, or else the default.
 
-    A request that matches a permission but lacks its JWT never reaches the later permissions. Otherwise
-    "allow /admin with a token, then allow /" would open /admin to everyone.
+    A request that matches a permission but lacks its JWT never reaches the later permissions. Otherwise "allow /admin
+    with a token, then allow /" would open /admin to everyone.
     """
     permitted: list[Document] = []
     not_decided: list[Document] = []
@@ -105,7 +111,7 @@ def _permitted(
 
 
 def _allowing_token(permission: IntentionPermission, default_allow: bool, verifiers: jwt.Verifiers) -> Document | None:
-    """Return the condition on JWTs under which a request that matches the permission passes. None if it never does."""
+    """Return the JWT condition that allows a request matching the permission, or None if it is never allowed."""
     if permission.jwt is None or not needs_jwt(permission):
         return None
     if permission.action == "allow":
@@ -114,7 +120,7 @@ def _allowing_token(permission: IntentionPermission, default_allow: bool, verifi
 
 
 def _conditions(permission: IntentionPermission, *, is_exact: bool) -> list[Document]:
-    """Return the HTTP conditions. Unless `is_exact`, they also match the paths that may stand for the given one."""
+    """Return the HTTP conditions. Unless `is_exact`, they also match paths that may be equivalent to the given path."""
     http = permission.http or IntentionHTTPPermission()
     found: list[Document] = [{"header": each} for each in header_matchers(http)]
     if path := string_matcher(exact=http.path_exact, prefix=http.path_prefix, regex=http.path_regex):

@@ -1,6 +1,6 @@
 """Builds all Envoy resources (listeners, routes, clusters, endpoints) of one proxy from its snapshot.
 
-A part that cannot be built is left out and named; the others stay up to date.
+A part that cannot be built is omitted and reported, and the other parts are kept up to date.
 """
 
 from __future__ import annotations
@@ -32,7 +32,11 @@ from pyconsul_agent.xds.snapshot import Destination, MeshRoutes, ProxySnapshot, 
 
 
 class ProxyResources:
-    """`resources` by type and name, and the `problems` for the log. A gateway's `absent` services have no instance."""
+    """The Envoy resources of one proxy.
+
+    `resources` is keyed by type and name, and `problems` contains messages to log. `absent` lists a gateway's services
+    that have no instances.
+    """
 
     def __init__(self, snapshot: ProxySnapshot) -> None:
         self.resources: dict[str, dict[str, Resource]] = {
@@ -88,7 +92,8 @@ class ProxyResources:
                 cluster, listener = inbound.exposed(snapshot, path)
                 self._add(CLUSTERS, cluster)
                 self._add(LISTENERS, listener)
-        if snapshot.transparent is not None:  # first, so that a listed upstream decides about a cluster that both use
+        # Do this first, so that an explicit upstream's settings win for a shared cluster.
+        if snapshot.transparent is not None:
             with self._part("outbound listener"):
                 self._add_transparent(snapshot.transparent)
         for resolved in snapshot.upstreams:
@@ -96,7 +101,7 @@ class ProxyResources:
                 self._add_upstream(resolved)
 
     def _admit_plain(self, destination: Destination, cluster: str) -> None:
-        """Replace the public listener with its permissive form. Its fallback stays closed."""
+        """Replace the public listener with its permissive form. Its fallback still denies all traffic."""
         with self._part("permissive mutual TLS"):
             strict = inbound.public_listener(self._snapshot, destination, cluster)
             permissive = transparent.with_plain_chain(self._snapshot.service, strict, cluster)
@@ -120,7 +125,10 @@ class ProxyResources:
             self._add(LISTENERS, listener)
 
     def _add_upstream(self, resolved: ResolvedUpstream) -> Document | None:
-        """Add its resources. For an upstream without a listener, return its filter for the outbound listener."""
+        """Add an upstream's resources.
+
+        For an upstream without a listener, return its filter for the outbound listener.
+        """
         upstream, settings = resolved.upstream, Settings(resolved.upstream.config)
         cluster = settings.resource("envoy_cluster_json", CLUSTERS)
         listener = settings.resource("envoy_listener_json", LISTENERS)

@@ -29,7 +29,7 @@ Instances = Mapping[str, Sequence[CheckServiceNode]]
 
 
 class PeerTrust(Record):
-    """A trust domain with its roots, and the cluster peers that have it."""
+    """A trust domain with its roots, and the cluster peers that belong to it."""
 
     peers: tuple[str, ...]
     trust_domain: str
@@ -38,12 +38,12 @@ class PeerTrust(Record):
 
     @property
     def prefix(self) -> str:
-        """The start of every identity in the domain."""
+        """The URI prefix of every identity in the trust domain."""
         return f"spiffe://{self.trust_domain}/"
 
     @property
     def service_prefix(self) -> str:
-        """The start of the identities of services."""
+        """The URI prefix of the service identities in the trust domain."""
         return self.prefix + ("" if self.partition == "default" else f"ap/{self.partition}/") + "ns/default/dc/"
 
 
@@ -57,7 +57,7 @@ class PeerCallers(Record, kw_only=True):
 
 
 class ResolvedUpstream(Record):
-    """An upstream with its chain, and the instances by the ID of their target."""
+    """An upstream with its discovery chain and its instances, keyed by target ID."""
 
     upstream: Upstream
     chain: CompiledDiscoveryChain
@@ -65,17 +65,17 @@ class ResolvedUpstream(Record):
     gateways: Instances = field(default_factory=dict)
     """The mesh gateways of each target that is reached through gateways."""
     trusts: Mapping[str, PeerTrust] = field(default_factory=dict)
-    """The trust for each peer, by lowercase name."""
+    """The trust domain and roots of each peer, by lowercase peer name."""
 
 
 class ExternalService(Record):
-    """A service behind a terminating gateway, with its instances by subset; the subset "" has all."""
+    """A service behind a terminating gateway, with its instances by subset. The "" subset contains all instances."""
 
     link: GatewayService
     resolver: ServiceResolverConfigEntry
     instances: Instances
     configured: DestinationConfig = DestinationConfig()
-    """The `Destination` of its defaults."""
+    """The `Destination` block from the service's service-defaults."""
 
 
 class InferredUpstream(Record):
@@ -86,7 +86,7 @@ class InferredUpstream(Record):
 
 
 class Egress(Record):
-    """A service with a `Destination` that a transparent sidecar may call, and the terminating gateways before it."""
+    """A service with a `Destination` that a transparent sidecar may call, and its terminating gateways."""
 
     name: str
     protocol: str
@@ -95,13 +95,16 @@ class Egress(Record):
 
 
 class Transparent(Record):
-    """What a transparent sidecar calls. With `passes_through`, other connections go to their address unchanged."""
+    """The upstreams and destinations of a transparent sidecar.
+
+    With `passes_through`, other connections are forwarded to their original address.
+    """
 
     upstreams: Sequence[InferredUpstream]
     egresses: Sequence[Egress]
     passes_through: bool
     allowed: frozenset[str]
-    """The local services that intentions let it call, including those that it lists as upstreams."""
+    """The local services that intentions allow the sidecar to call, including its explicit upstreams."""
 
 
 class Destination(Record):
@@ -114,13 +117,13 @@ class Destination(Record):
     default_allow: bool
     external: ExternalService | None = None
     jwt_providers: Mapping[str, JWTProviderConfigEntry] = field(default_factory=dict, repr=False)
-    """The existing JWT providers that the intentions name."""
+    """The existing JWT providers that the intentions refer to."""
     peers: PeerCallers | None = None
     """The peers that may call the service, or None if it is not exported. `intentions` covers only local callers."""
 
 
 class RoutedService(Record):
-    """A local service that a mesh gateway leads to, with its proxies by subset; the subset "" has all."""
+    """A local service that a mesh gateway routes to, with its proxies by subset. The "" subset contains all proxies."""
 
     name: str
     resolver: ServiceResolverConfigEntry
@@ -128,7 +131,7 @@ class RoutedService(Record):
 
 
 class ExportedService(Record):
-    """A service that a mesh gateway offers, and the peers that get it."""
+    """A service that a mesh gateway exposes, and the peers that it is exported to."""
 
     resolved: ResolvedUpstream
     peers: Mapping[str, PeerTrust]
@@ -142,7 +145,7 @@ class PeeringServers(Record):
 
 
 class MeshRoutes(Record, kw_only=True):
-    """Where a mesh gateway leads. `imports` and `peering_servers` are keyed by server name."""
+    """The routing targets of a mesh gateway. `imports` and `peering_servers` are keyed by server name."""
 
     services: Sequence[RoutedService] = ()
     datacenters: Instances = field(default_factory=dict)
@@ -154,7 +157,7 @@ class MeshRoutes(Record, kw_only=True):
 
 
 class APIGateway(Record):
-    """An API gateway's entry, the routes that are bound to each listener by its name, and the known certificates."""
+    """An API gateway's config entry, its bound routes by listener name, and the known certificates."""
 
     entry: APIGatewayConfigEntry
     routes: Mapping[str, Sequence[Route]]
@@ -162,7 +165,11 @@ class APIGateway(Record):
 
 
 class ProxySnapshot(Record, kw_only=True):
-    """`leaf` is the proxy's own, for upstreams. Unless `is_complete`, some parts are still being looked up."""
+    """All inputs needed to build one proxy's Envoy resources.
+
+    `leaf` is the proxy's own certificate, used for upstream connections. Unless `is_complete` is set, some inputs are
+    still being loaded.
+    """
 
     service: NodeService
     datacenter: str

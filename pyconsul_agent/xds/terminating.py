@@ -1,6 +1,6 @@
-"""A terminating gateway: a filter chain, routes and a cluster for each service, subset and address.
+"""Builds a terminating gateway's filter chain, routes and cluster for each service, subset and address.
 
-All raise ValueError.
+The builders raise ValueError for invalid configuration.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pyconsul_agent.xds.snapshot import Destination, ExternalService, ProxySnaps
 
 
 class Exit(Record):
-    """One way out of the mesh: to a `subset` of a service's instances, or to one `address` of its `Destination`."""
+    """A terminating gateway's target: a `subset` of a service's instances, or one `address` of its `Destination`."""
 
     name: str
     subset: str = ""
@@ -25,7 +25,7 @@ class Exit(Record):
 
 
 def exits(snapshot: ProxySnapshot, destination: Destination, report: Callable[[str], None]) -> list[Exit]:
-    """Return the ways to a linked service, each named by the SNI that selects it."""
+    """Return the targets of a linked service, each named by the SNI that selects it."""
     external = destination.external
     assert external is not None
     addresses = egress.addresses(snapshot, destination.name, external.configured, report)
@@ -117,7 +117,10 @@ def _host(row: Document) -> str:
 
 
 def _by_dns(name: str, rows: Sequence[Document], settings: Settings, report: Callable[[str], None]) -> Document:
-    """Return the fields of a DNS cluster. Logical DNS allows one host: as in Consul, the first healthy named one."""
+    """Return the fields of a DNS cluster.
+
+    Logical DNS allows only one host, so as in Consul the first healthy instance with a host name is used.
+    """
     is_strict = settings.text("envoy_dns_discovery_type").lower() == "strict_dns"
     if not is_strict:
         if len(rows) > 1:
@@ -146,7 +149,7 @@ def _tls(link: GatewayService) -> Document | None:
 
 
 def keepalive(settings: Settings) -> Document | None:
-    """Return the options of a gateway's connections that leave the datacenter."""
+    """Return the TCP keep-alive options for a gateway's connections that leave the datacenter."""
     if not settings.flag("envoy_gateway_remote_tcp_enable_keepalive"):
         return None
     names = ("keepalive_time", "keepalive_interval", "keepalive_probes")

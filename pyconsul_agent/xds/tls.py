@@ -1,6 +1,6 @@
-"""Builds Envoy's TLS settings: those inside the mesh, and the versions and cipher suites of config entries.
+"""Builds Envoy's TLS settings for mesh traffic, including the versions and cipher suites from config entries.
 
-All raise ValueError.
+The builders raise ValueError for invalid configuration.
 """
 
 from __future__ import annotations
@@ -45,9 +45,10 @@ def certificate(leaf: IssuedCert) -> Document:
 
 
 def inbound(snapshot: ProxySnapshot, destination: Destination) -> Document:
-    """Return the transport socket that admits the services of the trust domain, and the callers from its peers.
+    """Return the transport socket that accepts services from the local trust domain and from cluster peers.
 
-    Over TCP those show their own certificate. Over HTTP they come through our mesh gateway, which shows its own.
+    Over TCP, a peer's services present their own certificates. Over HTTP, they connect through the local mesh gateway,
+    which presents its certificate.
     """
     own, callers = _own(snapshot), destination.peers
     services = [{"prefix": own.service_prefix}]
@@ -67,7 +68,7 @@ def from_peer(snapshot: ProxySnapshot, trust: PeerTrust, protocol: str) -> Docum
 
 
 def outbound(snapshot: ProxySnapshot, uris: Sequence[str], sni: str, trust: PeerTrust | None = None) -> Document:
-    """Return the transport socket that connects only to one of these identities: local ones, or those of `trust`."""
+    """Return a transport socket that connects only to the given identities, which are local or belong to `trust`."""
     assert snapshot.leaf is not None
     validation = _by_roots(trust or _own(snapshot), [{"exact": uri} for uri in uris])
     config = snapshot.mesh.tls.outgoing if snapshot.mesh.tls else None
@@ -89,12 +90,12 @@ def _mutual(leaf: IssuedCert, validation: Document, config: MeshDirectionalTLSCo
 
 
 def _by_roots(trust: PeerTrust, matchers: Sequence[Document]) -> Document:
-    """Accept a certificate from these roots whose URI fits one of the string matchers."""
+    """Accept a certificate from these roots whose URI matches one of the string matchers."""
     return {"trusted_ca": _pem(*trust.roots), **_with_uri(matchers)}
 
 
 def _by_trust_domain(trusts: Sequence[PeerTrust]) -> Document:
-    """Accept a service of these trust domains, if the roots of its own domain have signed its certificate."""
+    """Accept a service from these trust domains, if the roots of its own domain have signed its certificate."""
     domains = [{"name": each.trust_domain, "trust_bundle": _pem(*each.roots)} for each in trusts]
     message = "envoy.extensions.transport_sockets.tls.v3.SPIFFECertValidatorConfig"
     validator = elements.extension("envoy.tls.cert_validator.spiffe", message, {"trust_domains": domains})

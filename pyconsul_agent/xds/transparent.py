@@ -34,9 +34,11 @@ ORIGINAL_DESTINATION = elements.extension(
 
 
 class OutboundListener:
-    """Collects the filter chains. `add` receives the clusters, endpoints and routes that they need, by type.
+    """Collects the filter chains of a transparent sidecar's outbound listener.
 
-    The methods raise ValueError.
+    `add` receives the clusters, endpoints and routes that they need, by type.
+
+    The methods raise ValueError for invalid configuration.
     """
 
     def __init__(
@@ -71,7 +73,10 @@ class OutboundListener:
                 )
 
     def add_direct(self) -> None:
-        """Match the instances that may be dialed directly. The newest registration gets an address that two have."""
+        """Match the instances that may be dialed directly.
+
+        If two instances share an address, the newest registration wins.
+        """
         newest: dict[str, tuple[int, DiscoveryTarget]] = {}
         for address, index, target in _direct_instances(self._snapshot):
             if address not in newest or index > newest[address][0]:
@@ -88,7 +93,7 @@ class OutboundListener:
                 self._by_address.append(_chain_for(addresses, [forward]))
 
     def add_egress(self, given: Egress) -> None:
-        """Match a destination: for TCP by IP address or TLS server name, and for HTTP by the header `Host`."""
+        """Match a destination: for TCP by IP address or TLS server name, and for HTTP by the `Host` header."""
         port = given.destination.port
         for name, address in egress.addresses(self._snapshot, given.name, given.destination, self._report).items():
             if not self._is_claimed_by(f"{given.name} (destination)", _normalized(address) or address, port):
@@ -106,13 +111,13 @@ class OutboundListener:
     def finish(self, *, passes_through: bool) -> Document | None:
         """Return the listener, or None if it would refuse every connection.
 
-        compat: Envoy selects chains by port first and never goes back. So the chains of services are repeated for each
+        compat: Envoy selects chains by port first and never backtracks. So the chains of services are repeated for each
         port of a destination. In Consul, a destination makes its port unusable for calls to virtual IPs.
         """
         by_port = [*self._by_port, *map(self._http_chain, sorted(self._http_hosts))]
         by_address = list(self._by_address)
         if passes_through and (LOOPBACK, 0) not in self._owners:
-            # compat: a connection to the listener's own address would be passed to the listener again, without end.
+            # compat: a connection to the listener's own address would loop back to the listener forever.
             by_address.append(_chain_for([LOOPBACK], []))
         ports = sorted({each["filter_chain_match"]["destination_port"] for each in by_port})
         chains = [*by_address, *by_port, *(_on_port(each, port) for port in ports for each in by_address)]
@@ -128,7 +133,7 @@ class OutboundListener:
         return listener
 
     def _claim(self, name: str, addresses: Iterable[str]) -> set[str]:
-        """Return those of the IP addresses that no other upstream has claimed."""
+        """Return the IP addresses that no other upstream has claimed."""
         valid = sorted({_normalized(each) for each in addresses} - {""})
         return {each for each in valid if self._is_claimed_by(name, each, 0)}
 
@@ -154,7 +159,7 @@ class OutboundListener:
 
 
 def _normalized(address: str) -> str:
-    """Return an IP address in its usual form, or an empty text for anything that Envoy cannot match."""
+    """Return an IP address in its canonical form, or an empty string for anything that Envoy cannot match."""
     if not elements.is_ip(address) or "%" in address:
         return ""
     return str(ipaddress.ip_address(address))
@@ -208,7 +213,10 @@ def _assigned_ips(inferred: InferredUpstream) -> list[str]:
 
 
 def _tagged_ips(inferred: InferredUpstream) -> set[str]:
-    """Return the virtual IPs in registrations. A `consul-virtual` can be outdated, so the chain's replaces it."""
+    """Return the virtual IPs in registrations.
+
+    A `consul-virtual` address can be outdated, so the discovery chain's address replaces it.
+    """
     found = set()
     for service in (row.service for row in inferred.instances if row.service is not None):
         is_gateway = service.kind == TERMINATING_GATEWAY
