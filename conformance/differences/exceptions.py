@@ -486,7 +486,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "The topology of a service can list other neighbors than in Consul.",
+        "The topology of a service can list different neighbors than it does in Consul.",
         Case(
             r"^answer: internal/ui/service-topology \.(Up|Down)streams( rows|\..*)$",
             holds=_is_left_out_of_the_topology,
@@ -515,7 +515,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "A sidecar stops trusting a peer when its last export ends.",
+        "A sidecar stops trusting a peer when the last export to that peer is removed.",
         Case(
             r"^answer: ENVOY:\S+ \.Listeners\.\*\.Chains\.FromPeer$",
             r"exported-services|service-resolver",
