@@ -85,7 +85,7 @@ class Access(Record, eq=False):
         return replace(self, filter=by)
 
     def viewing(self, by: Filter | None = None) -> Access:
-        """Return a copy whose endpoint receives the caller's token and reads its view. `by` filters the reply."""
+        """Return a copy whose endpoint reads only the state visible to the caller's token. `by` filters the reply."""
         return replace(self, views=True, filter=by)
 
     def judged(self, says: str) -> Access:
@@ -125,7 +125,7 @@ def needs(permission: str, *, on: str = "") -> Access:
 
 
 def needs_what(says: str, allows: Callable[[Authorizer, Any], bool]) -> Access:
-    """Require a permission that depends on more of the request than one name."""
+    """Require a permission that is checked by a predicate, because it depends on more than one name in the request."""
     return Access(says, allows=allows)
 
 

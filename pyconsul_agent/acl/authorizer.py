@@ -41,7 +41,7 @@ class NameRules(Generic[NameT]):
         if not self._prefixes or self._prefixes[0]:  # no rule for the empty prefix: some names have the default
             levels.add(default)
         self.lowest = min(levels)
-        """The lowest level of any name, which is therefore granted on all names."""
+        """The lowest access level across all names, so every name has at least this level."""
         self.highest = max(levels)
 
     def level(self, name: NameT) -> int:
@@ -272,7 +272,7 @@ class Authorizer:
         return self.operator >= WRITE
 
     def imports_read(self) -> bool:
-        """Return whether rows imported from peers may be read. A rule for a local name does not cover a peer's."""
+        """Return whether rows imported from peers may be read. Rules for local names do not apply to imported rows."""
         return self.services.highest >= WRITE or (self.service_read_all() and self.node_read_all())
 
     def peering_read(self) -> bool:

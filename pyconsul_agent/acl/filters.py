@@ -71,9 +71,9 @@ HIDDEN = "<hidden>"
 
 
 def visible(reply: ReplyT, authorizer: Authorizer) -> tuple[ReplyT, bool]:
-    """Return the reply as its caller may see it, and whether anything was removed.
+    """Return the part of a reply that the caller may see, and whether anything was removed.
 
-    Raises KeyError if it has no filter.
+    Raises KeyError if there is no filter for the reply's type.
     """
     return FILTERS[type(reply)](reply, authorizer)
 

@@ -16,7 +16,7 @@ from pyconsul_agent.acl.rules import READ, WRITE
 
 JSON_BYTES_FREE = 64 * 1024
 JSON_VALUES_FREE = 1000
-"""The limits up to which an HTTP body is decoded for any caller."""
+"""The size limits within which an HTTP body is decoded without checking the caller's permissions."""
 JSON_VALUES_READ = 4000
 """The maximum number of JSON values for a caller with read permission. Callers with write permission have no limit."""
 CALL_BYTES_READ = 256 * 1024

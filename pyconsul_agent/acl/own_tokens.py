@@ -81,7 +81,7 @@ class OwnTokens:
         return [each.encode("utf-8", "surrogateescape") for each in (self.recovery, self._generated_recovery) if each]
 
     def for_servers(self) -> dict[str, str]:
-        """Return the secrets that are set and that servers must know, by their keys under `acl.tokens`."""
+        """Return the non-empty secrets that the servers must recognize, keyed by their names under `acl.tokens`."""
         keys = {kind: kind for kind in ("agent", "default", "dns", "replication")}
         keys["registration"] = "config_file_service_registration"
         return {key: secret for kind, key in keys.items() if (secret := self._secret(kind))}
@@ -107,7 +107,7 @@ class OwnTokens:
         return self._given
 
     def watch(self, changed: Callable[[], None]) -> None:
-        """Call `changed` after each change."""
+        """Register a callback that is invoked whenever the secrets change."""
         self._watchers.append(changed)
 
     def give(self, kind: str, secret: str) -> None:

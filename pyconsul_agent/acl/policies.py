@@ -104,7 +104,10 @@ def policies_of(
 
 
 def recovery_authorizer(node: str) -> Authorizer:
-    """Return the authorizer for an agent's recovery token. It denies everything else, whatever the default policy."""
+    """Return the authorizer for an agent's recovery token.
+
+    Anything that the token's rules do not grant is denied, regardless of the default policy.
+    """
     return authorizer([parse_rules(agent_recovery(node))], default_allow=False)
 
 

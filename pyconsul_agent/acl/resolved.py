@@ -54,7 +54,7 @@ class ResolvedToken(Record, eq=False):
 
     @property
     def is_anonymous(self) -> bool:
-        """Whether the caller has sent no secret."""
+        """Whether the request was made without a token."""
         return self.token is not None and self.token.secret_id == ANONYMOUS
 
 

@@ -6,7 +6,7 @@ from pyconsul_agent.record import Record, field
 
 
 class ACLSettings(Record, kw_only=True):
-    """The settings for authorization. ACLs are disabled if there are none."""
+    """The ACL settings. An agent with ACLs disabled has no settings object."""
 
     default_policy: str = "allow"
     """The policy that applies when no rule matches: `allow` or `deny`."""

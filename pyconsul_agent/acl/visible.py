@@ -112,7 +112,10 @@ def sees_gateway_instance(authorizer: Authorizer, row: ServiceInfo) -> bool:
 
 
 def sees_query(authorizer: Authorizer, query: PreparedQuery) -> bool:
-    """Return whether a query is visible: by name if it has one or is a template, and always with `acl:write`."""
+    """Return whether a prepared query is visible.
+
+    Named queries and templates are authorized by name. A token with `acl:write` can see all queries.
+    """
     return authorizer.acl_write() or (bool(query.name or query.template.type) and authorizer.query_read(query.name))
 
 

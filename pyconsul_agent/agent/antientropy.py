@@ -51,9 +51,9 @@ INTERVAL_S = 60.0
 SERVER_UP_STAGGER_S = 3.0
 RETRY_S = 15.0
 RETRY_MIN_S = 2.0
-"""The delay after the first failure; it doubles with each further one.
+"""The retry delay after the first failed sync. It doubles with each further failure.
 
-It is short because an agent that replaces another has to wait only seconds for its name.
+It is short because an agent that replaces another only has to wait a few seconds for its node name to become free.
 """
 SYNC_WAIT_MAX_S = 1.0
 """The longest wait in `synced`.
@@ -114,8 +114,8 @@ class AntiEntropy:
         self.has_compared = False
         """Whether the local state has been successfully compared with the catalog at least once.
 
-        The first one reads from the leader, because a server that started together with this agent may not have applied
-        its log yet.
+        The first comparison reads from the leader, because a server that started together with this agent may not have
+        applied its log yet.
         """
         self._refusals: dict[Entry, str] = {}
         self.is_node_denied = False
@@ -161,9 +161,9 @@ class AntiEntropy:
         self._ask_for_partial()
 
     async def synced(self) -> None:
-        """Wait until all changes so far are written or have failed.
+        """Wait until all pending changes have been written to the catalog or have failed.
 
-        After a timeout, no caller waits until a sync has succeeded.
+        After a timeout, later calls return immediately until a sync succeeds.
         """
         ended = self._latest_ended
         if ended is None or ended.is_set() or self._is_stalled:

@@ -239,7 +239,7 @@ class Cache:
     ) -> Cached[ReplyT]:
         """Wait for a fetch that satisfies `request`.
 
-        No fetch up to version `seen` did, and the entry's index was `index` at that point.
+        `seen` is the last version that did not satisfy it, and `index` was the entry's index at that version.
         """
         wait_s = seconds(request.max_query_time) or WAIT_DEFAULT_S
         deadline = asyncio.get_running_loop().time() + wait_s
@@ -407,7 +407,7 @@ class Cache:
     def _call_wait_s(self, kind: Kind[RequestT, ReplyT], request: RequestT) -> float:
         """Return how long an RPC may block.
 
-        One that stands in for a subscription blocks only until subscribing may be retried.
+        An RPC that replaces a subscription blocks only until the subscription may be retried.
         """
         if self._subscriber is None or kind.method is not HEALTH_SERVICE_NODES:
             return REFRESH_WAIT_S

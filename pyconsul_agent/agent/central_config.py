@@ -59,7 +59,7 @@ class CentralConfig:
         state.watch(self._service_changed)
 
     def register(self, service: NodeService) -> NodeService:
-        """Start watching the defaults of a service that is being added, and return it with the known ones merged in."""
+        """Start watching a new service's central defaults, and return the service with the known defaults merged in."""
         before = self._forget(service.id)
         if service.kind not in GATEWAYS and not (
             service.kind == CONNECT_PROXY and (service.proxy.destination_service_id or not self._needs_id)

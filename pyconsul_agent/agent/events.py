@@ -56,7 +56,7 @@ def decode(serf_event: UserEvent) -> Event:
 
 
 def filter_problem(event: Event) -> str | None:
-    """Return why an event's filters cannot be used, in Consul's words, or None if they can."""
+    """Return Consul's error message if an event's filters are invalid, or None if they are valid."""
     if event.tag_filter and not event.service_filter:
         return "Cannot provide tag filter without service filter"
     filters = (("node", event.node_filter), ("service", event.service_filter), ("tag", event.tag_filter))

@@ -57,7 +57,7 @@ class LastJoin:
         self.error = ""
 
     async def __call__(self, addresses: Sequence[str]) -> int:
-        """Join. Raises NetError."""
+        """Join the cluster through the given addresses. Raises NetError."""
         try:
             count = await self._join(addresses)
         except NetError as error:

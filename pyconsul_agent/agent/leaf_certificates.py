@@ -183,7 +183,11 @@ class LeafCertificates:
         return max(entry.due_at, now + SPREAD_S)
 
     def _is_better(self, old: IssuedCert, new: IssuedCert) -> bool:
-        """Return whether the new leaf is not valid yet, and the old one is usable whichever clock is right."""
+        """Return whether to keep the old leaf certificate.
+
+        It is kept if the new one is not valid yet, and the old one is usable by both the local clock and the CA's
+        clock.
+        """
         now, begin = self._now(), new.valid_after.unix_seconds
         is_from_future = begin > now and begin >= old.valid_after.unix_seconds
         return is_from_future and old.valid_before.unix_seconds > begin + KEEP_MARGIN_S

@@ -267,7 +267,10 @@ class Persistence:
             self._log.warn("Cannot save check statuses to disk", path=path, error=str(error))
 
     def load_statuses(self) -> tuple[int, dict[str, str]]:
-        """Return what `save_statuses` last wrote, or nothing if it is unreadable, for example after a power failure."""
+        """Load the statuses written by `save_statuses`.
+
+        The result is empty if the file is unreadable, for example after a power failure.
+        """
         path = f"{self._dir}/{STATUSES_FILE}"
         try:
             if self._dir and self._files.exists(path):

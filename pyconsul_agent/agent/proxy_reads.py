@@ -26,7 +26,7 @@ WAIT = duration(30.0)
 QUERY_POLL_S = 10.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
 SMALL_ROUND_READS = 50
-"""The largest number of reads in a round after which the next change is still reported immediately."""
+"""The maximum number of reads in a small round. After a larger round, changes are batched before being reported."""
 REST_PER_READ_S, REST_MAX_S = 0.0015, 2.0
 FAILURES_MAX = 3
 """How many times the first read may fail before the snapshot is built without it."""
@@ -70,7 +70,7 @@ class ProxyReads:
         self._watches: dict[Hashable, tuple[Answer[Any], asyncio.Task[None]]] = {}
         self._tasks = TaskOwner(log)
         self._asked: dict[Hashable, bool] = {}
-        """The requests of this round, each with whether the snapshot must wait for its result."""
+        """The requests made in this round, mapped to whether the snapshot must wait for the result."""
 
     async def close(self) -> None:
         """Stop all watches."""

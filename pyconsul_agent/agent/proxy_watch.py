@@ -92,7 +92,7 @@ class ProxyWatch:
         await self._reads.close()
 
     def missing(self) -> list[str]:
-        """List the data that the last snapshot needed and has never received, each with its last error."""
+        """List the data that the last snapshot was still waiting for, with the last error for each item."""
         return self._reads.missing()
 
     def snapshot(self, service: NodeService) -> ProxySnapshot | None:

@@ -133,7 +133,10 @@ class PlainRead(Generic[ResultT]):
         return reply, KeptReply(outcome, getattr(reply, "last_contact", 0))
 
     def result(self, reply: Any) -> ResultT:
-        """Resume the handler with a reply or an RPCError, and return its result. Raises NotPlain if it calls again."""
+        """Resume the handler with a reply or an RPCError, and return its result.
+
+        Raises NotPlain if the handler makes a second RPC.
+        """
         work, self._suspended = self._suspended, None
         if work is None:
             work = self._start().__await__()

@@ -178,7 +178,7 @@ class ACL(Group[M]):
 
     @operation
     def preview_template(self, template: str, name: str = "", **options: Unpack[Options]) -> Call[Policy]:
-        """Return the policy that a template generates for a name."""
+        """Return the policy that a templated policy generates for the given `name` variable."""
         path = f"{ACL_PATH}/templated-policy/preview/{escaped(template)}"
         return writing("POST", path, one(Policy), options, given(Name=name))
 

@@ -153,7 +153,7 @@ class Destinations:
             self._avoided[destination] = now + backoff_s(count - TIMEOUTS_MAX, HANGING_S, HANGING_S_MAX)
 
     def note_response(self, destination: Destination) -> None:
-        """Forget the timeouts of an instance that has responded."""
+        """Reset an instance's timeout count after it responds."""
         if self._timeouts.pop(destination, 0):
             self._avoided.pop(destination, None)
 

@@ -51,7 +51,7 @@ class ElectionHold(LockHold):
         self._abandoned = (0, math.inf)
         """The key's index and the time when the key was first seen with a mark but no session."""
         self._marked: Entry | None = None
-        """The key as it was last read, if it had a mark."""
+        """The key's entry from the last read, if its flags contained an election mark."""
         self._rewound_until = -math.inf
         """The time until which a previous leader may still be working, if its mark disappeared without a release."""
 
@@ -121,7 +121,7 @@ class ElectionHold(LockHold):
 
 
 def _delay_s(entry: Entry) -> int:
-    """Return the delay in the key's mark, or 0 if it has none."""
+    """Return the lock delay encoded in the key's flags, or 0 if they contain no election mark."""
     return entry.flags >> 32 & 0xFF if entry.flags >> 40 == MARK else 0
 
 

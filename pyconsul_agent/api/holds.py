@@ -118,7 +118,7 @@ class Hold(ABC):
         self._end = math.inf
         """The deadline for acquiring the lock."""
         self._renewed = self._seen = self._renew_at = -math.inf
-        """When the last successful renewal was sent, when the keys were last read, when the next renewal is due."""
+        """The times of the last successful renewal request, the last read of the keys, and the next renewal."""
         self._index = 0
         self._contention = Contention()
         self._lost = "it has not been acquired"

@@ -11,7 +11,7 @@ from pyconsul_agent.errors import ConfigError
 T = TypeVar("T")
 
 FILE_BYTES_MAX = 4 * 1024 * 1024
-"""Only this much of a file is compared."""
+"""The maximum number of bytes of a file that are compared to detect a change."""
 
 
 class Reloaded(Generic[T]):

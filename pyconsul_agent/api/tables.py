@@ -27,7 +27,7 @@ ANSWER_S = WAIT_S * JITTER + CONNECT_S
 """The longest timeout of a blocking query."""
 PAUSE_S_MAX = 5.0
 BRIEF_S = 1.0
-"""How long a request waits for the leader, and for any server if there is a result to fall back on."""
+"""The timeout for a read from the leader. It also applies to other servers if there is a cached result to use."""
 EMPTY_READS_MAX = 5
 """How many requests per second may query Consul again while the table is empty."""
 LOOK_S = 0.01
@@ -53,7 +53,7 @@ class Table(Generic[T]):
         self._is_warned = False
 
     def start_from(self, earlier: Table[T]) -> None:
-        """Fall back on the result that a parent process had, if Consul does not respond."""
+        """Use the parent process's cached result as a fallback in case Consul does not respond."""
         if self._value is None:
             self._value, self._confirmed, self.is_filtered = earlier._value, earlier._confirmed, earlier.is_filtered
 
@@ -193,7 +193,7 @@ class Table(Generic[T]):
             self._shared.save(value.weighted())
 
     def _load_shared(self, now: float) -> None:
-        """Fall back on what another worker has read, if that is newer than our own result."""
+        """Use another worker's cached result as a fallback, if it is newer than this table's result."""
         saved = None if self._shared is None else self._shared.load()
         if saved is None:
             return

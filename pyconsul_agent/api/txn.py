@@ -129,4 +129,4 @@ def _result(body: bytes) -> TxnResult:
 
 
 class _Denied(TransactionFailed, PermissionDenied):
-    """A transaction with an operation that the token does not allow."""
+    """Raised when the token does not permit one of a transaction's operations."""

@@ -47,7 +47,7 @@ class Watch(Generic[T]):
         self._wait_s = longest_wait_s(caller)
         self._last: object = _NOTHING
         self.is_filtered: bool | None = False
-        """Whether ACLs have hidden a part of the last response."""
+        """Whether ACLs filtered out part of the last response."""
 
     async def next(self) -> T:
         """Return the next value, retrying during outages.

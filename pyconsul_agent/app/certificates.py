@@ -124,7 +124,7 @@ class CertificateInspector:
 
 
 class OwnCertificates(CertificateInspector):
-    """The inspector for a running agent, which logs its findings."""
+    """A certificate inspector for a running agent, which logs the problems that it finds."""
 
     def __init__(self, tls: AgentTLS, log: Log, wall_ns: Callable[[], int], *, server_name: str) -> None:
         super().__init__(tls, wall_ns, server_name=server_name)

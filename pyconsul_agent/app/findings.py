@@ -49,11 +49,14 @@ if TYPE_CHECKING:
 
 INTERVAL_S = 5.0
 QUICK_INTERVAL_S = 1.0
-"""The interval during a start or an election, so that other agents do not see those findings long after they end."""
-MEMBERS_PER_INTERVAL = 64
-"""The number of members per step of the polling interval.
+"""The check interval during startup or an election.
 
-The interval grows by its base length for every this many members, which bounds a server's packet rate.
+It is short so that other agents stop seeing these temporary findings soon after they clear.
+"""
+MEMBERS_PER_INTERVAL = 64
+"""The number of members for which the polling interval grows by one base interval.
+
+This bounds a server's packet rate in large clusters.
 """
 RECENT_INTERVALS = 3
 """The number of intervals for which another agent's report stays valid."""
@@ -62,7 +65,7 @@ VALID_INTERVALS = 4
 REUSED_S = 1.0
 """How long the result of a check is reused for requests."""
 WIDE_S = 60.0
-"""How long after a request a client agent also queries other clients, not only servers."""
+"""How long a client agent queries other clients as well as servers after its findings were requested."""
 RECHECK_S = 10.0
 """The minimum interval between checks of the agent's tokens, and between request-triggered retries of
 refused writes.

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 POLL_S = 1.0
 CALL_S_MAX = 1.5
 MEMBERS_PER_POLL = 16
-"""The number of members that add POLL_S to a client's polling interval. This bounds the load on the servers."""
+"""The number of members for which a client's polling interval grows by POLL_S, to bound the load on the servers."""
 SERVERS_CALLED_MAX = 3
 
 

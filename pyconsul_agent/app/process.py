@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 LEAVE_TIMEOUT_S = 15.0
 NS = 1_000_000_000
 OLDEST_NS = 1_767_225_600 * NS
-"""2026-01-01, which predates this program, so an earlier clock must be wrong."""
+"""The earliest plausible time, 2026-01-01. It predates this program, so a clock that is earlier must be wrong."""
 
 INTERRUPT, TERMINATED, HANGUP = "interrupt", "terminated", "hangup"
 

@@ -50,7 +50,7 @@ This gives machines in a cluster that is still running time to object.
 LOOK_REUSED_S = 1.0
 NAMED_AFTER_S = 120.0
 CONTESTED_S = 45.0
-"""How long a sighting of the previous cluster continues to be reported.
+"""How long the finding that the previous cluster is still running remains visible.
 
 It is longer than a round of calls to unreachable hosts.
 """

@@ -35,7 +35,10 @@ TICK_S = 1.0
 SEARCH_S = 5.0
 """The interval between searches. A newly seen server is contacted at the next tick."""
 WAITING_S = 45.0
-"""How long the decision to wait is reported. It is longer than a search among unreachable hosts."""
+"""How long this machine keeps reporting that it is waiting to join a restored server.
+
+It is longer than a search among unreachable hosts.
+"""
 SEARCHES_PER_LOOKUP = 6
 """The number of searches per `retry_join` lookup. Lookups are less frequent because they may call a cloud API."""
 

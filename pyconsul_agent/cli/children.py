@@ -49,9 +49,9 @@ def start(
 
 
 def _descriptor(stream: TextIO, ours: TextIO) -> int | None:
-    """Return the descriptor for a child's stream, or None to inherit it.
+    """Return the file descriptor for a child's stream, or None to inherit the parent's.
 
-    A stream without one (in tests) gets DEVNULL.
+    A stream that has no descriptor, as in tests, is replaced by DEVNULL.
     """
     if stream is ours:
         return None

@@ -114,7 +114,7 @@ class EnvoyConfig:
         return sorted(found.difference(NOT_UPSTREAMS, [""]))
 
     def paths_of(self, identifier: str) -> list[Path]:
-        """Return the paths of the listeners with this ID."""
+        """Return the traffic paths of the listeners with this ID."""
         return self._paths([each for each in self.listeners if _identifier(each) == identifier])
 
     def gateway_paths(self, service: str) -> list[Path]:
@@ -127,7 +127,7 @@ class EnvoyConfig:
         return found
 
     def transparent_paths(self) -> list[Path]:
-        """Return the paths that a transparent proxy chooses by the dialed address."""
+        """Return the traffic paths that a transparent proxy selects by destination address."""
         return [path for path in self.paths_of(TRANSPARENT_LISTENER) if path.addresses]
 
     def _paths(self, listeners: Sequence[Json]) -> list[Path]:

@@ -128,7 +128,7 @@ class API:
         return None if reply.status == absent else decoded(expect_ok(reply).body)
 
     def read(self, failed: str, call: Call[Any]) -> Any:
-        """Return the decoded body like `json`, but raise Failure with `failed` before the reason."""
+        """Return the decoded JSON body. On error, raise Failure with `failed` as the message prefix."""
         with failing(failed, APIError):
             return self.json(call)
 

@@ -95,7 +95,10 @@ def _nodes(api: API, *, is_stale: bool) -> tuple[Sequence[Row], str, bool | None
 
 
 def _failing(node: Row, instance: Row | None) -> Document | None:
-    """Return the row of an instance, or of a node without instances, unless all its checks pass."""
+    """Return the status row for a failing instance, or for a failing node that has no instances.
+
+    No row is returned if all of its checks pass.
+    """
     service_id = instance["ID"] if instance else ""
     checks = [
         check
@@ -127,7 +130,10 @@ def _state(check: Row) -> str:
 
 
 def _add_start_times(api: API, failing: Sequence[Document], *, is_stale: bool) -> None:
-    """Set `Since` from the journal. It stays empty if the journal is off, or does not reach back that far."""
+    """Set each failure's `Since` field from the change journal.
+
+    The field stays empty if the journal is disabled or does not go back far enough.
+    """
     for node in list(dict.fromkeys(row["Node"] for row in failing))[:DATED_NODES_MAX]:
         try:
             changes = api.json(command_calls.check_changes(node, CHANGES_READ, is_stale=is_stale))["Changes"]

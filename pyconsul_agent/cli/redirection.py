@@ -98,7 +98,7 @@ class Firewall:
         self._prefix = [self._find("nsenter", "util-linux"), f"--net={netns}", "--"] if netns else []
 
     def apply(self, wanted: Redirection) -> bool:
-        """Install the rules. Return whether they have replaced earlier ones."""
+        """Install the redirection rules, and return whether they replaced existing rules."""
         saved = self._run("iptables", "--wait", str(LOCK_WAIT_S), "--table", "nat", "--list-rules")
         self._run("iptables-restore", "--wait", str(LOCK_WAIT_S), "--noflush", given=script(wanted, saved))
         return f"-N {OUTBOUND}" in saved.splitlines()

@@ -17,8 +17,8 @@ ReplyT = TypeVar("ReplyT")
 class FailFastCalls:
     """Makes reads that fail promptly if there is no leader. Implements `agent.delegate.Caller`.
 
-    A server holds a default read until there is a leader. So after a leader was found missing, each such read is
-    preceded by `Status.Leader`, which is never held.
+    A server blocks a default-consistency read until there is a leader. Once the leader is known to be missing, each
+    such read is therefore preceded by `Status.Leader`, which never blocks.
     """
 
     def __init__(self, router: Router, meter: RPCMeter, datacenter: str) -> None:

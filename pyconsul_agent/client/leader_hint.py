@@ -34,7 +34,7 @@ class LeaderHint:
         self._wanted = asyncio.Event()
         self.leader: ServerAddress | None = None
         self.last_known: ServerAddress | None = None
-        """The latest hint, even if it has been dropped."""
+        """The server most recently believed to be the leader, even if that hint has since been dropped."""
 
     def server(self) -> ServerAddress | None:
         """Return the server for a call that needs the leader: the hinted leader, or else the first in the list."""
@@ -49,7 +49,7 @@ class LeaderHint:
             self.leader = None
 
     def check_again(self) -> None:
-        """Repeat the lookup soon, and use the hint until then."""
+        """Schedule another leader lookup, and keep using the current hint until then."""
         if self.leader is not None:
             self._wanted.set()
 

@@ -47,7 +47,7 @@ class ClientConfig(MemberConfig, kw_only=True):
     """The configuration of a client agent. Addresses are IPs, and durations are seconds."""
 
     reconnect_timeout_s: float = 0.0
-    """How long after this agent fails the others should forget it. 0 leaves that to their configuration."""
+    """How long other agents remember this agent after it fails. With 0, they use their own configuration."""
     rpc_timeout_s: float = 60.0
     rpc_rate: float = -1.0
     """The limit on this agent's calls per second. Negative means no limit."""

@@ -50,9 +50,9 @@ class ServerList:
         self._keep_unreachable_last()
 
     def doubt(self, server: ServerAddress) -> None:
-        """Also keep this server behind the others, until the next call of `avoid`.
+        """Add a server to those that are tried last, until the next call to `avoid`.
 
-        Any error rotates the list, so two harmless ones could otherwise bring a frozen server back to the front.
+        Every error rotates the list, so two harmless errors could otherwise bring a frozen server back to the front.
         """
         if any(other != server and other not in self._unreachable for other in self._servers):
             self.avoid(self._unreachable | {server})

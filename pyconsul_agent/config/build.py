@@ -109,7 +109,7 @@ VALUES_WITHOUT_EFFECT = {
     "tls.https.verify_outgoing": True,
     "tls.grpc.verify_outgoing": True,
 }
-"""Flag values that are accepted with a warning, because this agent always behaves as the opposite value does."""
+"""Boolean settings that are accepted with a warning, because this agent always behaves as if they were inverted."""
 
 REFUSED = {
     "auto_config.enabled": "this agent cannot fetch its certificates, gossip key and token, and would run without them",

@@ -119,7 +119,7 @@ def load(sources: Sources, files: Files) -> Options:
 
 
 def current_files(origins: Origins, files: Files) -> tuple[tuple[str, str], ...]:
-    """Return what `origins.files` would be now, without parsing anything. Raises ConfigError."""
+    """Reread the configuration files without parsing them, in the format of `origins.files`. Raises ConfigError."""
     sources = Sources(paths=origins.paths, config_format=origins.config_format)
     return tuple((name, text) for name, text, _ in _files(sources, files, []))
 

@@ -122,7 +122,8 @@ def _judged(port: Port) -> Port:
 def _judge_first_contact(options: Options, rpc: PortTLS) -> None:
     """Validate `auto_encrypt.tls`.
 
-    Without a CA, Consul trusts the first responder; with a rejected name, it retries forever.
+    This rejects two configurations that Consul accepts: one without a CA, where Consul trusts the first server to
+    respond, and one with an invalid node name, where it retries forever.
     """
     if not (rpc.ca_file or rpc.ca_path):
         raise ConfigError("auto_encrypt.tls needs ca_file: without it, any server that responds would be trusted")

@@ -235,7 +235,7 @@ class SimNetwork:
         self.loop.call_in_order(self.loop.time() + delay, callback, *args, context=self._context)
 
     def record(self, kind: str, source: Address, target: Address, data: bytes) -> None:
-        """Feed a delivery to the digest."""
+        """Add a network delivery to the simulation's digest."""
         self.deliveries += 1
         line = f"{kind} {source[0]}:{source[1]} {target[0]}:{target[1]} {len(data)} "
         self._digest.update(line.encode() + struct.pack("<d", self.loop.time()) + data)

@@ -39,7 +39,7 @@ class ThrottledLog:
 
 
 class OnceLog:
-    """Logs a recurring problem once per subject, and again only after ten minutes without it."""
+    """Logs a recurring problem once per subject. It is logged again only if it recurs after ten quiet minutes."""
 
     def __init__(self, now: Callable[[], float], write: Callable[..., None], message: str) -> None:
         self._now = now

@@ -224,7 +224,7 @@ class Registry:
             self._emit("g", key, value)
 
     def forget_gauge(self, name: str, **labels: str) -> None:
-        """Remove a gauge that no longer has a value, so that its last one is not shown until it expires."""
+        """Remove a gauge that no longer has a value. Otherwise, its last value would be shown until it expired."""
         self._gauges.pop(self._key(name, labels, host=True), None)
 
     def count(self, name: str, value: float = 1.0, **labels: str) -> None:

@@ -17,7 +17,7 @@ from pyconsul_agent.wire.go import gojson
 
 TYPES = ("key", "keyprefix", "services", "nodes", "service", "checks", "event")
 MESH_TYPES = ("connect_roots", "connect_leaf", "agent_service")
-"""The watch types that Consul knows, but that are refused in the configuration and on the command line."""
+"""The Consul watch types that are rejected in the configuration and on the command line."""
 RETRY_S = 5.0
 RETRY_S_MAX = 180.0
 

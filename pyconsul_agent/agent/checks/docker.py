@@ -21,7 +21,7 @@ from pyconsul_agent.structs.checks import CheckType
 CALL_S = 10.0
 """The timeout for calls that the Engine handles without waiting for a command."""
 DAY_S = 86_400.0
-"""The timeout for the command of a check that sets none."""
+"""The command timeout for checks that do not specify one."""
 ERROR_BYTES_MAX = 512
 ANSWER_BYTES_MAX = 256 * 1024
 FRAME_HEADER_BYTES = 8

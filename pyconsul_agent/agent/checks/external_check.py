@@ -13,7 +13,7 @@ from pyconsul_agent.structs.txn import TxnCheckOp, TxnOp, TxnServiceOp
 from pyconsul_agent.wire.external_checks import NODE_CHECK, NOT_RUN, digest, needs_runner
 
 INTERVAL = duration(30.0)
-"""The interval for a definition that sets none."""
+"""The interval for check definitions that do not specify one."""
 
 
 def check_of(definition: HealthCheckDefinition) -> CheckType | None:

@@ -89,9 +89,9 @@ class Group:
         return bool((await self._caller.call(methods.SESSION_RENEW, request)).sessions)
 
     async def _end_earlier_sessions(self) -> None:
-        """Destroy sessions left by an earlier process.
+        """Destroy the sessions left by a previous run of this agent.
 
-        Until they expired, they would hold the key and leave its share unchecked.
+        Otherwise they would hold the agent's key until they expired, and its share of the checks would not run.
         """
         request = NodeSpecificRequest(datacenter=self._datacenter, node=self._node, token=self._token())
         for session in (await self._caller.call(methods.SESSION_NODE_SESSIONS, request)).sessions or ():

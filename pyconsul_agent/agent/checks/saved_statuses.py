@@ -26,7 +26,7 @@ from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.wire.go import gojson
 
 AGE_S_MAX = 30.0
-"""The age beyond which the file is ignored."""
+"""The maximum age of the status file. An older file is ignored."""
 REFRESH_S = 10.0
 PAUSE_S = 0.25
 """The minimum interval between writes."""

@@ -134,9 +134,9 @@ def _given(container: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _is_public(variable: str, text: str) -> bool:
-    """Return whether a variable may go into the catalog.
+    """Return whether an environment variable may be published in the catalog.
 
-    Unlike a label, it may be meant for the container's program.
+    Unlike a label, a variable may be intended only for the program in the container.
     """
     key = variable.removeprefix(PREFIX)
     if of_port := OF_PORT.fullmatch(key):

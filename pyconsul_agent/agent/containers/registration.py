@@ -110,9 +110,9 @@ class Containers:
         """
         self._judge_of = judge_of
         self._refusals = 0
-        """The number of consecutive scans with a missing permission.
+        """The number of consecutive scans that lacked a permission.
 
-        It may be granted soon, so scans are then more frequent.
+        Scans run more often while it is nonzero, because the permission may be granted soon.
         """
         self._token = token
         self._tokens_used: dict[str, str] = {}

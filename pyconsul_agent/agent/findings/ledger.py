@@ -19,7 +19,7 @@ TEXT_MAX = 400
 AGE_S_MAX = 10 * 365 * 86_400
 SETTLING_KINDS = ("no-leader", "not-observed", "servers-unreachable", "join-failed")
 SETTLING_S = 20
-"""How long the `SETTLING_KINDS`, which appear at every start or election, normally last at most."""
+"""The longest time that the `SETTLING_KINDS` findings normally last. They appear at every startup or election."""
 SIGNS_OF_SILENCE = ("agent-silent", "link-broken")
 """The kinds that are redundant when the same node has `server-silent`."""
 ORDER = {kind: place for place, kind in enumerate(KINDS)}

@@ -31,7 +31,7 @@ class BadHost(NetError):
 
 
 class _Unread(bytearray):
-    """A Body that keeps all bytes until they are taken."""
+    """A `Body` that buffers all bytes until they are consumed."""
 
     def feed(self, data: bytes) -> None:
         self.extend(data)
@@ -58,7 +58,7 @@ class DockerEngine:
         return await self._client.ask(self._request(method, path, content, follows=True), body, timeout_s=timeout_s)
 
     async def get(self, path: str) -> Any:
-        """Send a GET request and return the decoded JSON. Errors name the engine, as those of `stream` do."""
+        """Send a GET request and return the decoded JSON. As with `stream`, errors include the engine's address."""
         async with self._opened(path) as pieces:
             return self._decoded(await self._whole(pieces))
 

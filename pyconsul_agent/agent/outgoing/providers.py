@@ -63,7 +63,10 @@ class Providers:
 
 
 def reason_in(answer: bytes) -> str:
-    """Return the reason from an OAuth or Kubernetes error. Nothing else is quoted, as the URL may be any server's."""
+    """Extract the reason from an OAuth or Kubernetes error response.
+
+    The rest of the body is never quoted, because the URL could point to any server.
+    """
     try:
         found = json.loads(answer)
         text = found.get("error_description") or found.get("message") or found.get("error")

@@ -382,7 +382,7 @@ def _follow_stage(context: Context, progress: Any) -> Any:
 
 
 def _next_progress(context: Context, generation: int) -> Any:
-    """Poll for progress, ignoring earlier generations, which a deposed leader or a just restored one may report."""
+    """Poll for a rotation's progress, ignoring outdated reports from a deposed or newly restored leader."""
     cause, refusals = "", 0
     for _ in range(FAILED_POLLS_MAX):
         context.out.flush()

@@ -16,7 +16,7 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 
 POLL_S = 0.5
 SPREAD_S = 2.0
-"""The time allowed for machines that are already connected to report the new generation."""
+"""How long to wait for already connected machines to report the new generation of the cluster's trust record."""
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:

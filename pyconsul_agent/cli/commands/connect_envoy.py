@@ -24,7 +24,7 @@ from pyconsul_agent.xds.bootstrap import Bootstrap, document
 from pyconsul_agent.xds.settings import Settings
 
 HOT_RESTART = ("--restart-epoch", "--hot-restart-version", "--parent-shutdown-time-s", "--disable-hot-restart")
-"""The Envoy flags that show the caller has made its own choice about hot restarts."""
+"""The Envoy flags that indicate that the user has configured hot restarts explicitly."""
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -97,7 +97,7 @@ def _access_logs(given: dict[str, Any]) -> AccessLogsConfig:
 def _ready_address(context: Context) -> str:
     """Return the readiness listener's address.
 
-    An ingress gateway gets one by default, as its check has no other listener.
+    An ingress gateway has a readiness listener by default, because its health check has nothing else to connect to.
     """
     host, port = context.text("envoy-ready-bind-address"), context.number("envoy-ready-bind-port")
     if host and port:

@@ -55,7 +55,7 @@ class Export:
             self.skip(f"{kind} {name}", f"it cannot be used as a file name, because {problem}")
 
     def skip(self, what: str, reason: str) -> None:
-        """Note that a setting is not exported."""
+        """Record that a setting was not exported, and why."""
         self.skipped += 1
         self.notes.append(f"Skipped {what}: {reason}")
 

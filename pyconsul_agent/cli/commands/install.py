@@ -279,9 +279,9 @@ def _handed_words(given: Mapping[str, Value], join_token: str) -> Iterator[str]:
 
 
 def _copy_of(flag: str, path: Value) -> Path:
-    """Return where the service reads a flag's file.
+    """Return the path at which the service reads its copy of a file given by a flag.
 
-    The name is kept, as the agent uses it to detect a finished restore.
+    The file name is preserved, because the agent uses it to detect a finished restore.
     """
     return HANDED / f"{flag}.{Path(str(path)).name}"
 

@@ -117,7 +117,7 @@ def _foresee(context: Context, api: API, keyed: Sequence[tuple[str, Entry]]) -> 
 
 
 def _present(api: API, key: str) -> Pair | None:
-    """Return the current pair for a key that is not `_malformed`, or None. Raises APIError."""
+    """Return a key's current KV entry, or None if it does not exist. The key must be well-formed. Raises APIError."""
     read = call(read_any_key, key, {})
     if fits_a_path(key):
         return next(iter(api.json(read, absent=404) or ()), None)

@@ -155,7 +155,7 @@ class _Run:
     # --- the child -------------------------------------------------------------------------------------------------
 
     def _with_child(self, words: Sequence[str]) -> int:
-        """Run the program, and return the exit code that follows from its outcome."""
+        """Run the child program, and return this command's exit code based on how the program ended."""
         context = self._context
         self._tell("Starting handler")
         if context.on("pass-stdin"):

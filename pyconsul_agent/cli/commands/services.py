@@ -135,7 +135,7 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
 
 
 def _deregister_here(api: API, failed: str, service_id: str) -> bool:
-    """Deregister a service, and return whether the agent had it. Up to 1.10, an unknown ID is not an error."""
+    """Deregister a service, and return whether it was registered. Consul 1.10 and earlier ignore an unknown ID."""
     with failing(failed, APIError):
         is_unknown = bool(service_id) and api.reply(call(LocalAgent.service, service_id)).status == HTTPStatus.NOT_FOUND
     api.perform(failed, call(LocalAgent.deregister, service_id))

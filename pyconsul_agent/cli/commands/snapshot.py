@@ -230,7 +230,7 @@ def _seal(context: Context, path: str, *, hints: bool) -> None:
 
 
 def _create_key(path: str) -> bool:
-    """Create the key file if it is missing, and return True if so. Raises OSError.
+    """Create the key file if it is missing, and return whether it was created. Raises OSError.
 
     An existing key is never replaced, because older archives need it.
     """

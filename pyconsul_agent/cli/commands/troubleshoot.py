@@ -83,9 +83,9 @@ class Seen(Record):
     is_refused: bool = False
     """True if the agent accepts the token but the servers do not, as with its recovery token."""
     catalog_error: str = ""
-    """Any other reason that the catalog could not be read."""
+    """The error from reading the catalog, if the cause was not a rejected token."""
     rate_limited: str = ""
-    """The 429 that the agent returned when it was asked for its leader."""
+    """The rate limit error (status 429) that the agent returned when asked for its leader, if any."""
     is_follower: bool = False
     divergence: Sequence[str] = ()
     """The reasons that the servers' data has diverged or may diverge."""
@@ -140,7 +140,7 @@ def faults_of(seen: Seen) -> list[str]:
 
 
 def _alone(seen: Seen) -> list[str]:
-    """Return the reasons that the agent knows no other member."""
+    """Return the reasons why the agent has not found any other cluster members."""
     if not seen.dialled:
         return [
             "the agent knows no other member and has no join address: start it with -retry-join=<address of a member>"
@@ -309,7 +309,7 @@ class Outcome(Record):
 
 
 def examine(apis: Iterable[API], dial: Callable[[str, int], str]) -> Outcome:
-    """Examine the agent with the first of these clients that it accepts."""
+    """Examine the agent, using the first API client whose token the agent accepts."""
     faults: list[str] = []
     for api in apis:
         try:

@@ -63,7 +63,10 @@ def _person(context: Context) -> str:
 
 
 def _accepted(context: Context) -> tuple[API, Any]:
-    """Return the first client that the agent accepts, and the agent's self description. Raises APIError or Failure."""
+    """Return the first API client that the agent accepts, and the agent's `/v1/agent/self` response.
+
+    Raises APIError or Failure.
+    """
     problems: list[str] = []
     for api in clients(context, problems, ADMIN_FILE):
         if (answer := api.reply(call(LocalAgent.info))).status != 403:

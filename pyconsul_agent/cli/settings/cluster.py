@@ -49,7 +49,7 @@ def expiring_keys(api: API) -> set[str]:
 
 
 def runtime_use(pair: Document, expiring: set[str]) -> str:
-    """Return why a key is the state of a running program instead of a setting, or "" if it is a setting."""
+    """Return the reason that a key is treated as runtime state rather than a setting, or "" if it is a setting."""
     if pair.get("Session") or pair["Flags"] in (LOCK_FLAGS, SEMAPHORE_FLAGS):
         return "it is a lock"
     if pair["Key"] in expiring:

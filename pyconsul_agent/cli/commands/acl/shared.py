@@ -53,7 +53,7 @@ def command(
 def required(context: Context, flag: str, missing: str = "") -> str:
     """Return a required flag's value.
 
-    If it is unset, fail with `missing`, or by default with its name and the usage.
+    If the flag is not set, fail with the `missing` message, which defaults to the flag's name and the usage text.
     """
     if not context.text(flag):
         raise Failure(missing or f"Missing required '-{flag}' flag\n{context.usage}")
