@@ -261,7 +261,7 @@ class AwaitedACL(ACL[Awaited]):
     async def templates(self, **options: Unpack[ReadOptions]) -> Document:
         """Return the templated policies by name."""
     async def preview_template(self, template: str, name: str='', **options: Unpack[Options]) -> Policy:
-        """Return the policy that a template generates for a name."""
+        """Return the policy that a templated policy generates for the given `name` variable."""
     async def create_role(self, name: str, **options: Unpack[Grants]) -> Role:
         """Create a role."""
     async def replace_role(self, id: str, name: str, **options: Unpack[Grants]) -> Role:

@@ -261,7 +261,7 @@ class BlockingACL(ACL[Blocking]):
     def templates(self, **options: Unpack[ReadOptions]) -> Document:
         """Return the templated policies by name."""
     def preview_template(self, template: str, name: str='', **options: Unpack[Options]) -> Policy:
-        """Return the policy that a template generates for a name."""
+        """Return the policy that a templated policy generates for the given `name` variable."""
     def create_role(self, name: str, **options: Unpack[Grants]) -> Role:
         """Create a role."""
     def replace_role(self, id: str, name: str, **options: Unpack[Grants]) -> Role:
