@@ -312,7 +312,7 @@ class Presented:
     def summary(self) -> str:
         """A description of the presented version, for the startup log."""
         additions = " with the additions of later versions" if self.is_default else ""
-        return f"Presenting Consul {self.version}{additions}; present_version chooses one of {', '.join(PRESENTABLE)}"
+        return f"Presenting Consul {self.version}{additions}; present_version can be one of {', '.join(PRESENTABLE)}"
 
     @property
     def build(self) -> str:
@@ -384,7 +384,7 @@ class VersionGate:
     def refusal(self, row: str, what: str) -> str | None:
         """Return an error if `what`, which needs the given `Presented` feature, is unavailable, or else None."""
         if not getattr(self.presented, row):
-            return f"{what} needs present_version {first_with(row)}, this agent has {self.presented.version}"
+            return f"{what} needs present_version {first_with(row)}, but this agent has {self.presented.version}"
         if self.presented.is_default or row in _ABILITIES:
             return self.lacking_server(row, what)
         return None

@@ -89,7 +89,7 @@ class HealthView:
         if update.op == CatalogOp.REGISTER and self._wanted(instance):
             self._rows[key] = instance
             if len(self._rows) > INSTANCES_MAX:
-                raise DecodeError("too many instances of a service")
+                raise DecodeError("the service has too many instances")
         elif update.op in (CatalogOp.REGISTER, CatalogOp.DEREGISTER):
             self._rows.pop(key, None)
         else:

@@ -450,7 +450,7 @@ def _saved_check(body: Any) -> SavedCheck:
 
 def _block(value: Any) -> Any:
     if not isinstance(value, dict):
-        raise ValueError("a definition is not an object")
+        raise ValueError("the saved definition is not a JSON object")
     return value
 
 

@@ -181,5 +181,5 @@ class SiteReads:
         if not instances:
             self._report(f"{about}: the peer does not export it, it has no sidecar, or the peer has no mesh gateway")
         elif peers.imported_meta(instances, trust) is None:
-            self._report(f"{about}: the peer has not sent a server name and identity from its own trust domain")
+            self._report(f"{about}: the peer did not send a server name and identity from its own trust domain")
         return replace(target, name=f"{target.service}.default.{target.peer}.external.{trust.trust_domain}")

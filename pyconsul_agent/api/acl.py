@@ -83,7 +83,7 @@ class ACL(Group[M]):
     ) -> Call[Token]:
         """Create a token, which expires after `ttl` if given. A `local` token is valid only in its datacenter."""
         if ttl is not None and not seconds_of(ttl):
-            raise ValueError("a token with a ttl of 0 would never expire")
+            raise ValueError("ttl must not be 0, because the token would never expire")
         shared, body = _granted(options, Roles=_links("roles", roles), Local=local)
         expiry = {} if ttl is None else {"ExpirationTTL": duration_text(ttl)}
         return storing("token", None, one(Token), shared, {**body, **expiry})

@@ -124,7 +124,7 @@ class Catalog(Group[M]):
             body["Service"] = service_definition(service, port, "", service_id, tags, meta)
             body["Service"]["Service"] = body["Service"].pop("Name")
         elif service_id or port or tags or meta:
-            raise ValueError("service_id, port, tags and meta need a service")
+            raise ValueError("service_id, port, tags and meta require the service argument")
         if status is not None:
             own_id = service_id or service
             check = {"CheckID": f"service:{own_id}" if service else "node", "ServiceID": own_id, "Name": "external"}
@@ -153,7 +153,7 @@ def _external(check: Check, number: int, service_id: str) -> Document:
     if definition.get("H2PING"):
         definition.setdefault("H2PingUseTLS", True)  # an agent's default, but not the catalog's
     if counted := [name for name in THRESHOLDS if name in definition]:
-        raise ValueError(f"the catalog cannot store {', '.join(counted)}")
+        raise ValueError(f"checks on a node without an agent do not support {', '.join(counted)}")
     row: dict[str, Any] = {
         name: definition.pop(name) for name in ("CheckID", "Name", "Notes", "Status") if name in definition
     }

@@ -360,7 +360,7 @@ class Follower:
                 continue
             failures = 0
             if not self._waiting and caller.now() >= end:
-                raise RequestTimeout(f"nothing has changed within {timeout_s:g} s")
+                raise RequestTimeout(f"nothing changed within {timeout_s:g} s")
             if not self._waiting and caller.now() - began < PAUSE_S:  # a server with too many blocked reads
                 await caller.pause(PAUSE_S)
         return self._waiting.popleft()

@@ -81,7 +81,7 @@ class Check:
     def alias(cls, service: str = "", *, node: str = "", **options: Unpack[CheckOptions]) -> Self:
         """Create a check that mirrors the health of another service (given by ID) or another node."""
         if not (service or node):
-            raise ValueError("an alias needs a service or a node")
+            raise ValueError("an alias check requires a service or a node")
         return cls({**given(AliasService=service, AliasNode=node), **_common(options, CheckOptions.__optional_keys__)})
 
     @classmethod

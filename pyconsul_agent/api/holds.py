@@ -121,7 +121,7 @@ class Hold(ABC):
         """The times of the last successful renewal request, the last read of the keys, and the next renewal."""
         self._index = 0
         self._contention = Contention()
-        self._lost = "it has not been acquired"
+        self._lost = "the lock has not been acquired"
 
     @property
     def lost(self) -> str:
@@ -283,7 +283,7 @@ class Hold(ABC):
             except RequestFailed as error:
                 errors += 1
                 if not is_passing(error) or self._is_too_many(errors):
-                    self._lose(f"it cannot be {'watched' if error.method != 'PUT' else 'renewed'}: {error}")
+                    self._lose(f"the lock could not be {'watched' if error.method != 'PUT' else 'renewed'}: {error}")
                     return
                 await caller.pause(DELAYED_S)
             except ConsulError as error:  # a conflict, or the client has been closed
@@ -294,7 +294,7 @@ class Hold(ABC):
         if caller.now() >= self._renew_at:
             left_s = self._renewed + self._valid_s - caller.now()
             if not await self._renew(caller, min(max(left_s / 2, DELAYED_S), REQUEST_S)):  # leave time for a retry
-                self._lose("its session has ended")
+                self._lose("its session expired or was destroyed")
                 return
         entries = await self._look(caller, self._renew_at - caller.now(), LATE_S)
         if not self._token(entries):
@@ -307,7 +307,7 @@ class Hold(ABC):
 
         `limit_s` is the timeout for each request. After a timeout, no further requests are sent.
         """
-        self._lose("it has been released")
+        self._lose("the lock was released")
         if not self.session:
             return
         try:
@@ -462,7 +462,11 @@ class LockHold(Hold):
         return entry.index if entry is not None and entry.session and entry.session == self.session else 0
 
     def _why_not(self, entries: list[Entry]) -> str:
-        return "another session holds it" if any(entry.session for entry in entries) else "it was released or deleted"
+        return (
+            "another session holds the lock"
+            if any(entry.session for entry in entries)
+            else "its key was released or deleted"
+        )
 
     def _is_unused(self, entry: Entry) -> bool:
         return not entry.session

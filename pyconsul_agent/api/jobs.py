@@ -49,7 +49,7 @@ class Job:
             await wait([self._runner])
             error = None if self._runner.cancelled() else self._runner.exception()
             if isinstance(error, Exception):  # the event loop has already raised a SystemExit
-                LOG.error("%s has failed", self._runner.get_name(), exc_info=error)
+                LOG.error("%s failed", self._runner.get_name(), exc_info=error)
 
     @property
     def is_done(self) -> bool:
@@ -87,7 +87,7 @@ async def call_back(caller: Caller, callback: Callable[..., object] | None, what
     except BaseException as error:
         if _ends_the_job(caller, error):
             raise
-        LOG.exception("%s has failed", what)
+        LOG.exception("%s failed", what)
         return False
     finally:
         if timer is not None:

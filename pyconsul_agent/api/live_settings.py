@@ -147,7 +147,7 @@ class _LiveSettings(Generic[S]):
         document, _ = saved
         try:
             if document["prefix"] != self._keys.folder:
-                raise ValueError(f"it was saved for the prefix {document['prefix']}")
+                raise ValueError(f"the file was saved for the prefix {document['prefix']}")
             entries = [Entry(key, text.encode(errors="surrogateescape"), 0) for key, text in document["keys"].items()]
             self._value = self._keys.validated(entries)
         except (ConfigError, *MALFORMED) as error:

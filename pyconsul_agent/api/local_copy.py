@@ -51,7 +51,7 @@ class LocalCopy:
             with open(os.open(self.path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0)), "rb") as file:
                 status = os.fstat(file.fileno())
                 if hasattr(os, "geteuid") and status.st_uid not in (0, os.geteuid()):
-                    raise PermissionError("it belongs to another user")
+                    raise PermissionError("the file belongs to another user")
                 return json.load(file), max(time.time() - status.st_mtime, 0)
         except FileNotFoundError:
             return None

@@ -94,7 +94,7 @@ class _Lock:
             if self._on_lost is not None:
                 self._on_lost()
         except Exception:  # the block must still be stopped and the session destroyed
-            LOG.exception("the on_lost callback for the lock %s has failed", self.key)
+            LOG.exception("the on_lost callback for the lock %s failed", self.key)
 
     def _check_acquired(self) -> None:
         if not self._pid:
@@ -242,7 +242,7 @@ class BlockingLock(_Lock):
         self._raise_if(lost if is_stopped or kind in (None, GeneratorExit) else "")
 
     def _begin(self, block: ThreadBlock | None) -> None:
-        assert isinstance(self._caller, BlockingCaller), "made by a blocking client"
+        assert isinstance(self._caller, BlockingCaller), "a blocking lock requires a blocking client"
         finish(self._acquire())
         try:
             hold, reported, self._block = self._hold, self._reported, block

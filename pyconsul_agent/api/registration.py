@@ -284,7 +284,7 @@ class BlockingRegistration(_Registered):
     _thread: Background | None = None
 
     def __enter__(self) -> Self:
-        assert isinstance(self._caller, BlockingCaller), "made by a blocking client"
+        assert isinstance(self._caller, BlockingCaller), "a blocking registration requires a blocking client"
         finish(self._enter())
         try:
             self._thread = Background(f"registration of {self.id}", self._caller, self._keep)

@@ -93,7 +93,7 @@ async def _repeat(hold: Unreleased, caller: Caller) -> None:
         except RequestFailed as error:
             LOG.debug("the lock %s still cannot be released: %r", hold.key, error)
         except ConsulError as error:  # the client was closed, or the key is now used for something else
-            LOG.info("the lock %s is left to expire: %r", hold.key, error)
+            LOG.info("cannot release the lock %s, leaving it to expire: %r", hold.key, error)
             return
         else:
             LOG.info("the lock %s has been released", hold.key)

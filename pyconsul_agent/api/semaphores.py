@@ -65,7 +65,7 @@ class SemaphoreHold(Hold):
         return entry.index if is_held and entry is not None else 0
 
     def _why_not(self, entries: list[Entry]) -> str:
-        return "it was removed from the list of holders" if self._contender(entries) else "its key was deleted"
+        return "its session was removed from the list of holders" if self._contender(entries) else "its key was deleted"
 
     def _is_unused(self, entry: Entry) -> bool:
         return not self._holders(entry)

@@ -46,7 +46,7 @@ class Reply:
         try:
             return json.loads(self.body)
         except (ValueError, RecursionError):
-            shown = "it is a web page" if self.body.lstrip().startswith(b"<") else repr(self.body[:200])
+            shown = "got a web page instead" if self.body.lstrip().startswith(b"<") else repr(self.body[:200])
             raise APIError(f"expected JSON in the response with status {self.status}: {shown}", self.status) from None
 
 

@@ -75,7 +75,7 @@ class Watch(Generic[T]):
                     self._last = essence
                     return value
                 if caller.now() >= end:
-                    raise RequestTimeout(f"{call.path} has not changed within {call.timeout_s:g} s")
+                    raise RequestTimeout(f"{call.path} did not change within {call.timeout_s:g} s")
                 waited_s = caller.now() - began if found == index else math.inf
                 pause_s, failures = POLL_S if waited_s < POLL_S or not found else 0, 0  # Consul did not wait
                 # A snapshot restore ends the wait early with the old result, and the new index may be lower.

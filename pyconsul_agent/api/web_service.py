@@ -125,7 +125,7 @@ class WebService(Generic[C, R]):
         registration: Any
         if started is None:
             registration = self._client_without_start().registered(self.name, **self._definition)
-            LOG.warning("%s has not been started: it has no catalog entry whose status could be set", self.name)
+            LOG.warning("%s has not been started, so it is not registered and its status cannot be set", self.name)
         else:
             registration = started[1]
         found: R = registration
@@ -150,7 +150,7 @@ class WebService(Generic[C, R]):
                     )
                     self._close_at_exit()
                 known = self._unstarted
-        assert known is not None, "made by this thread or another"
+        assert known is not None, "the client must have been created by now"
         if running is not None:
             known[1]._directory.shared_prefix = running[0]._directory.shared_prefix
         return known[1]

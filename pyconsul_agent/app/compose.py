@@ -488,7 +488,7 @@ class Agent:
         except ConfigError as error:
             raise ConfigError(f"Failed reloading tls configuration: {error}") from None
         level = parse_level(fresh.log_level)
-        assert level is not None, "validated with the configuration"
+        assert level is not None, "the log level was already validated"
         self._logs.set_level(level)
         warn_of_restart(self._started_with, fresh, self._log)
         self.options = options

@@ -49,7 +49,7 @@ class DiskProbe:
         self._writing = Stopwatch()
         self._write_due = -math.inf
         self._write_error = ""
-        self._inspect_error = "no response in time"
+        self._inspect_error = "timed out waiting for the disk"
         self._found = Inspection()
 
     async def observe(self, seen: Observations) -> Observations:

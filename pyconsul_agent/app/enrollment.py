@@ -70,7 +70,9 @@ class Enrollment:
         enrolled_as = (identity.name, trust.datacenter, trust.domain)
         if enrolled_as != (options.node_name, options.datacenter, options.domain.strip(".")):
             flags = "-node={} -datacenter={} -domain={}".format(*enrolled_as)
-            raise ConfigError(f"this machine is enrolled with {flags}: remove these settings, or enroll it again")
+            raise ConfigError(
+                f"this machine is enrolled with {flags}: remove the conflicting settings, or enroll it again"
+            )
         self._options = options
         self._env = env
         self._log = log.named("enrollment")
@@ -168,7 +170,7 @@ class Enrollment:
         await own.changed.until(lambda: own.identity.grant.role == SERVER)
         while own.stored.grant.role != SERVER:
             await sleep(STORED_POLL_S)
-        fatal(StartAgain("the servers have recorded this client's promotion, so it becomes a server"))
+        fatal(StartAgain("the servers recorded this client's promotion; restarting it as a server"))
 
     def stop_as_copy(self, cause: str, fatal: Callable[[BaseException], None]) -> None:
         """Stop this agent permanently, because a running agent has the same identity."""

@@ -305,7 +305,7 @@ class Findings:
         if due:
             await all_of([check(secret) for secret in due])
         unknown = tuple(name for name, secret in used.items() if secret in known and not known[secret][0])
-        unseen = () if known.keys() >= set(used.values()) else ("whether the servers know its tokens",)
+        unseen = () if known.keys() >= set(used.values()) else ("whether the servers recognize its tokens",)
         return replace(seen, unknown_tokens=unknown, unseen=seen.unseen + unseen)
 
     def _used_tokens(self) -> dict[str, str]:
@@ -351,4 +351,4 @@ def _is_server(member: Member) -> bool:
 
 
 def _reason(error: Exception) -> str:
-    return without_wrapping(str(error)) or "no response in time"
+    return without_wrapping(str(error)) or "timed out waiting for a response"

@@ -128,11 +128,11 @@ def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
     known = [*certificates.authorities_in(trust.succession), *map(certificates.fingerprint_of, trust.authorities)]
     if token.authority not in known:
         return (
-            "it is for another cluster, or older than a restore, and this machine stays in its own cluster. To move "
+            "the token is for another cluster or predates a restore, so this machine stays in its own cluster. To move "
             f"the machine, stop the agent and empty {data_dir}"
         )
     if token.role != identity.grant.role:
-        return f"it is for a {token.role}, and this machine stays a {identity.grant.role}"
+        return f"the token is for a {token.role}, but this machine remains a {identity.grant.role}"
     return None
 
 
@@ -195,7 +195,9 @@ async def _founded_as_prepared(
             "token instead of -init; for a new cluster run `cluster prepare` with another directory"
         )
     if not (options.retry_join or options.start_join):
-        log.warn("Without -retry-join, this server cannot tell whether the cluster of -init-file already exists")
+        log.warn(
+            "Without -retry-join, this server cannot tell whether the cluster described by -init-file already exists"
+        )
     plain = _founded(options, env, key)
     grant = replace(plain.grant, trust=with_prepared_ca(plain.grant.trust, prepared))
     return replace(plain, grant=grant, join_tokens=token_rows(prepared))

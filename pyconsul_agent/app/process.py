@@ -61,7 +61,7 @@ def _warn(text: str) -> None:
 def log_stream(options: Options, env: Env) -> LogStream:
     """Create the console log, which is held back until the banner has been printed."""
     level = parse_level(options.log_level)
-    assert level is not None, "validated with the configuration"
+    assert level is not None, "the log level was already validated"
     return LogStream(
         write=_write,
         write_warning=_warn,

@@ -54,7 +54,7 @@ async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, censu
     except ConfigError as error:
         raise ConfigError(f"recovery failed to parse {error}") from None
     identity = stored_identity(files, data_dir)
-    assert identity is not None, "the caller has found the file"
+    assert identity is not None, "the caller already checked that the file exists"
     trust = identity.grant.trust
     count = await census.take(certificates.authorities_in(trust.succession), identity.servers, with_seeds=True)
     running = {server: each.greeting for server, each in count.greeted.items() if each.greeting.begins == trust.begins}
@@ -63,7 +63,7 @@ async def _prepare(options: Options, env: Env, log: Log, key: issuing.Key, censu
         files.rename(path, f"{path}.refused")
         files.sync_dir(f"{data_dir}/raft")
         log.error(
-            "The recovery is cancelled, since the cluster has a quorum. This server starts with its data unchanged",
+            "The recovery was cancelled because the cluster has a quorum. This server starts with its data unchanged",
             servers=" ".join(running),
         )
         return

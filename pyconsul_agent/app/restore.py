@@ -80,7 +80,7 @@ async def restored(
     now = now_ms // 1000
     if now < certificates.start_of(saved.trust.authorities[0].certificate):
         raise ConfigError(
-            "-restore: this machine's clock is earlier than the creation of the archive's cluster: correct the clock"
+            "-restore: this machine's clock is set to before the archive's cluster was created: correct the clock"
         )
     others = {each: node.address for each, node in saved.nodes.items() if each != name}
     awaited = Awaited(until=now + AWAITED_S, names=tuple(others), hosts=tuple(others.values()))

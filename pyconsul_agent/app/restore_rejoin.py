@@ -139,9 +139,11 @@ class RestoreRejoin:
         Machines that run 0.3.0 perform no checks of their own, so this is their only protection.
         """
         if not takeover.is_authorized(self._own.trust.takeover):
-            raise RPCError("this server was restored, and takes over no machine before `cluster takeover`")
+            raise RPCError(
+                "this server was restored, and will not take over any machine until you run `cluster takeover`"
+            )
         if self._own.identity.is_recovering:
-            raise RPCError("this server is recovering and has no leader yet; survivors of 0.3.0 must be upgraded")
+            raise RPCError("this server is recovering and has no leader yet; surviving 0.3.0 machines must be upgraded")
         await self.refuse_if_alive()
         self._awaited = replace(self._awaited, has_followers=True)
         await self._store()
@@ -235,7 +237,7 @@ class RestoreRejoin:
             self._throttled.say(self._log.error, f"{cause}, and some machines have left it: {fix}")
         else:
             fix = "empty the data directory, then enroll this machine there, or rehearse with -trial"
-            self._fatal(Removed(f"{cause}, so this server stays stopped: {fix}"))
+            self._fatal(Removed(f"{cause}, so this server will remain stopped: {fix}"))
 
     async def _call_all(self, *, merges: bool) -> None:
         taken = {each.address for each in self._returned() if each.status is MemberStatus.ALIVE}

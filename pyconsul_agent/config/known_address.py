@@ -97,7 +97,10 @@ def choose_for_enrolled(options: Options, interfaces: Sequence[InterfaceAddress]
             return "", ""
         if found := found_again(known, interfaces):
             return found, ""
-        return known.ip, f"this machine had the address {known.ip} on {known.interface}, and that network is not up"
+        return (
+            known.ip,
+            f"this machine last used the address {known.ip} on {known.interface}, but that network is not up",
+        )
     if any(not is_container_bridge(each) for each in _usable(interfaces, any_address)):
         return "", ""
     if known is not None:

@@ -147,7 +147,7 @@ class Instance:
         self._machine = machine
         self.log: deque[str] = deque(maxlen=LOG_LINES_MAX)
         level = parse_level(self.options.log_level)
-        assert level is not None, "validated with the configuration"
+        assert level is not None, "the log level was already validated"
         self._logs = LogStream(
             write=self.log.append,
             wall_ns=self._env.clock.wall_ns,

@@ -230,7 +230,7 @@ class SimFiles:
 
     def _normal(self, path: str) -> str:
         if self._is_dead():
-            raise OSError(errno.EIO, "the process is dead", path)
+            raise OSError(errno.EIO, "the simulated process is no longer running", path)
         return posixpath.normpath(posixpath.join("/", path))
 
     def exists(self, path: str) -> bool:

@@ -149,7 +149,7 @@ def only_from(peer: Address, receive: Callable[[bytes, Address], None]) -> Calla
 def refuse_the_dead() -> None:
     """Raise NetError if the current process is dead, so that its cleanup code cannot open sockets."""
     if is_dead(OWNER.get()):
-        raise NetError("the process is dead")
+        raise NetError("the simulated process is no longer running")
 
 
 def introduce(client: SimTransport, protocol: ProtocolT) -> ProtocolT:

@@ -197,7 +197,7 @@ def keys_of_set(body: bytes) -> list[Key]:
     """Return the usable keys in a JSON Web Key Set. Other keys are ignored, as RFC 7517 specifies."""
     rows = (json_object(body) or {}).get("keys")
     if not isinstance(rows, list):
-        raise ValueError("the response is not a key set")
+        raise ValueError("the response is not a JSON Web Key Set")
     found = []
     for row in rows:
         try:

@@ -122,7 +122,7 @@ def _id_token_time_problem(claims: Mapping[str, Any], now_s: float) -> str | Non
     for name in ("iat", "nbf", "exp"):
         value = claims.get(name, 0)
         if value is None and name != "nbf":
-            raise ValueError(f"failed to unmarshal claims: {name} is not a time")
+            raise ValueError(f"failed to unmarshal claims: {name} is not a valid timestamp")
         times[name] = _instant(float(value) if isinstance(value, str) and _NUMBER.fullmatch(value) else value, name)
     if times["exp"] < now_s:
         return "oidc: token is expired" if times["exp"] else "oidc: token is expired: it has no exp"
@@ -153,7 +153,7 @@ def _instant(value: Any, name: str) -> float:
     if value is None:
         return 0.0
     if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) < 1 << 62:
-        raise ValueError(f"failed to unmarshal claims: {name} is not a time")
+        raise ValueError(f"failed to unmarshal claims: {name} is not a valid timestamp")
     return float(int(value))
 
 

@@ -228,7 +228,7 @@ class ExternalChecks:
             else:
                 # Servers do not report whether ACLs filtered the result.
                 if not (reply.health_checks or probed) and (known or is_first):
-                    self._log.info("No external node has checks, or the token may not read them")
+                    self._log.info("No checks were found on external nodes, or the token is not allowed to read them")
                 index, is_first, self._probed = reply.index, False, probed
                 known = await paced(self._share(_with_node_checks(reply.health_checks or (), probed), agents, known))
             await sleep(LIST_PAUSE_S)

@@ -34,7 +34,9 @@ def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], t
             async with timeout(TIMEOUT_S):
                 hosts = await tools.resolver.resolve(address)
         except (NetError, TimeoutError) as error:
-            return Result(CRITICAL, f"Node {address} is not reachable: {str(error) or 'its name was not resolved'}")
+            return Result(
+                CRITICAL, f"Node {address} is not reachable: {str(error) or 'its name could not be resolved'}"
+            )
         if await _answers(tools.net, hosts[:ADDRESSES_MAX], ports):
             return Result(PASSING, f"Node {address} is reachable")
         tried, ports = ", ".join(map(str, ports)), ()

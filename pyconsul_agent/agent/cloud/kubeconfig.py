@@ -73,7 +73,7 @@ class Credentials:
         except ValueError as error:
             raise NetError(str(error)) from None
         except KeyError as error:
-            raise NetError(f"{kubeconfig or 'the kubeconfig'} lacks the key {error}") from None
+            raise NetError(f"{kubeconfig or 'the kubeconfig'} is missing the key {error}") from None
         except (TypeError, LookupError, AttributeError):
             raise NetError(f"{kubeconfig or 'the kubeconfig'} has a value of the wrong type") from None
 

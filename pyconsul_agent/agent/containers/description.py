@@ -185,7 +185,7 @@ def _described(
     ignored = tuple(PREFIX + key for key in sorted(asked) if key != kind and key not in OF_CHECKS)
     if ignored and not kind:  # without a check the service would count as healthy
         raise ValueError(
-            f"{ignored[0]} does not create a check here: use one of {', '.join(PREFIX + each for each in CHECKS)}"
+            f"{ignored[0]} does not define a supported check: use one of {', '.join(PREFIX + each for each in CHECKS)}"
         )
     check = _check(words, kind, port.address or address, port.outside)
     return ContainerService(service, (check,) if check else (), ignored)

@@ -198,7 +198,7 @@ KINDS: Mapping[str, Kind] = {
     "check-unattended": Kind(
         'Enable `external_checks` on an agent and mark the node with "external-node": "true", or remove the check.',
         HOLD_S,
-        "Some external checks are not being run by any agent. Run `troubleshoot` on a server to see their nodes.",
+        "Some external checks are not being run by any agent. Run `troubleshoot` on a server to see which nodes.",
     ),
     "proxy-not-served": Kind(
         "Check Envoy's token and version, and that the Connect CA can sign certificates. "

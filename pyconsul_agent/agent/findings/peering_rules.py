@@ -31,7 +31,7 @@ def _of_streams(seen: Observations) -> Iterator[Fault]:
     for peering in seen.server.peerings:
         name, cause = peering.name, (peering.stream_status or StreamStatus()).cause
         if peering.state == PeeringState.TERMINATED:
-            yield Fault("peering-terminated", WARNING, "", f"The peer {name} has deleted this peering.", name)
+            yield Fault("peering-terminated", WARNING, "", f"The peer {name} deleted this peering.", name)
         elif peering.state == PeeringState.ACTIVE and cause:
             yield Fault("peering-failing", WARNING, "", f"Exporting to the peer {name} is failing ({cause}).", name)
         elif peering.state in (PeeringState.FAILING, PeeringState.ESTABLISHING):

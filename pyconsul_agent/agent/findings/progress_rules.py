@@ -52,7 +52,7 @@ def logs(seen: Observations) -> Iterator[Fault]:
             "foreign-log",
             CRITICAL,
             seen.node,
-            f"The server's Raft log belongs to another cluster, not to the cluster of {foreign[0]}.",
+            f"The server's Raft log belongs to another cluster, not the one that {foreign[0]} is in.",
         )
     else:
         for name in foreign:
@@ -60,7 +60,7 @@ def logs(seen: Observations) -> Iterator[Fault]:
                 "foreign-log",
                 CRITICAL,
                 name,
-                f"The server's Raft log belongs to another cluster, not to the cluster of {seen.node}.",
+                f"The server's Raft log belongs to another cluster, not the one that {seen.node} is in.",
             )
     for directory in seen.damaged_logs:
         summary = f"The server's Raft log was damaged, and was moved to {directory}."
@@ -74,10 +74,14 @@ def links(seen: Observations) -> Iterator[Fault]:
         by_target.setdefault(link.target, []).append(link)
     for target, broken in by_target.items():
         sources = ", ".join(sorted(link.source for link in broken))
-        yield Fault("link-broken", WARNING, target, f"{sources} cannot connect to its server port ({broken[0].error}).")
+        yield Fault(
+            "link-broken", WARNING, target, f"{sources} cannot connect to this node's server port ({broken[0].error})."
+        )
     if avoided := seen.broken_client_links:
         targets = ", ".join(sorted(link.target for link in avoided))
-        summary = f"The agent cannot reach the server port of {targets} ({avoided[0].error}), and uses another server."
+        summary = (
+            f"The agent cannot reach the server port of {targets} ({avoided[0].error}), and is using another server."
+        )
         yield Fault("link-broken", WARNING, seen.node, summary)
 
 
@@ -99,7 +103,7 @@ def disk_writes(seen: Observations) -> Iterator[Fault]:
 def applications(seen: Observations) -> Iterator[Fault]:
     """Report an agent that is rejecting or delaying application requests, or that is about to stop serving them."""
     if seen.lacks_descriptors:
-        summary = "The agent has too many open files, and refuses new connections."
+        summary = "The agent has too many open files, and is refusing new connections."
         yield Fault("descriptors-exhausted", CRITICAL, seen.node, summary)
     for key in seen.limits_reached:
         if key in CONNECTION_LIMITS:

@@ -142,7 +142,7 @@ def _servers(seen: Observations) -> Iterator[Fault]:
             "not-observed",
             UNKNOWN,
             seen.node,
-            "The server is the leader, but has not checked the servers recently.",
+            "The server is the leader, but has not checked the servers' health recently.",
             "servers",
         )
     for server in judged:
@@ -173,7 +173,7 @@ def _tolerance(seen: Observations) -> Iterator[Fault]:
             "The cluster cannot tolerate a server failure: writes are already stalled.",
         )
     elif healthy <= quorum:
-        summary = f"One more server failure will stop the cluster: healthy voters {healthy}, needed {quorum}."
+        summary = f"One more server failure will stop the cluster (healthy voters: {healthy}, required: {quorum})."
         yield Fault("no-failure-tolerance", WARNING, "", summary)
     elif server.failure_tolerance == 0:
         summary = "One more server failure could stop the cluster: not all voters can connect to each other."
@@ -190,7 +190,7 @@ def _missing_servers(seen: Observations) -> Iterator[Fault]:
         # A live server is about to be added. If that fails, the server itself reports that it has no leader.
         present.update(peer.name.lower() for peer in seen.peers if peer.is_server and peer.status is MemberStatus.ALIVE)
         expected, candidates = len(server.enrolled_servers), list(server.enrolled_servers)
-        cause = "The server is enrolled as a server, but is not part of the cluster"
+        cause = "The machine is enrolled as a server, but is not part of the cluster"
     elif len(server.judged) < server.expected_servers:
         expected = server.expected_servers
         candidates = [peer.name for peer in seen.peers if peer.is_server and peer.status is MemberStatus.LEFT]
@@ -310,7 +310,7 @@ def _takeover(seen: Observations) -> Iterator[Fault]:
 
 def _state(seen: Observations) -> Iterator[Fault]:
     if seen.server.lacks_connect_ca:
-        yield Fault("connect-ca-missing", CRITICAL, "", "Connect is enabled, but its CA has no root.")
+        yield Fault("connect-ca-missing", CRITICAL, "", "Connect is enabled, but its CA has no root certificate.")
     for line in seen.server.divergence[:LISTED_MAX]:
         yield Fault("divergence", WARNING, "", f"The servers' data has diverged or may diverge: {line}.", line)
     for node, why in list(seen.server.unattended.items())[:LISTED_MAX]:
@@ -324,7 +324,7 @@ def _state(seen: Observations) -> Iterator[Fault]:
 
 def _unseen(seen: Observations) -> Iterator[Fault]:
     for what in seen.unseen:
-        yield Fault("not-observed", UNKNOWN, seen.node, f"The agent could not observe {what}.", what)
+        yield Fault("not-observed", UNKNOWN, seen.node, f"The agent could not check {what}.", what)
 
 
 RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (

@@ -118,7 +118,7 @@ class DockerEngine:
         except TimeoutError:
             raise self._failure("no response") from None
         if len(data) >= BODY_BYTES_MAX:
-            raise self._failure("response too long")
+            raise self._failure("the response is too long")
         return data
 
     async def _values(self, pieces: AsyncIterator[bytes]) -> AsyncIterator[Any]:
@@ -128,7 +128,7 @@ class DockerEngine:
             for line in filter(bytes.strip, lines):
                 yield self._decoded(line)
             if len(rest) > LINE_BYTES_MAX:
-                raise self._failure("line too long")
+                raise self._failure("a line in the response is too long")
 
     @contextlib.contextmanager
     def _failing(self) -> Iterator[None]:

@@ -74,7 +74,7 @@ def redirected(request: Request, url: URL, status: int, location: str) -> tuple[
     """
     to = url.join(location)
     if request.keeps_tls and url.scheme == "https" and to.scheme != "https":
-        raise BadRequest("a redirect from https to http is not followed")
+        raise BadRequest("refusing to follow a redirect from https to http")
     dropped = set[str]()
     if urlsplit(location).scheme:
         dropped.add("host")

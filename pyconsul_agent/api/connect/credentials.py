@@ -92,9 +92,9 @@ class Credentials:
     def authenticate(self, certificate: Any, verified_by: Roots) -> Identity:
         """Return the identity in a certificate that OpenSSL verified against `verified_by`. Raises PeerRefused."""
         if failure := (self.roots.failure if self._tasks else "stopped"):
-            raise PeerRefused(f"the roots are unknown: {failure}")
+            raise PeerRefused(f"the CA roots are unavailable: {failure}")
         if time.monotonic() - self.roots.answered_at > SILENCE_S_MAX:
-            raise PeerRefused(f"the roots are unknown: no response from the agent for {SILENCE_S_MAX:g} s")
+            raise PeerRefused(f"the CA roots are unavailable: no response from the agent for {SILENCE_S_MAX:g} s")
         roots = self.roots.value
         if not verified_by.certificates <= roots.certificates:
             raise PeerRefused("a CA root was removed during the handshake")
@@ -106,7 +106,7 @@ class Credentials:
     def authorize(self, peer: Identity) -> None:
         """Raise PeerRefused unless the intentions allow this peer to connect."""
         if failure := self._decisions.failure:
-            raise PeerRefused(f"the intentions are unknown: {failure}")
+            raise PeerRefused(f"the intentions are unavailable: {failure}")
         decisions = self._decisions.value
         decision = decisions.get(peer.name, decisions[ANY])
         if not decision.allowed:
@@ -131,7 +131,7 @@ def identity_of(certificate: Any) -> Identity:
     except ValueError as error:
         raise PeerRefused(str(error)) from None
     if identity.is_agent:
-        raise PeerRefused(f"{identity.uri} is not a service")
+        raise PeerRefused(f"{identity.uri} is not a service identity")
     return identity
 
 

@@ -115,7 +115,7 @@ class ServiceTLS:
 class _MutualConnector(ServiceConnector):
     async def connect(self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any) -> Any:
         if not req.is_ssl():
-            raise aiohttp.InvalidURL(req.url, "mutual TLS needs https://")
+            raise aiohttp.InvalidURL(req.url, "mutual TLS requires an https:// URL")
         if req.ssl is not True:
             raise ValueError("do not pass `ssl=` with a request: it would replace mutual TLS")
         return await super().connect(req, *arguments, **options)

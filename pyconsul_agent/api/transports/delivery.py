@@ -124,7 +124,7 @@ class Delivery:
         """Lower the watch limit. Long-lived watches from several processes can use up all of an agent's connections."""
         if self._lanes.halve_watches(now := boot_clock.now()):
             _warn(
-                "%s accepts no more connections from this host: for %d minutes, this process is limited to %d watches",
+                "%s is refusing new connections from this host: for %d minutes, this process is limited to %d watches",
                 self._url,
                 HALVED_S // 60,
                 self._lanes.watches_max(now),

@@ -38,7 +38,7 @@ START_S_MAX = 15.0
 REFUSED_POLLS_MAX = 16
 LATER_ROUTES = ("removal-plan", "retirement")
 STAGES = {
-    "shut": "Shutting the machine out",
+    "shut": "Revoking the machine's access",
     "spread": "Distributing the new secrets",
     "switch": "Switching to the new secrets",
     "drop": "Dropping the old secrets",
@@ -251,9 +251,7 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
     try:
         _follow(context, begun)
     except TokenReplaced:
-        context.say(
-            f"The removal has replaced the token that this command used: copy the new {ADMIN_FILE} from a server."
-        )
+        context.say(f"The removal replaced the token that this command used: copy the new {ADMIN_FILE} from a server.")
         context.say("The servers will finish the rotation within a minute.")
     context.say(f"Removed {arguments[0]}")
     if begun.get("ReplacesBackupKey"):
@@ -357,7 +355,7 @@ def _follow(context: Context, progress: Any) -> None:
         while progress["Stage"]:
             progress = _follow_stage(context, progress)
     except KeyboardInterrupt:
-        context.complain("Interrupted. The servers continue in the background.")
+        context.complain("Interrupted. The operation continues on the servers.")
         raise
     for each in progress["Machines"]:
         state = "up" if each["Alive"] else "offline, will catch up when it returns"
@@ -395,15 +393,15 @@ def _next_progress(context: Context, generation: int) -> Any:
             cause = str(error)
             refusals += error.status == 403 and UNKNOWN_TOKEN in cause
             if refusals > REFUSED_POLLS_MAX:
-                raise TokenReplaced(f"The servers continue, but their progress cannot be read: {cause}") from None
+                raise TokenReplaced(f"The operation continues, but its progress cannot be read: {cause}") from None
             continue
         if progress["Generation"] >= generation:
             return progress
-        cause = "they report an outdated state"
-    raise Failure(f"The servers continue, but their progress cannot be read: {cause}")
+        cause = "the servers report an outdated state"
+    raise Failure(f"The operation continues, but its progress cannot be read: {cause}")
 
 
-_GOES_ON = "It is safe to interrupt this command: the servers continue. Run it again to see their progress."
+_GOES_ON = "It is safe to interrupt this command: the operation continues. Run it again to see the progress."
 REMOVE = Command(
     "consul cluster remove [options] NODE",
     "Removes a stolen machine: invalidates its certificate and tokens, revokes the join token that it enrolled with, "

@@ -72,7 +72,7 @@ SET_CONFIG = Command(
         Flag(
             "force-without-cross-signing",
             "bool",
-            "Rotate without cross-signing by the old root. Connections can fail until all services have the new one.",
+            "Rotate without cross-signing by the old root. Connections can fail until all services have the new root.",
         ),
         Flag("private-key-file", "string", "PEM file whose content is sent as PrivateKey."),
         Flag("root-cert-file", "string", "PEM file whose content is sent as RootCert."),

@@ -223,7 +223,7 @@ class _Job:
             self._messages.put(_Message("exit", name.removesuffix("/exit"), code=int(digits)))
 
     def _report(self) -> int:
-        """Print output until none arrives for the -wait time, or for twice that while nodes are still working."""
+        """Print the nodes' output until they are silent for the -wait time (doubled while some are still working)."""
         say, began = self._context.say, time.monotonic()
         acknowledged = finished = bad = 0
         while True:

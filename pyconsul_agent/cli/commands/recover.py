@@ -57,7 +57,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         if name not in others and all(name != one.node_id for one in survivors)
     ]
     context.say(
-        f"\nLost servers: {', '.join(lost) or 'none'}. Data that only they had is lost; they must never start again"
+        f"\nLost servers: {', '.join(lost) or 'none'}. Data stored only on them is lost; they must never start again"
     )
     context.say(
         "with their old data. Afterwards, start the surviving servers in any order. Once all of them are running,"

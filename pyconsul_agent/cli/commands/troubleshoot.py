@@ -100,7 +100,7 @@ def faults_of(seen: Seen) -> list[str]:
     others = sorted(name for name, state in seen.members.items() if name != seen.name and state == ALIVE)
     faults = []
     if seen.rate_limited:
-        return [f"its leader and the catalog could not be checked, because of a rate limit: {seen.rate_limited}"]
+        return [f"the leader and the catalog could not be checked, because of a rate limit: {seen.rate_limited}"]
     # ACLs hide members silently. Every agent knows itself, and a client that has a leader knows a server.
     if seen.has_acls and (seen.name not in seen.members or (seen.leader and not others and not seen.is_server)):
         return ["the token cannot list the members: it needs node:read on all nodes"]
@@ -113,11 +113,11 @@ def faults_of(seen: Seen) -> list[str]:
             faults.append(f"there is no leader: {ERROR_CLASS.sub('', seen.reason) or unknown}")
         return faults
     if seen.catalog_error:
-        return [*faults, f"its leader is {seen.leader}, but the catalog cannot be read: {seen.catalog_error}"]
+        return [*faults, f"the leader is {seen.leader}, but the catalog cannot be read: {seen.catalog_error}"]
     if seen.is_refused and seen.findings is not None:  # the findings show whether it is registered
         return faults
     if seen.is_refused:
-        return [f"its leader is {seen.leader}, but the servers do not recognize the token: the catalog was not checked"]
+        return [f"the leader is {seen.leader}, but the servers do not recognize the token: the catalog was not checked"]
     if not seen.catalog and not seen.has_acls and not seen.is_server:
         return [
             "the catalog shows no nodes: check whether ACLs are enabled on the servers. "
@@ -125,17 +125,17 @@ def faults_of(seen: Seen) -> list[str]:
         ]
     recorded = seen.catalog.get(seen.name)
     if recorded is None:
-        faults.append(f"the catalog has no node {seen.name} yet")
+        faults.append(f"the node {seen.name} is not in the catalog yet")
     elif recorded and recorded != seen.node_id:
-        faults.append(f"another node is called {seen.name} (ID {recorded}): rename one of them with -node")
+        faults.append(f"another node is named {seen.name} (ID {recorded}): rename one of them with -node")
     elif seen.health == "critical":
         faults.append(
             "the other members cannot reach this agent: is port 8301 open for UDP and TCP, in both directions?"
         )
     if missing := [name for name in others if name not in seen.catalog]:
-        faults.append(f"the catalog does not have {', '.join(missing)} yet")
+        faults.append(f"these members are not in the catalog yet: {', '.join(missing)}")
     if seen.is_follower and not others and len(seen.catalog) > 1:
-        faults.append("the agent follows the leader, but gossip shows no other member yet: is port 8301 open?")
+        faults.append("the agent follows the leader, but gossip shows no other members yet: is port 8301 open?")
     return faults
 
 
@@ -143,7 +143,7 @@ def _alone(seen: Seen) -> list[str]:
     """Return the reasons why the agent has not found any other cluster members."""
     if not seen.dialled:
         return [
-            "the agent knows no other member and has no join address: start it with -retry-join=<address of a member>"
+            "the agent has not found other members and has no join address: start it with -retry-join=<member address>"
         ]
     faults = [f"the agent is configured to join {address}: {wrong}" for address, wrong in seen.dialled.items() if wrong]
     if len(faults) < len(seen.dialled):

@@ -75,7 +75,7 @@ def _activate(context: Context, release: Path, active: Path | None) -> int:
     program = releases.program_of(release)
     if active is not None and releases.is_same(release, active):
         releases.link_commands(active, active)
-        context.say(f"Nothing to do: {releases.version_of(releases.program_of(active))} is the same release.")
+        context.say(f"Nothing to do: {releases.version_of(releases.program_of(active))} is already installed.")
         return 0
     if systemd.installed_unit() is None:
         releases.link_commands(release, active)

@@ -51,11 +51,11 @@ def expiring_keys(api: API) -> set[str]:
 def runtime_use(pair: Document, expiring: set[str]) -> str:
     """Return the reason that a key is treated as runtime state rather than a setting, or "" if it is a setting."""
     if pair.get("Session") or pair["Flags"] in (LOCK_FLAGS, SEMAPHORE_FLAGS):
-        return "it is a lock"
+        return "the key is a lock"
     if pair["Key"] in expiring:
-        return "it expires"
+        return "the key has an expiry"
     if pair["Key"].startswith(AGENT_PREFIXES):
-        return "agents maintain it"
+        return "the key is managed by agents"
     return ""
 
 

@@ -38,16 +38,16 @@ def is_backup(name: str) -> bool:
 def name_problem(path: str) -> str | None:
     """Return why a name with slashes cannot be a file that `apply` reads back, or None if it can."""
     if path.endswith("/"):
-        return "it ends with a slash"
+        return "the name ends with a slash"
     if any(character == "\ufffd" or "\ud800" <= character <= "\udfff" for character in path):
-        return "it is not valid UTF-8"
+        return "the name is not valid UTF-8"
     if any(character < " " or character == "\x7f" for character in path):
-        return "it contains a control character"
+        return "the name contains a control character"
     if len(path.encode()) > PATH_BYTES_MAX:
-        return "it is too long"
+        return "the name is too long"
     for part in path.split("/"):
         if part in ("", ".", ".."):
-            return 'it has a path segment that is empty, "." or ".."'
+            return 'the name has a path segment that is empty, "." or ".."'
         if len(part.encode()) > NAME_BYTES_MAX:
             return "one of its path segments is too long"
         if is_tool_file(part) or is_backup(part):
@@ -92,11 +92,11 @@ class Tree:
         if problem := name_problem(path):
             return problem
         if path in self._directories:
-            return "it is also a directory"
+            return "a directory has the same name"
         for each in (*parents(path), path):
             other = self._spellings.get(_folded(each), each)
             if other != each:
-                return f'it collides with "{other}" on file systems that ignore case'
+                return f'the name collides with "{other}" on file systems that ignore case'
         return None
 
 

@@ -156,12 +156,20 @@ class Simulation:
         raft = node.raft
         assert raft is not None
         while (ready := raft.ready_to_apply(self.now) or raft.ready(self.now)) is not None:
-            require(node.storing is None or not (ready.must_sync or ready.after_sync), "second Ready while storing")
+            require(
+                node.storing is None or not (ready.must_sync or ready.after_sync),
+                "a second Ready arrived during a disk write",
+            )
             for effect in ready.before_sync:
                 self.leave(node, effect)
             for entry in ready.committed:
                 require(entry.index == node.machine.index + 1, "apply order", node.id, entry.index, node.machine.index)
-                require(node.disk.holds(entry.index, entry.term), "applied before durable", node.id, entry.index)
+                require(
+                    node.disk.holds(entry.index, entry.term),
+                    "an entry was applied before it was durable",
+                    node.id,
+                    entry.index,
+                )
                 node.machine.apply(entry)
                 self.judge.applied(node, entry)
             for answer in ready.answers:
@@ -210,7 +218,12 @@ class Simulation:
             return
         if what == "write":
             self.acknowledged_writes += 1
-            require(answer.index <= node.machine.index, "acknowledged before applied", node.id, answer.index)
+            require(
+                answer.index <= node.machine.index,
+                "a write was acknowledged before it was applied",
+                node.id,
+                answer.index,
+            )
             self.judge.acknowledged = max(self.judge.acknowledged, answer.index)
             for other in self.nodes:
                 self.judge.leased(other, self.now)
@@ -473,7 +486,9 @@ class Simulation:
         members = {server.id for server in leading.raft.configuration.servers or ()}
         for node in self.nodes:
             if node.id in members:
-                require(node.machine == leading.machine, "not caught up", node.id, node.machine, leading.machine)
+                require(
+                    node.machine == leading.machine, "a server did not catch up", node.id, node.machine, leading.machine
+                )
 
 
 def weather_of(seed: int) -> FaultRates:

@@ -217,7 +217,12 @@ class InvariantChecker:
     def settled(self, node: Node, meta: SnapshotMeta, state: Machine) -> None:
         """Check that a committed snapshot restore agrees with what other servers have committed (I3 and I4)."""
         require(self.digests.setdefault(meta.index, state.digest) == state.digest, "I4 restored states differ", node.id)
-        require(self.terms.setdefault(meta.index, meta.term) == meta.term, "I4 restored over a commit", node.id, meta)
+        require(
+            self.terms.setdefault(meta.index, meta.term) == meta.term,
+            "I4 a restore overwrote a committed entry",
+            node.id,
+            meta,
+        )
         self.committed = max(self.committed, meta.index)
 
     def looked(self, node: Node, now: float) -> None:
@@ -237,7 +242,7 @@ class InvariantChecker:
             self._complete(node, raft)
         require(self.leaders[raft.term] == node.id, "I1 two leaders", raft.term, first, node.id)
         settled = raft.term_at(commit) == raft.term  # before that its commit index may just be behind
-        require(raft.uncommitted_configurations <= 1 or not settled, "I8 two changes at a time", node.id)
+        require(raft.uncommitted_configurations <= 1 or not settled, "I8 two concurrent membership changes", node.id)
         self.leased(node, now)
 
     def leased(self, node: Node, now: float) -> None:
