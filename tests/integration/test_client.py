@@ -109,7 +109,7 @@ async def test_a_lock_excludes_others_and_is_passed_on(running):
         assert order[::2] == order[1::2]
         assert (await consul.kv.entry("service/jobs/leader")).session == ""
         assert (await consul.send("GET", "/v1/session/list")).json() == []
-        with pytest.raises(LockLost, match="the lock other was lost: it was released or deleted"):
+        with pytest.raises(LockLost, match="the lock other was lost: its key was released or deleted"):
             async with consul.lock("other"):
                 await consul.kv.delete("other")
                 await asyncio.sleep(PATIENCE_S)

@@ -19,5 +19,5 @@ def test_the_client_registers_checks_that_the_agent_runs(consul):
         found = [(each.id, each.service_id, each.status) for each in client.health.node_checks("rds")]
         assert found == [("right", "db", "passing"), ("service:db:2", "db", "critical")]
         for wrong in (Check.script(["true"]), Check.tcp("a:1", failures_before_critical=2)):
-            with pytest.raises(ValueError, match=r"only HTTP, TCP, UDP|cannot store FailuresBeforeCritical"):
+            with pytest.raises(ValueError, match=r"only HTTP, TCP, UDP|do not support FailuresBeforeCritical"):
                 client.catalog.register("rds", "127.0.0.1", checks=[wrong])

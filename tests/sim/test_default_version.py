@@ -23,7 +23,9 @@ ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_managemen
 def test_the_default_has_every_stored_addition_and_the_reference_version_none():
     assert all(getattr(DEFAULT, row) and not getattr(REFERENCE, row) for row in STORED)
     assert DEFAULT.build == REFERENCE.build and not (DEFAULT.no_bad_request_prefix or DEFAULT.validates_keys)
-    assert VersionGate(REFERENCE).refusal("locality", "x") == "x needs present_version 1.16.4, this agent has 1.10.11"
+    assert (
+        VersionGate(REFERENCE).refusal("locality", "x") == "x needs present_version 1.16.4, but this agent has 1.10.11"
+    )
     assert not VersionGate(PRESENTABLE["1.16.4"]).refusal("locality", "x")
 
 

@@ -414,7 +414,7 @@ def test_a_token_that_sees_no_external_node_is_told_once():
         await server.ok("PUT /v1/catalog/register", row)
         await site.client(server, external_checks={"enabled": True, "token": await server.token(rights)})
         await asyncio.sleep(60)
-        assert sum("or the token may not read them" in line for line in site.log) == 1
+        assert sum("or the token is not allowed to read them" in line for line in site.log) == 1
 
     simulate(scenario)
 

@@ -82,7 +82,7 @@ def test_an_earlier_version_refuses_later_fields_of_users_and_drops_those_of_oth
         ):
             assert await send(run, f"/v1/{path}", body) == (
                 400,
-                f"Request decode failed: {text}, this agent has 1.10.11",
+                f"Request decode failed: {text}, but this agent has 1.10.11",
             )
         service = NodeService(service="web", port=80, ports=(ServicePort(name="a", port=80, default=True),))
         asked = RegisterRequest(node="ext", address="10.9.0.1", locality=Locality(region="eu"), service=service)

@@ -45,7 +45,7 @@ def test_a_drill_takes_no_client_in_a_later_power_cut_and_then_stays_stopped(clo
         for node in (drill, client):
             node.start()
         await site.cluster.until("the drill stops", lambda: drill.exit_codes[-1:] == [REMOVED], 30)
-        assert "(according to n2), so this server stays stopped" in await site.refusal(drill)
+        assert "(according to n2), so this server will remain stopped" in await site.refusal(drill)
         server.start()
         await site.serving(server, client)
         assert await has_later(site, client)
@@ -287,7 +287,7 @@ def test_a_recovery_next_to_a_quorum_is_cancelled_or_stops_when_it_meets_the_quo
         recover(site, wrong)
         wrong.start()
         await site.serving(wrong)
-        assert any("The recovery is cancelled" in line for line in site.log)
+        assert any("The recovery was cancelled" in line for line in site.log)
 
         wrong.kill()
         cut_off(site, wrong, client)

@@ -219,7 +219,7 @@ def test_a_plugin_is_asked_for_a_token_at_each_listing():
         ("", "/k/config has no current-context"),
         ('a: b\ntoken: "HUSH\\q"', "/k/config:2 is not valid YAML"),
         ("HUSH", "/k/config has a value of the wrong type"),
-        (KUBECONFIG % "{exec: {apiVersion: v1}}", "/k/config lacks the key 'command'"),
+        (KUBECONFIG % "{exec: {apiVersion: v1}}", "/k/config is missing the key 'command'"),
         (
             KUBECONFIG % "{token: REDACTED}",
             "/k/config: token was omitted: export the kubeconfig with `kubectl config view --raw`",

@@ -72,7 +72,7 @@ def test_the_service_of_a_udp_port_has_that_tag_once():
 
 def test_a_label_about_checks_that_has_no_effect_is_named_and_never_leaves_a_service_unchecked():
     labels = {"SERVICE_CHECK_CMD": "/ready"}
-    with pytest.raises(ValueError, match="SERVICE_CHECK_CMD does not create a check"):
+    with pytest.raises(ValueError, match="SERVICE_CHECK_CMD does not define a supported check"):
         described(ports={"80/tcp": 8000}, labels=labels)
     (found,) = described(ports={"80/tcp": 8000}, labels={**labels, "SERVICE_CHECK_HTTP": "/", "SERVICE_CHECK_TCP": "1"})
     assert found.ignored == ("SERVICE_CHECK_CMD", "SERVICE_CHECK_TCP")

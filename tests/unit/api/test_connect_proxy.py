@@ -155,7 +155,7 @@ async def test_the_connector_sends_nothing_in_clear(consul):
     async with Consul(consul.url) as client, client.tls("web") as tls:
         session = aiohttp.ClientSession(connector=tls.connector())
         async with session:
-            with pytest.raises(aiohttp.InvalidURL, match="needs https"):
+            with pytest.raises(aiohttp.InvalidURL, match="requires an https"):
                 await session.get("http://db.service.consul/")
             with pytest.raises(ValueError, match="would replace mutual TLS"):
                 await session.get("https://db.service.consul/", ssl=False)

@@ -116,7 +116,7 @@ def test_a_leader_whose_on_elected_fails_steps_down(client, caplog):
     has_lost = threading.Event()
     with client.election("jobs", on_elected=lambda: 1 / 0, on_lost=has_lost.set):
         assert has_lost.wait(PATIENCE_S)
-    assert "the on_elected callback for election service/jobs/leader has failed" in caplog.messages
+    assert "the on_elected callback for election service/jobs/leader failed" in caplog.messages
 
 
 def test_a_key_of_another_use_is_logged_once_and_can_be_removed(client, caplog):
@@ -203,7 +203,7 @@ def test_sys_exit_in_a_callback_does_not_end_the_campaign(client, caplog):
     terms = queue.SimpleQueue()
     with client.election("jobs", on_elected=lambda: sys.exit(terms.put("elected")), on_lost=sys.exit):
         assert [terms.get(timeout=PATIENCE_S) for _ in range(2)] == ["elected", "elected"]
-    assert f"the on_lost callback for election {KEY} has failed" in caplog.messages and client.leader("jobs") is None
+    assert f"the on_lost callback for election {KEY} failed" in caplog.messages and client.leader("jobs") is None
 
 
 def test_an_on_elected_that_does_not_return_is_logged(client, caplog, monkeypatch):

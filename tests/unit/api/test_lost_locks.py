@@ -243,7 +243,7 @@ def test_without_an_interrupt_the_loss_is_waited_for_called_back_and_logged(cons
         assert lock.wait_lost(PATIENCE_S) and told.get(timeout=PATIENCE_S)
         has_ended = True
     assert has_ended and told.empty()
-    assert caplog.messages == ["the lock job was lost: it was released or deleted"]
+    assert caplog.messages == ["the lock job was lost: its key was released or deleted"]
 
 
 @needs_interrupts
@@ -255,7 +255,7 @@ def test_a_release_is_no_loss_and_a_failing_callback_is_only_logged(consul, capl
     with pytest.raises(LockLost), lock:
         lose(lock)
         work()
-    assert "the on_lost callback for the lock job has failed" in caplog.messages
+    assert "the on_lost callback for the lock job failed" in caplog.messages
 
 
 def test_a_callback_that_would_never_be_awaited_is_refused(consul):

@@ -186,7 +186,7 @@ async def test_callers_are_refused_until_the_agent_answers_well_again(agent, db,
     pair = holder(agent.roots[0], uri_of("web")), db.server_context()
     for each in (failures, {"/": Reply(500, 0, b"No cluster leader")}):
         await agent.change(failures=each)
-        with pytest.raises(PeerRefused, match="are unknown"):
+        with pytest.raises(PeerRefused, match="are unavailable"):
             shake(*pair)
     await agent.change(failures={})
     shake(*pair)

@@ -226,7 +226,7 @@ def test_a_test_client_reaches_the_consul_of_each_test_without_a_start(consul, m
             agent.kv.put("color", color)
             assert flask_client(service).get("/").text == color
             assert service.consul is service.consul and agent.client.agent.services() == {}
-    assert "web has not been started: it has no catalog entry" in caplog.text
+    assert "web has not been started, so it is not registered" in caplog.text
 
 
 def test_a_test_can_start_and_stop_it_without_asyncio(consul, consul_env):

@@ -173,7 +173,7 @@ def test_a_removal_lists_exposed_tokens_and_outlasts_the_change_of_the_admin_tok
     assert code == 0
     assert out.splitlines()[1:] == [
         "  id  mine",
-        "==> Shutting the machine out",
+        "==> Revoking the machine's access",
         "==> Distributing the new secrets",
         "    a",
         "a: up",
@@ -269,7 +269,7 @@ def test_a_stage_that_lasts_says_once_what_it_waits_for(run):
 
 def test_an_interrupted_rotation_says_that_it_goes_on(run):
     code, _, err, _ = run("rotate ca", [], progress(2, "spread", ""), KeyboardInterrupt())
-    assert (code, err) == (130, "Interrupted. The servers continue in the background.\n")
+    assert (code, err) == (130, "Interrupted. The operation continues on the servers.\n")
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ def test_a_lost_lock_ends_the_whole_group_with_exit_code_3(consul):
     with holding(consul) as command:
         consul.kv.delete("job/.lock")
         errors = command.communicate(timeout=PATIENCE_S)[1]
-    assert (command.returncode, errors.splitlines()[-1]) == (3, "Lock lost: it was released or deleted")
+    assert (command.returncode, errors.splitlines()[-1]) == (3, "Lock lost: its key was released or deleted")
 
 
 @pytest.mark.parametrize(("holders", "kind"), [(1, "lock"), (2, "semaphore")])

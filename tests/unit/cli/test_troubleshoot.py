@@ -35,16 +35,16 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ({"is_server": True, "members": {"a": 1}, "catalog": {"a": "1"}}, []),
         ({"leader": "", "reason": "no quorum"}, ["there is no leader: no quorum"]),
         ({"leader": "", "reason": "missing: s (DialRefused: dial tcp: refused)"}, [r"s \(dial tcp: refused\)"]),
-        (ALONE, ["knows no other member and has no join address", "no leader: No known Consul servers"]),
+        (ALONE, ["has not found other members and has no join address", "no leader: No known Consul servers"]),
         ({**ALONE, "dialled": {"s1": "no such host"}}, ["configured to join s1: no such host", "no leader"]),
         (
             {**ALONE, "dialled": {"s1": ""}, "join_error": "no installed keys could decrypt the message"},
             ["s1 responds, but does not accept this agent as a member: no installed keys could decrypt", "no leader"],
         ),
-        ({"catalog": {"s": "2"}}, ["the catalog has no node a yet"]),
-        ({"catalog": {"a": "9", "s": "2"}}, [r"another node is called a \(ID 9\)"]),
+        ({"catalog": {"s": "2"}}, ["the node a is not in the catalog yet"]),
+        ({"catalog": {"a": "9", "s": "2"}}, [r"another node is named a \(ID 9\)"]),
         ({"has_acls": True, "members": {"a": 1}}, ["needs node:read on all nodes"]),
-        ({"has_acls": True, **ALONE}, ["knows no other member", "no leader"]),
+        ({"has_acls": True, **ALONE}, ["has not found other members", "no leader"]),
         ({"is_refused": True, "catalog": {}}, ["the servers do not recognize the token"]),
         (
             {**ALONE, "dialled": {"s:8500": ""}, "join_error": "2 errors occurred:\n\t* a: EOF\n\t* b: EOF\n\n"},
@@ -59,7 +59,7 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ),
         ({"leader": "", "join_error": "connection refused"}, ["no leader"]),
         ({"health": "critical"}, ["cannot reach this agent"]),
-        ({"members": {"a": 1, "s": 1, "t": 1}}, ["the catalog does not have t yet"]),
+        ({"members": {"a": 1, "s": 1, "t": 1}}, ["these members are not in the catalog yet: t"]),
     ],
 )
 def test_faults_name_their_cause(change, faults):
@@ -192,7 +192,7 @@ def test_a_restarted_follower_is_not_back_before_gossip_is():
         "/v1/catalog/nodes": [{"Node": "a", "ID": "1"}, {"Node": "b", "ID": "2"}],
     }
     assert ask(["troubleshoot"], agent(answers))[:3] == (
-        1, "", "the agent follows the leader, but gossip shows no other member yet: is port 8301 open?\n"
+        1, "", "the agent follows the leader, but gossip shows no other members yet: is port 8301 open?\n"
     )  # fmt: skip
 
 
@@ -201,7 +201,7 @@ def test_an_agent_that_is_alone_is_told_what_to_do():
     code, out, err, _ = ask(["troubleshoot"], agent(answers))
     assert (code, out) == (1, "")
     assert err.splitlines()[-2:] == [
-        "the agent knows no other member and has no join address: start it with -retry-join=<address of a member>",
+        "the agent has not found other members and has no join address: start it with -retry-join=<member address>",
         "there is no leader: the servers report no reason",
     ]
 
@@ -242,7 +242,7 @@ def test_a_catalog_that_cannot_be_read_is_not_taken_for_an_empty_one():
     code, _, err, _ = ask(["troubleshoot"], agent(answers))
     assert code == 1
     assert err.splitlines() == [
-        "its leader is 10.0.0.1:8300, but the catalog cannot be read: Unexpected response code: 500 (No cluster leader)"
+        "the leader is 10.0.0.1:8300, but the catalog cannot be read: Unexpected response code: 500 (No cluster leader)"
     ]
 
 
