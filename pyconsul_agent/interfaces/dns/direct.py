@@ -26,7 +26,7 @@ from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.wire.dns import AAAA, CNAME, NOERROR, NXDOMAIN, SRV, A, Query
 
 Answer = tuple[bytes, Instances | FixedReply | None]
-"""A reply, and the source from which later replies to the same question can be built."""
+"""A DNS reply, paired with the data needed to build further replies to the same question."""
 
 _USUAL_TYPES = frozenset({A, AAAA, SRV})
 
@@ -124,12 +124,12 @@ class DirectAnswers:
 
 
 def node_parents(config: DNSConfig) -> frozenset[str]:
-    """Return the parent names under which any single label names a node in this datacenter."""
+    """Return the domain suffixes for which `<label>.<suffix>` is a node lookup in this datacenter."""
     return _parents("node", NodeLookup("x", config.datacenter), config)
 
 
 def _parents(kind: str, expected: plans.Plan, config: DNSConfig) -> frozenset[str]:
-    """Return the parent names under which any single label gets the plan that `expected` shows for the label `x`."""
+    """Return the domain suffixes for which `x.<suffix>` is parsed into the plan `expected`."""
     domains = [domain for domain in (config.domain, config.alt_domain) if domain]
     names = {f"{kind}.{datacenter}{domain}" for domain in domains for datacenter in ("", f"{config.datacenter}.")}
     # under these names, one particular label spells the other domain

@@ -63,12 +63,15 @@ class Outcome:
 
 
 class Instances:
-    """The source of a service reply: healthy instances in catalog order, none of which has a host name as address."""
+    """The healthy instances from which a service reply is built, in catalog order. All have numeric addresses."""
 
     __slots__ = ("asked", "enough", "rows")
 
     def __init__(self, rows: Sequence[CheckServiceNode], asked: RecordContext, enough: int = 0) -> None:
-        """Store the rows. A nonzero `enough` means that each yields a distinct answer, and that many fill the reply."""
+        """Store the instances.
+
+        If `enough` is nonzero, every instance yields a distinct answer, and `enough` instances fill the reply.
+        """
         self.enough = enough
         self.rows = rows
         self.asked = asked

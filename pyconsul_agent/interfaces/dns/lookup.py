@@ -54,7 +54,7 @@ CACHED: dict[str, Kind[Any, Any]] = {kind.method.name: kind for kind in (HEALTH_
 """The results that `use_cache` reads from the cache, by RPC method. Reverse lookups never use the cache."""
 
 CHASE_DEPTH_MAX = 3
-"""The maximum depth to which names in the agent's zone that point to other names in it are followed."""
+"""The maximum recursion depth when resolving aliases within the agent's own zone."""
 
 CHASED_HOSTS_MAX = 64
 """The maximum number of host names resolved for one reply. Further instances get a bare CNAME or no glue."""

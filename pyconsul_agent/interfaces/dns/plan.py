@@ -237,7 +237,7 @@ def _by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
 
 
 def _at_peer(body: str, type_: int, config: DNSConfig) -> Plan | None:
-    """Plan `<name>.<peer>.peer`, and the names above it. Return None if the name has another meaning."""
+    """Parse `<name>.<peer>.peer` or one of its parent names into a plan. Return None for any other name."""
     *labels, last = _labels(body)
     inner = labels[:-1]
     names_datacenter = bool(inner) and labels[-1] in LATER_KINDS and inner[-1] not in LATER_KINDS  # web.service.peer
@@ -267,7 +267,7 @@ def _by_place(labels: list[str], config: DNSConfig) -> Plan:
 
 
 def _branch(labels: list[str], config: DNSConfig) -> Branch | None:
-    """Plan `[_tcp.][<kind>][.<dc>[.dc]]`, which is a valid name without its service, node or query."""
+    """Parse a partial name, `[_tcp.][<kind>][.<dc>[.dc]]`, which lacks the service, node or query label."""
     later = config.presented.dns_later_names
     if config.presented.named_ports:
         labels = _without_port(labels)

@@ -108,7 +108,7 @@ class Recursor:
             if tcp:
                 reply = parse_message(await self._over_tcp(server, id_ + body))
                 if not _answers(reply, id_, question):
-                    raise DecodeError("the response is for another question")
+                    raise DecodeError("the response does not match the query")
             else:
                 reply = await self._over_udp(server, id_ + body, question, size)
         except (NetError, OSError, EOFError, DecodeError, TimeoutError) as error:

@@ -164,8 +164,9 @@ def _sampled(instances: Instances, query: Query, draw: random.Random, grown: Cal
 
 
 def _shortened(instances: Instances, query: Query, draw: random.Random) -> Reply | None:
-    """Return a builder that uses only a few instances, or None unless few SRV records fit and each
-    instance yields one.
+    """Return a reply builder that uses only the first few instances.
+
+    Return None unless only a few SRV records fit in the reply and each instance yields exactly one.
     """
     config, count = instances.asked.config, len(instances.rows)
     limit = min(UDP_ANSWERS_MAX, config.udp_answer_limit)
@@ -218,7 +219,7 @@ class FixedReply:
 
 
 def source_of(outcome: Outcome, reply: bytes) -> Instances | FixedReply | None:
-    """Return the source from which later replies to the same question can be built, if any."""
+    """Return the data needed to build further replies to the same question, or None if there is none."""
     return FixedReply(reply[2:], outcome.soa_numbers) if outcome.is_fixed else outcome.made_of
 
 
@@ -262,7 +263,7 @@ class PreparedReplies:
         self._stamp = Stamp()
         self._distance_stamp = Stamp()
         self._by_distance: dict[bytes, None] = {}
-        """The keys of the entries that have `_distance_stamp`."""
+        """The keys of the entries that depend on network coordinates."""
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         self._bytes = 0
         self._asked_once = BoundedCache[bytes, bytes](QUESTIONS_MAX)
@@ -362,7 +363,7 @@ class PreparedReplies:
     def put(
         self, data: bytes, stamp: Stamp, query: Query, source: Instances | FixedReply, *, reverse: bool = False
     ) -> None:
-        """Cache the source from which the reply to a datagram is built."""
+        """Cache the data needed to build replies to this datagram."""
         key = data[2:]
         if not stamp.valid or len(data) > QUESTION_BYTES_MAX or key in self._entries:
             return

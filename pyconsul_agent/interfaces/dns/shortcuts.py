@@ -135,7 +135,7 @@ class DNSShortcuts:
         return True
 
     def take(self, query: Query, data: bytes, from_: Address, send: Send) -> bool:
-        """Answer or forward a query. Return False if it is not a plain read."""
+        """Answer or forward a query. Return False if the fast path cannot handle it."""
         config, began = self._config, self._clock.monotonic()
         if query.name is None or config.use_cache or len(data) > QUESTION_BYTES_MAX or data[2:] in self._questions:
             return False

@@ -1,4 +1,4 @@
-"""The `/v1/acl/` and other token management routes while ACLs are disabled. All of them report that fact."""
+"""Stubs for the `/v1/acl/` and other token management routes, which return an error while ACLs are disabled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`/v1/agent/`: this agent itself, its members, joining and leaving."""
+"""The `/v1/agent/` routes for inspecting this agent, listing members, and joining or leaving the cluster."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ class AgentEndpoints(Handlers):
         return self._json(value, request)
 
     async def members(self, request: Request) -> Response:
-        """List the members of the LAN or (`wan`) WAN pool."""
+        """List the members of the LAN pool, or of the WAN pool if `wan` is set."""
         wan = bool(request.query.get("wan"))
         segment = request.query.get("segment")
         if wan and segment and segment != "_all":

@@ -256,7 +256,7 @@ class AgentServices(Handlers):
         return self._json(shown, request, headers=filtered_headers(request, self._defaults, len(live), len(every)))
 
     async def register_check(self, request: Request) -> Response:
-        """Register a check of the node or of a service."""
+        """Register a node check or a service check."""
         refuse_namespaces(request)
         body = decoded(request, CheckDefinition)
         if not body.name:
@@ -301,7 +301,7 @@ class AgentServices(Handlers):
         return await self._update(request, request.path.removeprefix(prefix), status, request.query.get("note"))
 
     async def check_update(self, request: Request) -> Response:
-        """Set a TTL check's status and output from a body."""
+        """Set a TTL check's status and output from the request body."""
         refuse_namespaces(request)
         try:
             body = parse(request.body)

@@ -88,7 +88,7 @@ def service_request(
 
 
 def known_peer(request: Request, defaults: Defaults) -> str:
-    """Return the value of `?peer=`. Raises HTTPError if a server would ignore it, and send local rows."""
+    """Return the value of `?peer=`. Raises HTTPError if a server would ignore it and return local data instead."""
     peer = peer_of(request, defaults)
     if peer:
         require_of_servers("peer_parameter", "peer", defaults)

@@ -17,9 +17,7 @@ from pyconsul_agent.wire.go.gotime import format_time
 
 
 class Style(NamedTuple):
-    """How changes are rendered: whether with `values`, whether event IDs include `histories`, and for which Consul
-    version.
-    """
+    """Options for rendering changes: whether to include values and history IDs, and which Consul version to match."""
 
     values: bool
     histories: bool

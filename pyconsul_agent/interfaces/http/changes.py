@@ -52,7 +52,7 @@ HEARTBEAT = duration(15.0)
 REST_ROWS = 1000
 """The maximum number of rows of a large commit held in memory for one reader."""
 FEW_ROWS = 16
-"""Up to this many rows are rendered without yielding to the event loop."""
+"""The maximum number of rows that are rendered without yielding to the event loop."""
 NO_JOURNAL = "the server that responded keeps no journal: it runs Consul or an older pyconsul"
 OLD_LEADER = "the leader runs Consul or an older pyconsul"
 NO_SUCH_EVENT = "Last-Event-ID refers to a change that this query does not select or this token cannot read"
@@ -129,7 +129,7 @@ class Changes(ServerHandlers):
             raise bad_request("specify key or prefix, not both")
         key = _raw(request.query.get("prefix" if is_tree else "key"))
         if not (key or is_tree):
-            raise bad_request("key is missing")
+            raise bad_request("the key parameter is missing")
         method = HISTORY_FORGET_TREE if is_tree else HISTORY_FORGET
         try:
             reply = await self._caller.call(method, ForgetRequest(key=key, **self._write_fields(request)))
@@ -138,7 +138,7 @@ class Changes(ServerHandlers):
         return self._json(Ordered(Index=reply.index, Pending=reply.pending or ()), request)
 
     async def kept(self, request: Request) -> Response:
-        """List the prefixes under which the journals keep the values of keys."""
+        """List the key prefixes whose values are recorded in the journal."""
         asked = DCSpecificRequest(**self._read_fields(request))
         try:
             reply = await read(self._caller, HISTORY_KEPT, asked, error_headers=False)
@@ -147,7 +147,7 @@ class Changes(ServerHandlers):
         return self._json(_kept_json(reply), request)
 
     async def keep(self, request: Request) -> Response:
-        """Replace the kept prefixes on all servers."""
+        """Set the key prefixes whose values are recorded in the journal, on all servers."""
         _refuse_others(request)
         body = decoded(request, KeepBody)
         if (body.prefixes is None and not body.reset) or (body.prefixes and body.reset):
@@ -202,7 +202,9 @@ class Changes(ServerHandlers):
         query, fields = request.query, read_fields(request, self._defaults)
         _refuse_repeated(request, SELECTORS)
         if fields["filter"]:
-            raise bad_request("changes are selected by kind, key, prefix, service and node, not by filter")
+            raise bad_request(
+                "the filter parameter cannot be used here: select changes by kind, key, prefix, service or node"
+            )
         after, follows = fields["min_query_index"], bool(query.get("index"))
         fields["min_query_index"] = max(after, 1) if follows else 0
         kinds = tuple(query.all("kind"))
@@ -210,13 +212,11 @@ class Changes(ServerHandlers):
             raise bad_request(f"unknown kind {quote(unknown[0])}: the kinds are {', '.join(KINDS)}")
         key, prefix = _raw(query.get("key")), _raw(query.get("prefix"))
         if "key" in query and not key:
-            raise bad_request("key is empty")
+            raise bad_request("the key parameter must not be empty")
         if (key or prefix) and (query.get("service") or query.get("node")):
-            raise bad_request(
-                "key and prefix select keys, while service and node select the catalog: they cannot be combined"
-            )
+            raise bad_request("the key and prefix parameters cannot be combined with service or node")
         if kinds and (key or prefix) and not {"kv", "forget"} & {*kinds}:
-            raise bad_request("key and prefix select changes of the kind kv, which was not requested")
+            raise bad_request("the key and prefix parameters only apply to kv changes, which were not requested")
         if kinds and not {"node", "service", "check"} & {*kinds} and (query.get("service") or query.get("node")):
             raise bad_request("service and node only apply to catalog changes, which were not requested")
         before = _number(query.get("before"), "before") if "before" in query else 0
@@ -261,7 +261,7 @@ class Changes(ServerHandlers):
         return await self._call(replace(_behind(asked, cut.index), history=cut.history, rest=cut.rest, limit=REST_ROWS))
 
     async def _resumed(self, asked: ChangesRequest, index: int, mark: bytes) -> IndexedChanges:
-        """Read the changes after an event: after commit `index`, or after the change in it that has this mark."""
+        """Read the changes that follow commit `index`, or that follow the change identified by `mark` within it."""
         if not mark:
             return await self._call(_behind(asked, index))
         reply = await self._call(replace(_behind(asked, index - 1), allow_stale=False))
@@ -359,20 +359,20 @@ def _narrowing(request: Request, kinds: tuple[str, ...]) -> dict[str, Any]:
     if texts["op"] not in ("", "set", "delete"):
         raise bad_request("op must be set or delete")
     if "actor" in query and not texts["actor"]:
-        raise bad_request("actor is empty")
+        raise bad_request("the actor parameter must not be empty")
     if texts["type"] or texts["name"]:
         if not {"config", "acl"} & {*kinds}:
-            raise bad_request("type and name select changes of the kinds config and acl, which were not requested")
+            raise bad_request("type and name only apply to config and acl changes, which were not requested")
         if any(query.get(name) for name in ("key", "prefix", "service", "node")):
-            raise bad_request("type and name select config entries and ACLs: these have no key, service or node")
+            raise bad_request("the type and name parameters cannot be combined with key, prefix, service or node")
     since_ns, until_ns = (_time_ns(query.get(name), name) if name in query else 0 for name in ("since", "until"))
     if 0 < until_ns < since_ns:
-        raise bad_request("until is before since")
+        raise bad_request("'until' must not be earlier than 'since'")
     return {**texts, "since_ns": since_ns, "until_ns": until_ns, "node_checks": _is_on(request, "node-checks")}
 
 
 def _needs_actors(asked: ChangesRequest) -> bool:
-    """Return whether a server that ignores the selectors of `_narrowing` would respond wrongly, not just partially."""
+    """Return whether an older server that ignores the newer filters would return wrong, not just partial, results."""
     narrows = asked.op or asked.actor or asked.since_ns or asked.until_ns
     return bool(narrows or {"config", "acl"} & {*(asked.kinds or ())})
 
@@ -468,7 +468,7 @@ def _mark(change: Change) -> bytes:
 
 
 def _position(event_id: str) -> tuple[int, bytes]:
-    """Parse an event ID into its index and its mark, which may be empty."""
+    """Parse an event ID into a commit index and a change hash, which may be empty."""
     number, has_mark, mark = event_id.partition("-")
     index = _number(number, "Last-Event-ID")
     if has_mark and not (index and len(mark) == 2 * MARK_BYTES and mark.isascii()):

@@ -107,7 +107,7 @@ class EnrollmentEndpoints:
         try:
             reply = await self._delegate.call(method, replace(asked, token=token_of(request, self._defaults)))
         except UnknownMethod:
-            raise bad_request("a server runs an older release, which cannot do this: upgrade all servers") from None
+            raise bad_request("a server runs an older release that lacks this operation: upgrade all servers") from None
         return json_response(reply, request, pretty=self._defaults.pretty)
 
 

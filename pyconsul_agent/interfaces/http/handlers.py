@@ -25,7 +25,7 @@ UNDECODED = "Request decode failed"
 
 
 class Handlers:
-    """A family of routes that the agent serves itself."""
+    """The base class for routes that the agent serves locally."""
 
     def __init__(self, defaults: Defaults) -> None:
         self._defaults = defaults
@@ -37,7 +37,7 @@ class Handlers:
 
 
 class ServerHandlers(Handlers):
-    """A family of routes that call servers."""
+    """The base class for routes whose handlers make RPCs to the servers."""
 
     def __init__(self, caller: Caller, defaults: Defaults) -> None:
         super().__init__(defaults)
@@ -54,7 +54,7 @@ class ServerHandlers(Handlers):
 
 
 class CachingHandlers(ServerHandlers):
-    """A family of routes that can also respond from the agent's cache."""
+    """The base class for routes that can also respond from the agent's cache."""
 
     def __init__(self, caller: Caller, defaults: Defaults, cache: Cache) -> None:
         super().__init__(caller, defaults)

@@ -1,4 +1,4 @@
-"""`/v1/health/`: checks, and instances with their checks."""
+"""The `/v1/health/` routes, which list health checks and service instances with their checks."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class Health(CachingHandlers):
         return self._checks(request, await read(self._caller, HEALTH_SERVICE_CHECKS, asked), asked)
 
     async def state(self, request: Request) -> Response:
-        """List the checks in a state, or in `any`."""
+        """List the checks in the given state, or all checks for `any`."""
         fields = self._read_fields(request, discovery=True)
         state = name_in_path(request, "/v1/health/state/", "Missing check state")
         asked = ChecksInStateRequest(

@@ -1,4 +1,4 @@
-"""`/v1/connect/intentions`: who may connect to whom."""
+"""The `/v1/connect/intentions` routes, which control which services may connect to each other."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ class Intentions(ServerHandlers):
         return self._json(reply, request)
 
     async def exact(self, request: Request) -> Response:
-        """Read the intention between two names."""
+        """Read an intention by source and destination."""
         fields = self._read_fields(request)
         source, destination = _pair(request, self._defaults)
         asked = IntentionQueryRequest(
@@ -161,7 +161,7 @@ class Intentions(ServerHandlers):
         return self._json(Ordered(ID=row.id), request)
 
     async def put_exact(self, request: Request) -> Response:
-        """Create or update the intention between two names; names in the body are ignored."""
+        """Create or update an intention by source and destination; names in the body are ignored."""
         source, destination = _pair(request, self._defaults)
         row = replace(self._decoded(request), source_name=source, destination_name=destination, precedence=0)
         await self._apply(request, "upsert", replace(row, source_ns=NAMESPACE, destination_ns=NAMESPACE))
@@ -173,7 +173,7 @@ class Intentions(ServerHandlers):
         return self._json(True, request)
 
     async def delete_exact(self, request: Request) -> Response:
-        """Delete the intention between two names; it need not exist."""
+        """Delete an intention by source and destination; it need not exist."""
         source, destination = _pair(request, self._defaults)
         row = Intention(source_ns=NAMESPACE, source_name=source, destination_ns=NAMESPACE, destination_name=destination)
         await self._apply(request, "delete", row)

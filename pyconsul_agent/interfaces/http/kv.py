@@ -279,7 +279,7 @@ def _key(request: Request, defaults: Defaults) -> bytes:
 
 
 def validate_key(key: bytes) -> None:
-    """Raise HTTPError for a key that programs which treat keys as paths would confuse with another key."""
+    """Raise HTTPError if the key would be ambiguous to programs that treat keys as paths."""
     if key != key.strip():
         raise HTTPError(400, "Invalid key name: it begins or ends with white space (see disable_kv_key_validation)")
     if b".." in unquote_to_bytes(key).split(b"/"):

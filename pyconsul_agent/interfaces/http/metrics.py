@@ -75,7 +75,7 @@ class MetricsEndpoints:
         return Response(200, registry.prometheus().encode("utf-8", "replace"), PROMETHEUS_TEXT)
 
     async def history(self, request: Request) -> Response:
-        """Return this agent's last hour: commit time, leader and loop lag for each 10 s."""
+        """Return this agent's metrics for the last hour: commit time, leader and loop lag at 10 s intervals."""
         return json_response(self._metrics.history(), request, pretty=self._defaults.pretty)
 
     async def stream(self, request: Request) -> Response:

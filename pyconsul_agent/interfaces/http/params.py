@@ -239,7 +239,7 @@ def limit_of(request: Request, most: int) -> int:
 
 
 def source_of(request: Request, defaults: Defaults) -> QuerySource:
-    """Return the node from `?near=`, by whose distance the results are sorted. `_agent` means this node."""
+    """Return the `?near=` node, which is used to sort results by distance. `_agent` means this node."""
     near = request.query.get("near")
     if not near:
         return QuerySource()

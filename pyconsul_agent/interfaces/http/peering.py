@@ -117,7 +117,9 @@ class PeeringEndpoints(ServerHandlers):
                 error_headers=False,
             )
         except UnknownMethod:
-            raise HTTPError(501, "The servers cannot list exports. Read the config entry exported-services.") from None
+            raise HTTPError(
+                501, "The servers cannot list exports. Read the exported-services config entry instead."
+            ) from None
         rows = sorted((reply.services or {}).items())
         shown = [Ordered(Service=name, Consumers=Ordered(Peers=peers)) for name, peers in rows]
         return self._json(shown, request, meta_headers(reply))

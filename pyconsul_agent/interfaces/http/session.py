@@ -1,4 +1,4 @@
-"""`/v1/session/`: sessions, which hold locks."""
+"""The `/v1/session/` routes, which manage the sessions used for locking."""
 
 from __future__ import annotations
 

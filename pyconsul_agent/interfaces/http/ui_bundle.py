@@ -67,7 +67,7 @@ def _add(path: str, read: Read, names: dict[str, str], parts: list[str], above: 
     exports = _EXPORT.findall(text)
     text = _NOTHING.sub("", _EXPORT.sub("", text)).strip()
     if other := _OTHER.search(text) or _OPEN_TEMPLATE.search(text):
-        raise ValueError(f"{path}: cannot be joined: {other[0]}")
+        raise ValueError(f"{path}: cannot bundle unsupported syntax: {other[0]}")
     text = _INDENTATION.sub("", _ANNOTATION.sub("", text))
     text = "".join(map(_without_needless_break, text.splitlines(keepends=True)))
     name = names[path] = f"m{len(names)}"

@@ -47,7 +47,7 @@ class File(Record):
 
 
 class UIFiles:
-    """Serves every path under `content_path`. A path that names no file gets the page, which does its own routing.
+    """Serves every path under `content_path`. Unknown paths get the HTML page, which does its own routing.
 
     `settings` is passed to the page. `since` is the `Last-Modified` value of the built-in files, or empty for none.
     """
@@ -62,7 +62,7 @@ class UIFiles:
         self._page = b""
 
     def answer(self, request: Request) -> Response | None:
-        """Return the requested file or the page, or None if `folder` does not contain the page either."""
+        """Return the requested file, falling back to the HTML page. Return None if `folder` contains neither."""
         name = request.path.removeprefix(self.content_path)
         if self._folder is not None:
             return self._of_folder(self._folder, name)
@@ -116,7 +116,7 @@ class UIFiles:
 
 @cache
 def built_in() -> dict[str, File]:
-    """Return the built-in files other than the page. The first call takes about 40 ms."""
+    """Return the built-in files other than the HTML page. The first call takes about 40 ms."""
     from pyconsul_agent.interfaces.http import ui_bundle
 
     texts = {

@@ -132,7 +132,7 @@ class InternalUI(ServerHandlers):
         return self._json(shown, request, {**meta_headers(reply), "X-Pyconsul-Rights": current})
 
     async def leader_history(self, request: Request) -> Response:
-        """Return the leader's last hour: commit time, leader and loop lag for each 10 s."""
+        """Return the leader's metrics for the last hour: commit time, leader and loop lag at 10 s intervals."""
         asked = DCSpecificRequest(**self._fields(request))
         reply = await self._delegate.call(methods.INTERNAL_METRICS_HISTORY, asked)
         return self._json(reply, request)

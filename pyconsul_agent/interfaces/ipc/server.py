@@ -162,7 +162,7 @@ class IPCServer:
 
 
 async def _close(writer: asyncio.StreamWriter) -> None:
-    """Flush and close the connection, or abort it if the peer does not read the remaining data in time."""
+    """Flush and close the connection, or abort it if the client does not read the remaining data in time."""
     writer.close()
     try:
         async with timeout(CLOSE_TIMEOUT_S):

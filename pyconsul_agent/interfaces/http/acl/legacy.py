@@ -60,7 +60,7 @@ class LegacyTokens(ServerHandlers):
         return self._json(True, request)
 
     async def info(self, request: Request) -> Response:
-        """Return a list that contains the token."""
+        """Read a legacy token, returned as a one-element list."""
         reply = await self._read(request, name_in_path(request, INFO, "Missing ACL"))
         return self._json(reply.acls or (), request, meta_headers(reply))
 

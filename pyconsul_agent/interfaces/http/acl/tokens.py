@@ -59,7 +59,7 @@ class Tokens(ServerHandlers):
         return self._json(Ordered(ID=token.secret_id, **render(token)), request)
 
     async def all(self, request: Request) -> Response:
-        """List all tokens, or those of a policy, a role, an auth method or a service."""
+        """List tokens, optionally filtered by policy, role, auth method or service."""
         query = request.query
         if self._defaults.presented.token_list_takes_one_filter and sum(bool(query.get(name)) for name in FILTERS) > 1:
             text = "can only filter by one of policy, role, serviceName, or methodName at a time"
@@ -143,7 +143,7 @@ class Tokens(ServerHandlers):
 
 def _expanded(reply: ACLTokenResponse) -> Ordered:
     if not reply.resolved_by_agent:
-        raise HTTPError(500, "the server that responded cannot expand tokens: that needs Consul 1.12 or later")
+        raise HTTPError(500, "the server that responded cannot expand tokens: this requires Consul 1.12 or later")
     return Ordered(
         ExpandedPolicies=reply.expanded_policies,
         ExpandedRoles=reply.expanded_roles,

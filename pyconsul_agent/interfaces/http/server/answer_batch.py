@@ -14,7 +14,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.interfaces.http.server.forwarded import Done
 
 ANSWERS_MAX = 12
-"""A batch of this size is written early, so that its clients can continue while more requests are read."""
+"""The batch size that triggers an early write, so that clients can continue while more requests are read."""
 
 
 class AnswerBatch:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pyconsul_agent.errors import ConnectionLost, ConsulError
 
 WAITING_BYTES_MAX = 256 * 1024
-"""With more than this buffered, reading from the client pauses until the handler catches up."""
+"""The buffer size above which reading from the client pauses until the handler catches up."""
 BODY_UNREAD = "failed to read the request body: "
 
 

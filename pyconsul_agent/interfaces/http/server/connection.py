@@ -128,7 +128,7 @@ class Connection(TimedProtocol):
         self._busy = False
         """Whether a request is being handled, either by the job or by a fast path."""
         self._log_finished: Finished | None = None
-        """Logs the request that a shortcut is handling."""
+        """The callback that logs the request being handled by a fast path."""
         self._refused = False
         self._dropped = 0
         self._closing = False
@@ -240,7 +240,7 @@ class Connection(TimedProtocol):
         return untraced is not None
 
     def _log_shortcut(self, answer: bytes | Head) -> None:
-        """Log the request that a shortcut handled. If the shortcut handed it back, the pipeline logs it instead."""
+        """Log a request that a fast path handled. If it fell back to the pipeline, the pipeline logs it instead."""
         finished, self._log_finished = self._log_finished, None
         if finished is not None and isinstance(answer, bytes):
             finished(status_of_rendered(answer))
@@ -453,7 +453,7 @@ class Connection(TimedProtocol):
                 self._expect(self._server.timeouts.idle_s)
 
     def _done(self, answer: bytes | Head) -> None:
-        """Receive a shortcut's response, or the request if it needs the pipeline after all. A `forwarded.Done`."""
+        """Handle a fast path's result: a response, or a request that must fall back to the pipeline."""
         self._busy = False
         if self._log_finished is not None:
             self._log_shortcut(answer)

@@ -1,4 +1,4 @@
-"""Forwards HTTP requests as plain reads (`agent.read_shortcuts`), and renders their responses."""
+"""A fast path that forwards simple HTTP reads to a server (`agent.read_shortcuts`) and renders the responses."""
 
 from __future__ import annotations
 
@@ -65,7 +65,10 @@ class ForwardedReads:
         self._date = date
 
     def plain_read(self, head: Head) -> PlainRead[Response] | None:
-        """Return the request as a plain read, or None. It has no client address, since all senders share it."""
+        """Convert the request to a fast-path read, or return None.
+
+        The result is shared, so it has no client address.
+        """
         pipeline, target = self._pipeline, head.target
         if head.read is not None and head.reloads == pipeline.reloads:
             return head.read
@@ -86,7 +89,7 @@ class ForwardedReads:
         return head.read
 
     def forward(self, head: Head, done: Done) -> Outcome:
-        """Send the request's RPC if it is a plain read that another agent serves."""
+        """Send the request's RPC to a server if the request qualifies for the read fast path."""
         read = self.plain_read(head)
         if read is None:
             return DECLINED
@@ -96,7 +99,7 @@ class ForwardedReads:
     def answered(
         self, head: Head, read: PlainRead[Response], began: float, done: Done, outcome: bytes | RPCError | None
     ) -> None:
-        """Turn the outcome of the RPC into a response, or hand the request back, and pass that to `done`."""
+        """Call `done` with the response built from the RPC's outcome, or with the request if it needs the pipeline."""
         answer, last_contact = head.answer, None
         if isinstance(outcome, bytes) and answer is not None and answer.reply is not None:
             last_contact = answer.reply.last_contact_of(outcome)

@@ -49,7 +49,7 @@ class Handshakes:
         client = peer_of(transport)[0]
         self._clients.each_max = self._limit()
         if not self._clients.take(client):
-            self._fail(transport, "too many TLS handshakes are under way")
+            self._fail(transport, "too many TLS handshakes are in progress")
             return False
         timer = asyncio.get_running_loop().call_later(self._timeout_s, self._late, layer)
         self._under_way[layer] = client, timer
@@ -74,7 +74,7 @@ class Handshakes:
             return
         if error is None:
             if not self._tls.accepts_user(layer):
-                self._fail(layer, "its certificate was removed from the cluster")
+                self._fail(layer, "the client's certificate was removed from the cluster")
                 layer.abort()
             return
         if isinstance(error, NotTLS) and error.data[:1].isupper():

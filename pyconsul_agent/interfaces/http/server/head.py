@@ -21,7 +21,7 @@ STREAMED_BYTES_MAX = 1 << 34
 """The limit for a body that its handler streams. Snapshots go to disk, which limits them further."""
 STREAMED_METHODS = frozenset({"PUT", "POST"})
 UNROUTED_BYTES_MAX = 512 * 1024
-"""A body sent to an unknown path is read up to this size, so that its sender receives the 404."""
+"""The maximum body size read for an unknown path. Reading the body ensures that the client receives the 404."""
 
 ODD_METHOD = patterns.pattern(rb"^([!#$%&'*+\-.^_`|~0-9A-Za-z]{1,32}) (\S{1,8192}) HTTP/1\.[01]\r?\n")
 """A well-formed request line with a method that the parser does not know."""

@@ -45,7 +45,7 @@ _SAMPLE = DirEntry(lock_index=1, key=b"k", flags=2, value=b"v", session="s", cre
 
 
 def names_one_key(data: bytes) -> bool:
-    """Return whether the request line is one that this shortcut can handle."""
+    """Return whether the request line is one that this fast path can handle."""
     return _KEY.match(data) is not None
 
 

@@ -26,5 +26,5 @@ def refused_parameter(path: str, query: Query, presented: Presented) -> str | No
         if name == "sameness-group" and presented.partition_parameter:
             return 'Invalid query parameter: "sameness-group" - Sameness groups are a Consul Enterprise feature'
         if name == "peer" and presented.peer_parameter and not path.startswith(OF_PEERS):
-            return 'Invalid query parameter: "peer" - only reads of the catalog and of health can name a peer'
+            return 'Invalid query parameter: "peer" - only catalog and health queries accept a peer'
     return None

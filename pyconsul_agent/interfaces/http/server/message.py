@@ -177,7 +177,10 @@ class Response(MutableRecord):
 
 
 class HTTPError(Exception):
-    """Ends a handler with this status and text. If `prefixed`, Consul 1.10.11 puts `Bad request: ` before the text."""
+    """An exception that aborts a handler with an HTTP status and message.
+
+    If `prefixed` is set, Consul 1.10.11 puts `Bad request: ` before the message.
+    """
 
     def __init__(
         self, status: int, text: str, *, headers: dict[str, str] | None = None, prefixed: bool = False

@@ -71,7 +71,7 @@ CACHED_PARAMETERS = frozenset(
         "wait",
     }
 )
-"""Parameters with which a response still depends only on the request, the caller's rights and the state."""
+"""The query parameters that do not prevent a response from being cached."""
 AGENT_CACHE_PARAMETERS = CACHED_PARAMETERS | {"cached"}
 DATACENTER_PARAMETERS = frozenset({"dc", "datacenter"})
 SECRET_PATHS = ("/v1/acl/info/", "/v1/acl/clone/", "/v1/acl/destroy/")
@@ -153,7 +153,7 @@ class Pipeline:
         self.reloads += 1
 
     def stamp(self, target: Target, headers: Mapping[str, str]) -> Hashable | None:
-        """Return a value that stays equal for as long as a cacheable request gets the same response, or None.
+        """Return a cache validator that changes whenever the response would, or None if caching is not possible.
 
         It includes the caller's rights, so no caller receives a response that was made for one with more permissions.
         """
@@ -172,7 +172,7 @@ class Pipeline:
         return None if rights is None else (state, rights, self.reloads)
 
     def caller_stamp(self, target: Target, headers: Mapping[str, str]) -> Hashable | None:
-        """Return the part of `stamp` that is not the state: the caller's rights, and the configuration."""
+        """Return the part of the cache validator that covers the caller's permissions and the configuration."""
         if self._gate is None or target.query is None:
             return self.reloads
         rights = self._gate.rights_at_once(target.query, headers)
@@ -193,7 +193,7 @@ class Pipeline:
         return any(each.startswith(prefix) or prefix.startswith(each) for each in self._blocked)
 
     def measure(self, pattern: str, status: int, began: float, method: str = "GET") -> None:
-        """Record the metrics of a request that arrived at `began` and was served by a shortcut."""
+        """Record the metrics of a request that arrived at `began` and was served by a fast path."""
         if self._observe is not None:
             self._observe(pattern, method, status, self.now() - began)
 

@@ -32,7 +32,7 @@ HEADS_MAX = 256
 HEAD_BYTES_MAX = 1024
 """The limits of the cache of response heads. There are few distinct heads."""
 CHANGING = "X-Consul-Index"
-"""Heads with this header differ after every change of the state, so they are not cached."""
+"""The header that excludes a response head from the cache, because its value changes with every write."""
 
 _heads = BoundedCache[Hashable, bytes](HEADS_MAX)
 """Encoded heads, keyed by everything that determines their bytes."""

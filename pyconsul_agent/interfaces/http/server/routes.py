@@ -64,7 +64,7 @@ class Route(Record):
 
 
 class Family(Protocol):
-    """Routes that belong together."""
+    """A group of related routes."""
 
     def routes(self) -> list[Route]: ...
 

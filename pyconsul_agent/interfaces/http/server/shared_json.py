@@ -26,7 +26,7 @@ TREE_ROWS_MAX = 262_144
 Each KiB of values counts as an additional row.
 """
 VIEWS_MAX = 4
-"""How many lists of one length are cached for a query. Tokens with different rights may see different rows."""
+"""The maximum number of equally long results cached per query. Different tokens may see different rows."""
 
 
 class _Pieces:
@@ -57,7 +57,7 @@ class _Pieces:
 
 
 class _Tree(_Pieces):
-    """A response above ROWS_MAX, with the rows that it shows."""
+    """A response with more than ROWS_MAX rows, together with the rows that it was rendered from."""
 
     def __init__(self, source: Iterator[bytes], rows: tuple[Any, ...], size: int) -> None:
         super().__init__(source)

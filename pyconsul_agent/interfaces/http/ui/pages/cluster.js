@@ -31,7 +31,7 @@ export function diagnosisView(diagnosis) {
       diagnosis.Quorum
         ? `${count(diagnosis.Servers.length, "server")} known, ${diagnosis.Quorum} needed for a majority.`
         : "",
-      " Until there is a leader nothing can be changed, and what you see may be old.",
+      " Until there is a leader nothing can be changed, and the data may be stale.",
     ),
     h(
       "table",
@@ -102,8 +102,8 @@ export function serversView(servers, seen) {
             "p",
             { class: "soft" },
             servers.data.FailureTolerance
-              ? `The cluster survives the loss of ${count(servers.data.FailureTolerance, "server")}.`
-              : "The cluster does not survive the loss of a server.",
+              ? `The cluster can survive the loss of ${count(servers.data.FailureTolerance, "server")}.`
+              : "The cluster cannot survive the loss of a server.",
           ),
         ]
       : isOld && peersView(seen, servers.error?.trouble === "denied"),
@@ -131,7 +131,7 @@ function peersView({ leader, peers, diagnosis }, isDenied) {
     h(
       "p",
       { class: "soft" },
-      isDenied ? "Their health is hidden: it needs operator:read." : "Their health is not known.",
+      isDenied ? "Viewing server health needs operator:read." : "Server health is unknown.",
     ),
   ];
 }
@@ -199,7 +199,7 @@ export function membersView(members, seesAll) {
     members.error && h("p", { class: "soft" }, `Not known. ${members.error.message}`),
     !seesAll &&
       !members.error &&
-      h("p", { class: "soft" }, all.length ? "Only those visible to you." : "Hidden: they need node:read."),
+      h("p", { class: "soft" }, all.length ? "Only those visible to you." : "Hidden without node:read."),
     h(
       "dl",
       { class: "facts tight" },

@@ -187,7 +187,7 @@ function resultView(filters, sources) {
     filters.before && link("Back to the latest", {}),
     later?.isCut && link("Later changes", { at: instantOf(rows[rows.length - 1].Time) }),
     commitsView(rows, { marked: Date.parse(filters.at), cut }) ||
-      empty("No change matches", access.isClosed ? "The journal has none that you may see." : "The journal has none."),
+      empty("No change matches", access.isClosed ? "No changes are visible to you." : "No changes are recorded."),
     cut && link("Earlier changes", { at: "", before: String(cut) }),
   ];
 }
@@ -204,10 +204,10 @@ function notesView(sources, actors) {
       "The journal goes back to ",
       timeView(Date.parse(data.Since.Time)),
       ".",
-      actors.includes("hidden") && " The token that made a change is hidden: it needs acl:read.",
+      actors.includes("hidden") && " The token that made a change is hidden without acl:read.",
       actors.includes("unknown") && " Who made a change is known only with ACLs, and only if the leader recorded it.",
       sources.some((source) => source.data?.Unattributed) &&
-        " Changes whose actor is not known are left out, and may be theirs too.",
+        " Changes by unknown actors are left out, so some may be missing.",
     )
   );
 }

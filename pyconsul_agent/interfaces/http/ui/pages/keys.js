@@ -44,7 +44,7 @@ const PANELS = { entry: entryPanel, folder: folderPanel, new: newKeyPanel };
 
 /** @param {string} key @returns {Panel} */
 function unreachablePanel(key) {
-  const text = `${NO_PATH} A transaction (/v1/txn) reaches it.`;
+  const text = `${NO_PATH} Use a transaction (/v1/txn).`;
   return { view: () => empty(`${key} cannot be opened here`, text), stop() {} };
 }
 

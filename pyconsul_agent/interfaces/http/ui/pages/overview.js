@@ -139,7 +139,7 @@ function changesView({ recent, unknown }, seesAll) {
         ? h(
             "p",
             { class: "calm" },
-            seesAll ? "None since " : "None that you may see since ",
+            seesAll ? "None since " : "None visible to you since ",
             timeView(recent.from),
             ".",
           )

@@ -21,7 +21,7 @@ export function queriesPage(page) {
     pageHead({
       title: "Prepared queries",
       about:
-        "DNS names that each resolve by a rule: only healthy instances, the nearest ones, or another datacenter when all else fails.",
+        "Rule-based DNS names: only healthy instances, the nearest ones, or another datacenter when all else fails.",
       actions: mayAny("query") && h("a", { class: "button", href: to("queries", "create") }, "New query"),
     }),
     whenThere(queries, () =>

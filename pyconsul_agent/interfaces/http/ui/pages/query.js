@@ -121,7 +121,7 @@ function knownQuery(page, id) {
 async function forget(id, name) {
   const isSure = await confirmed({
     title: `Delete the query ${name || id}?`,
-    text: h("p", null, name ? `${name}.query.consul no longer resolves.` : "Clients that use its ID get an error."),
+    text: h("p", null, name ? `${name}.query.consul will no longer resolve.` : "Clients that use its ID get an error."),
     action: "Delete the query",
   });
   if (isSure && (await attempt(() => remove(url`/v1/query/${id}`), "The query was deleted"))) {

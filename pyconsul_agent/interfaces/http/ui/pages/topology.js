@@ -42,7 +42,7 @@ export function topologyView(self, { isLoading, error, isFiltered, upstreams, do
       ? h(
           "div",
           { class: "graph", key: "graph", style: { "--rows": rows } },
-          side("Downstreams", downstreams, "None is known."),
+          side("Downstreams", downstreams, "None known."),
           edges(downstreams.slice(0, SIDE_MAX), rows, true),
           h(
             "section",
@@ -51,7 +51,7 @@ export function topologyView(self, { isLoading, error, isFiltered, upstreams, do
             h("ul", null, card(self, journal)),
           ),
           edges(upstreams.slice(0, SIDE_MAX), rows, false),
-          side("Upstreams", upstreams, "None is known."),
+          side("Upstreams", upstreams, "None known."),
         )
       : empty(
           "No neighbors are known",

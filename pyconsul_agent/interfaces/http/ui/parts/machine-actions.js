@@ -150,7 +150,7 @@ export async function remove(name) {
   ].filter(Boolean);
   const items = effects.map((effect) => h("li", null, effect));
   const text = [
-    h("p", null, "This is for a stolen machine. Retire one that is just gone instead."),
+    h("p", null, "This is for a stolen machine. If it is just gone, retire it instead."),
     h("ul", null, items),
   ];
   if (await confirmed({ title: `Remove ${name}?`, text, action: "Remove", typed: name }))

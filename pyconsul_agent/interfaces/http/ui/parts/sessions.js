@@ -16,7 +16,7 @@ export function sessionLines({ data, error }, { withNode = false } = {}) {
   /** @type {Session[]} */
   const all = data ?? [];
   if (!all.length)
-    return h("p", { class: "soft" }, access.isClosed ? "None that you may see." : "None: no locks are held.");
+    return h("p", { class: "soft" }, access.isClosed ? "None visible to you." : "None: no locks are held.");
   return h(
     "ul",
     { class: "lines" },

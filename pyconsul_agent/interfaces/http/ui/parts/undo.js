@@ -96,7 +96,7 @@ export async function undoEntry({ Type = "", Name = "", Index, Action, at }) {
       present &&
         present.ModifyIndex !== Index &&
         h("p", null, "It has changed since. The later changes are reverted too."),
-      !earlier && h("p", null, "There was no such entry then."),
+      !earlier && h("p", null, "The entry did not exist yet."),
       diffView(before, after),
     ],
     action: before === after ? "" : earlier ? "Restore it" : "Delete the entry",
