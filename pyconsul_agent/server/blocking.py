@@ -23,7 +23,7 @@ from pyconsul_agent.structs.slices import Steps, rows_in
 
 JITTER_FRACTION = 16
 AFTER_RESTORE_S = 60.0
-"""For this long after a restore, a query whose index no longer exists waits only `LOST_INDEX_WAIT_S`."""
+"""The period after a restore during which a query for a lost index waits only `LOST_INDEX_WAIT_S`."""
 
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
@@ -196,7 +196,9 @@ class Blocking:
         return asyncio.get_running_loop().time() + wait_s(options, self._draw, self._waits)
 
     async def sleep(self, options: QueryOptions, watch: WatchSet, deadline: float, ends: Callable[[], None]) -> bool:
-        """Wait once, for a read that cannot use `run`, and return whether it may wait again.
+        """Block until a change or the deadline, and return whether the read may block again.
+
+        This is for reads that cannot use `run`.
 
         Raises RPCError like `run`.
 

@@ -133,7 +133,10 @@ class CatalogRows:
         return encode_node_reply(index or 1, node, services, self._reads.last_contact())
 
     def _request(self, options: Options, body: bytes) -> NodeSpecificRequest | None:
-        """Decode a plain node request, and cache it for later calls with these options. Return None for any other."""
+        """Decode a simple node request, and cache it for later calls with the same options.
+
+        Return None for other requests.
+        """
         if NOT_BLOCKING not in body:
             return None
         try:

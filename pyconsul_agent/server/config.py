@@ -50,7 +50,7 @@ class ServerConfig(MemberConfig, kw_only=True):
     wan_port: int = 8302
     grpc_port: int = 0
     grpc_tls_port: int = 0
-    """The two gRPC ports are only advertised through gossip. 0 means that the port is disabled."""
+    """The gRPC ports, which are used here only to advertise them through gossip. 0 means disabled."""
     peering_enabled: bool = True
     peering_port: int = DEFAULT_PORT
     peering_host: str = ""

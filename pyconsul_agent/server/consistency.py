@@ -66,7 +66,7 @@ class LeaderWait:
             limit.reschedule(asyncio.get_running_loop().time())
 
     async def pause(self, seen: int) -> None:
-        """Wait for a notification after version `seen` of `notifier`, or for a random time."""
+        """Wait until `notifier` advances past version `seen`, or until a random delay has passed."""
         with contextlib.suppress(TimeoutError):
             async with timeout(self._draw.uniform(0.0, self.timeout_s / JITTER_FRACTION)):
                 await self.notifier.after(seen)

@@ -185,7 +185,7 @@ class ServerDelegate(LanMember):
         return 0.0 if self._raft.is_leader else self._raft.last_contact_s
 
     def is_told_of(self, secret: str) -> bool:
-        """Return whether `watch_catalog` reports every change to what the secret's owner may see."""
+        """Return whether `watch_catalog` reports every change to the data that this token can read."""
         return self.tokens.is_lasting(secret)
 
     def watch_catalog(self, changed: Callable[[], None]) -> None:

@@ -71,7 +71,7 @@ class Departure:
         if self._consensus.is_leader and self._voters() > 1:
             await self._hand_over()
         tasks = TaskOwner(self._log)
-        tasks.start(self._hand_on(), "leadership of a leaving server")
+        tasks.start(self._hand_on(), "leadership transfer while leaving")
         try:
             await self._withdraw(pools, on_left, patience_ends)
         finally:

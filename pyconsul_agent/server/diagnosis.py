@@ -108,9 +108,9 @@ def _row(facts: DiagnosisInputs, server_id: str, address: str, voter: bool) -> D
 
 def _refusal(refusal: Refusal) -> str:
     if refusal.is_weak:
-        return "it has lost its log or is new, so a server that has the data must vote too"
+        return "the voter has lost its log or is new, so a server that has the data must vote too"
     if refusal.term > refusal.asked_in_term:
-        return f"refused: it is in term {refusal.term}, we asked in term {refusal.asked_in_term}"
+        return f"refused: the voter is in term {refusal.term}, but the request was for term {refusal.asked_in_term}"
     return (
         f"refused in term {refusal.term}: it already has a leader, has voted for another server, does not know this "
         "server as a voter, or its log is longer"
@@ -119,7 +119,7 @@ def _refusal(refusal: Refusal) -> str:
 
 def _reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Sequence[DiagnosedServer]) -> str:
     if facts.is_stray:
-        return "this server's Raft log belongs to another cluster than the one it joined"
+        return "this server's Raft log belongs to another cluster, not the one it joined"
     if facts.has_lost_log:
         return "this server has set a damaged log aside, and is waiting for the other servers to elect a leader"
     if not (facts.configuration.servers or ()):
@@ -134,7 +134,7 @@ def _reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Sequence[Dia
     if not any(server.id == facts.own_id for server in voters):
         unseen = [row for row in rows if row.voter and _is_absent(row)]
         waits = f"; missing: {_list(_absence(row) for row in unseen)}" if unseen else ""
-        return f"this server has no vote; the voters are {_list(names[server.id] for server in voters)}{waits}"
+        return f"this server is not a voter; the voters are {_list(names[server.id] for server in voters)}{waits}"
     needed = len(voters) // 2 + 1
     absent = [row for row in rows if row.voter and row.id != facts.own_id and _is_absent(row)]
     if len(voters) - len(absent) < needed:

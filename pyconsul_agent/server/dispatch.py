@@ -51,7 +51,7 @@ RESTORING = "a snapshot is being restored"
 LEADER = "leader"
 """The `part` argument that makes `stamp` return the leader's address."""
 ELECTION_S = 2.0
-"""If there is a quorum, a crashed leader is replaced within this time."""
+"""The time within which a crashed leader is expected to be replaced, given a quorum."""
 
 NOTHING: Mapping[str, str] = MappingProxyType({})
 
@@ -231,7 +231,7 @@ class Dispatcher:
         return None
 
     def _is_own_read(self, endpoint: Endpoint, request: Any) -> bool:
-        """Return whether this is a default read that this leader can run without proving anything first."""
+        """Return whether this is a default read that this leader can run without verifying leadership first."""
         if endpoint.method.name not in self._own_reads or request.allow_stale or request.require_consistent:
             return False
         if (datacenter := request.datacenter) and datacenter != self._datacenter:

@@ -61,7 +61,7 @@ class PublishedEvent(Record):
 
 
 class _Row(MutableRecord):
-    """An instance and its part of an event, encoded once for all readers."""
+    """A service instance and its event payload, encoded once for all readers."""
 
     instance: CheckServiceNode
     _part: bytes = b""

@@ -1,4 +1,4 @@
-"""Every RPC method that this server offers, in one visible list."""
+"""Assembles all the RPC endpoints that a server exposes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 
 class ServerMethods(Record):
-    """A server's RPC endpoints, and the components behind them that have work to do while it is the leader."""
+    """A server's RPC endpoints, together with the components that run background tasks on the leader."""
 
     endpoints: list[Endpoint]
     coordinates: Coordinates

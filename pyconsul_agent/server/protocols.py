@@ -161,7 +161,7 @@ class ServerEnrollment(Protocol):
         """Return whether this server is creating the cluster and has not yet established it."""
 
     async def establish(self) -> None:
-        """Write what a new leader must commit before it serves requests."""
+        """Commit the enrollment data that a new leader needs before it serves requests."""
 
     async def lead(self) -> None:
         """Run the leader's enrollment duty until cancelled."""

@@ -75,7 +75,7 @@ def known_rights(tokens: TokenResolver, secret: str) -> Authorizer | None:
 
 
 class _KnownCall:
-    """A decoded call, its last reply, and the stamp and rights for which that reply is valid."""
+    """A cached call and its last reply, with the state version and permissions for which that reply is valid."""
 
     __slots__ = ("count", "made_under", "reply", "request")
 
@@ -192,7 +192,7 @@ class ServerReads:
         answered(outcome)
 
     def _decoded(self, name: str, body: bytes) -> Any:
-        """Decode a request. Returns None unless it is one complete plain read."""
+        """Decode a request. Returns None unless it is a single complete read that qualifies for the fast path."""
         method = METHODS[name][0]
         try:
             request = decode_call(method, body)
@@ -201,7 +201,10 @@ class ServerReads:
         return request if is_plain(method, request, self.datacenter) else None
 
     def _key_call(self, body: bytes) -> tuple[Any, bytes] | None:
-        """Return a request with the same options as this call, and the call's key. Returns None unless it is plain."""
+        """Return a request with this call's options, and the call's key.
+
+        Returns None if the fast path does not apply.
+        """
         parts = split_key_call(body)
         if parts is None:
             return None
@@ -241,7 +244,7 @@ class ServerReads:
             answered(reply)
 
     def _serve_other(self, name: str, body: bytes) -> tuple[Any, bytes | RPCError | None]:
-        """Return the request, if it is a plain read, and its reply, if this server can serve it."""
+        """Return the decoded request if it qualifies for the fast path, and its reply if this server can serve it."""
         call = self._calls.get((name, body))
         if call is None:
             if (request := self._decoded(name, body)) is None:

@@ -13,7 +13,7 @@ NAME = "health.instances"
 SERVICES_MAX = 1000
 """The maximum number of services with gauges. Each takes three series, and an agent has at most 4,096 gauges."""
 GONE_SHOWN_READS = 90
-"""A service whose last instance deregisters is shown with zeros for 15 minutes, so that an alert can fire."""
+"""The number of samples (15 minutes) for which a deregistered service is reported as zero, so alerts can fire."""
 
 
 class ServiceGauges:

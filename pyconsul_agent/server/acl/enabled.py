@@ -1,4 +1,4 @@
-"""Assembles the access control of a server whose ACLs are on."""
+"""Builds a server's access control components when ACLs are enabled."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ FORBIDDEN = 403
 REFUSED = (400, 401, FORBIDDEN)
 """The HTTP statuses that Vault returns for a login with invalid credentials."""
 LOGIN_PAUSE_S = 5.0
-"""If a token younger than this is rejected, its policies are the cause, and logging in again would not help."""
+"""The minimum time between logins. If a newer token is rejected, its policies are at fault and a login cannot help."""
 RENEWAL_MIN_S, RENEWAL_MAX_S = 1.0, 60.0
 FAILED_PAUSE_MIN_S, FAILED_PAUSE_MAX_S = 1.0, 15.0
 """The bounds of the backoff after a login that failed for a reason other than its credentials."""

@@ -81,13 +81,13 @@ def auth_method(given: object) -> AuthMethod | None:
         return None
     found = {str(key).replace("_", "").lower(): value for key, value in _block(given, "AuthMethod").items()}
     if unknown := found.keys() - {"type", "mountpath", "params"}:
-        raise ValueError(f"AuthMethod has the unknown key {min(unknown)}")
+        raise ValueError(f"AuthMethod has an unknown key {min(unknown)}")
     kind = str(found.get("type") or "")
     if kind not in REQUIRED:
         raise ValueError(Unsupported.VAULT_LOGIN.refusal(kind))
     mount = str(found.get("mountpath") or kind).strip("/")
     if not re.fullmatch(r"\w[\w./-]*", mount, re.ASCII):
-        raise ValueError("the MountPath of AuthMethod is not a path")
+        raise ValueError("AuthMethod.MountPath is not a valid path")
     method = AuthMethod(kind, mount, _block(found.get("params") or {}, "Params of AuthMethod"))
     for name in REQUIRED[kind]:
         if not method.params.get(name) and name not in method.files:

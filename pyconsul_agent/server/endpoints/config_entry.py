@@ -86,7 +86,7 @@ class ConfigEntries(StoreFamily):
     def _entry(self, request: ConfigEntryRequest, who: ResolvedToken) -> ConfigEntry:
         """Return the request's entry after checking that it may be written here. Raises RPCError."""
         if request.entry is None:
-            raise RPCError("no config entry was sent")
+            raise RPCError("the request contains no config entry")
         kind = kind_of(request.entry)
         if kind in KINDS and not KINDS[kind].written_by_users:
             raise PermissionDenied("Permission denied: only writeable by controller")

@@ -33,7 +33,7 @@ class Family:
 
 
 class StoreFamily(Family):
-    """A family that reads the local store."""
+    """The base class for endpoints that read the local state store."""
 
     def __init__(self, store: Store, blocking: Blocking) -> None:
         self._store = store

@@ -182,7 +182,7 @@ class Intentions(StoreFamily):
         """Create, update or delete one intention. Returns the ID of a newly created one."""
         self._refuse_disabled()
         if request.intention is None:
-            raise RPCError("no intention was sent")
+            raise RPCError("the request contains no intention")
         row = request.intention
         self._allow_write(who, row)
         for name, given in (
@@ -278,7 +278,7 @@ class Intentions(StoreFamily):
 
     def _upsert(self, row: Intention) -> IntentionMutation:
         if row.id:
-            raise RPCError("ID must be empty when writing to an intention by its names")
+            raise RPCError("ID must be empty when writing an intention by source and destination")
         value = replace(_source(row), legacy_create_time=GoTime(), legacy_update_time=GoTime())
         return IntentionMutation(
             destination=ServiceName(name=row.destination_name), source=ServiceName(name=row.source_name), value=value

@@ -1,4 +1,4 @@
-"""History.Kept and History.Keep: read and change which values the journals of all servers keep."""
+"""The `History.Kept` and `History.Keep` RPCs, which manage the key prefixes whose values the journal records."""
 
 from __future__ import annotations
 
@@ -59,12 +59,12 @@ class KeptValuesSetting:
         return (Setting() if row is None else setting.decode(row.value)).effective(self._config)
 
     async def kept(self, request: DCSpecificRequest) -> KeptPrefixes:
-        """Return the prefixes that apply on this server, and where they come from."""
+        """Return the key prefixes whose values this server's journal records, and the source of that setting."""
         current, index = self._current(), self._store.index(SYSTEM_METADATA)
         return self._blocking.finish(KeptPrefixes(index=index, prefixes=current.prefixes, source=current.source))
 
     async def keep(self, request: KeepRequest) -> KeptPrefixes:
-        """Replace the prefixes. A change that erases values is refused unless the request allows that."""
+        """Set the key prefixes whose values are recorded. Erasing stored values must be explicitly allowed."""
         prefixes = tuple(sorted(set(request.prefixes or ())))
         if len(prefixes) > PREFIXES_MAX or any(len(prefix) > PREFIX_BYTES_MAX for prefix in prefixes):
             raise RPCError(f"at most {PREFIXES_MAX} prefixes of up to {PREFIX_BYTES_MAX} bytes can be kept")
@@ -80,7 +80,11 @@ class KeptValuesSetting:
                 return KeptPrefixes(prefixes=before.prefixes, source=before.source, would_erase=dropped)
             await propose(self._proposer, CommandType.SYSTEM_METADATA, wanted.command())
         shown = [prefix.decode(errors="replace") for prefix in after.prefixes]
-        self._log.info("changed which values the journals keep", prefixes=str(shown), actor=current_actor() or UNKNOWN)
+        self._log.info(
+            "updated the key prefixes whose values are kept in the journal",
+            prefixes=str(shown),
+            actor=current_actor() or UNKNOWN,
+        )
         pending = await self._unconfirmed(request.token)
         return KeptPrefixes(prefixes=after.prefixes, source=after.source, pending=pending)
 

@@ -94,7 +94,8 @@ class KeyValues:
     async def _refuses(self, entry: DirEntry) -> bool:
         """Return True if the lock must be refused without writing to the log.
 
-        compat: Consul 1.10 checks the lock delay at once, so a request that races with the session's end gets the lock.
+        compat: Consul 1.10 checks the lock delay immediately, so a request that races with the session's end gets the
+        lock.
         """
         # The holder's session may be ending right now, with its destruction proposed but not applied. An entry that is
         # proposed now would follow that one, and take the lock without the lock delay. After a barrier, either the

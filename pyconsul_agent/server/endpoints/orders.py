@@ -51,7 +51,7 @@ SERVERS_SERVICE = "consul"
 
 
 class Pending(MutableRecord, eq=False):
-    """An order that is being relayed to an agent. Its three events are set in the order of their declaration."""
+    """A maintenance or deregistration request being relayed to an agent. Its events are set in declaration order."""
 
     node: str
     order: Order
@@ -63,7 +63,7 @@ class Pending(MutableRecord, eq=False):
 
 
 class AgentOrders(Family):
-    """Tracks the orders that this leader is relaying. Each stays in memory only while its caller is waiting."""
+    """Relays maintenance and deregistration requests to agents. Each stays in memory only while its caller waits."""
 
     def __init__(self, store: Store, catalog: Catalog, lan: GossipPool, uuid: Callable[[], str]) -> None:
         self._store = store
@@ -100,7 +100,7 @@ class AgentOrders(Family):
             problem = f"{node} runs Consul or an earlier pyconsul. Run this on that machine: {_command(member, order)}"
             return OrderOutcome(problem=problem)
         if len(self._pending) >= PENDING_MAX:
-            return OrderOutcome(problem=f"More than {PENDING_MAX} such changes are in progress. Try again.")
+            return OrderOutcome(problem=f"More than {PENDING_MAX} node operations are in progress. Try again.")
         pending = Pending(node, replace(order, id=self._uuid()))
         self._pending[pending.order.id] = pending
         try:
@@ -111,7 +111,7 @@ class AgentOrders(Family):
 
     @serves(methods.ORDER_TAKE)
     async def take(self, request: OrderRequest) -> Orders:
-        """Return a node's new orders, once their changes have been written to the catalog."""
+        """Return a node's pending maintenance and deregistration requests, once they are applied to the catalog."""
         new = [each for each in self._pending.values() if each.node == request.node and not each.fetched.is_set()]
         for pending in new:
             pending.fetched.set()
@@ -142,7 +142,7 @@ class AgentOrders(Family):
         await self._write_catalog(node, order, who)
         if has_agent:
             note = f"The agent on {node} is not running, so only the catalog was changed. If the agent returns, it "
-            return OrderOutcome(changed_by=BY_CATALOG, note=f"{note}registers the service again.")
+            return OrderOutcome(changed_by=BY_CATALOG, note=f"{note}will register the service again.")
         return OrderOutcome(changed_by=BY_CATALOG, note=f"{node} has no agent, so only the catalog was changed.")
 
     async def _through_agent(self, member: Member, pending: Pending, who: ResolvedToken) -> OrderOutcome:
@@ -163,7 +163,7 @@ class AgentOrders(Family):
             return pending.outcome
         return OrderOutcome(
             problem=f"The catalog was changed, but the agent on {node} has not confirmed that it stored the change. "
-            "If it has not, it undoes the change within two minutes."
+            "If it has not, it will revert the change within two minutes."
         )
 
     async def _write_catalog(self, node: str, order: Order, who: ResolvedToken) -> None:

@@ -24,7 +24,7 @@ class Status(Family):
 
     @serves(STATUS_PING)
     async def ping(self, request: Empty) -> Empty:
-        """Reply with nothing, to show that this server is alive."""
+        """Return an empty reply to show that this server is alive."""
         return Empty()
 
     @serves(STATUS_LEADER)

@@ -1,4 +1,4 @@
-"""Internal.ServiceTopology, GatewayIntentions and IntentionUpstreams: who may call whom in the mesh."""
+"""The mesh topology RPCs: `Internal.ServiceTopology`, `GatewayIntentions` and `IntentionUpstreams`."""
 
 from __future__ import annotations
 

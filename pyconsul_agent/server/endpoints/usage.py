@@ -1,4 +1,4 @@
-"""Operator.Usage: how many nodes, services and instances there are."""
+"""The `Operator.Usage` RPC endpoint, which counts nodes, services and instances."""
 
 from __future__ import annotations
 

@@ -145,7 +145,10 @@ class Admission(Family):
         self._log.info("machine enrolled", node=machine.name, role=machine.role, join_token=machine.join_token)
 
     def _decide(self, request: AdmitRequest) -> Machine | GrantReply:
-        """Return the row to write, or the reply to send. The row may displace an ephemeral machine that is gone."""
+        """Decide on an admission request, and return either the machine record to write or the reply to send.
+
+        The new record may replace that of an ephemeral machine that is gone.
+        """
         if not (NODE_NAME.fullmatch(request.name) and FINGERPRINT.fullmatch(request.fingerprint)):
             return GrantReply(refusal="the node name or the key is not valid")
         trust = self._rows.trust()

@@ -27,7 +27,7 @@ from pyconsul_agent.wire.backup import FORMAT_1, without_checksum
 
 FIRST_AFTER_S = 5.0
 GRACE_S = 120.0
-"""For this long after startup, a backup is not reported as overdue."""
+"""The grace period after startup during which a backup is not reported as overdue."""
 RETRY_S, RETRY_S_MAX = 5.0, 60.0
 CATCH_UP_S_MAX, CATCH_UP_LOOK_S = 10.0, 0.05
 

@@ -62,13 +62,13 @@ class EarlierCluster(Protocol):
     def leader_spans(self) -> tuple[Span, ...]: ...
 
     async def refuse_if_alive(self) -> None:
-        """Raise RPCError if a server of the earlier cluster has a leader."""
+        """Raise RPCError if the cluster from before the restore still has a leader."""
 
     async def admit(self) -> None:
-        """Raise RPCError unless a machine of the earlier cluster may be taken over."""
+        """Raise RPCError unless this restored cluster may take over machines from the original cluster."""
 
     def note_objection(self, name: str) -> None:
-        """Act on a machine's report that the earlier cluster is alive."""
+        """Handle a machine's report that the cluster from before the restore is still running."""
 
 
 class GrantService:

@@ -74,8 +74,7 @@ class JoinTokenEndpoints(Family):
     async def _create(self, request: OperatorRequest, *, retire_after_s: int) -> JoinTokenInfo:
         if request.subject not in (SERVER, CLIENT) or not 0 < request.ttl_s <= JOIN_TOKEN_TTL_S_MAX or request.uses < 0:
             raise RPCError(
-                "a join token needs the role server or client, a TTL of 1s to 87600h, and a number of uses that is "
-                "not negative"
+                "a join token needs a role (server or client), a TTL of 1s to 87600h, and a non-negative number of uses"
             )
         secret = self._token_bytes(SECRET_BYTES)
         digest = digest_of(secret)

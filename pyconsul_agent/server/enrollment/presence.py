@@ -100,7 +100,7 @@ class Presence:
             if await self._lan.reports.responds(member):
                 return True
         if self.is_alive(machine):
-            raise RPCError(f"{UNDECIDED}: {machine.name} does not respond, but gossip still reports it alive")
+            raise RPCError(f"{UNDECIDED}: {machine.name} is not responding, but gossip still reports it alive")
         return False
 
     def old_servers(self) -> list[str]:

@@ -37,7 +37,9 @@ class SavedCluster:
         self.meta = SnapshotMeta()
         tables = stream.read(self._state())[0].tables
         if (entry := tables.system_metadata.get(fold(TRUST))) is None:
-            raise DecodeError("its cluster was not founded with -init: run `agent -init`, then `snapshot restore`")
+            raise DecodeError(
+                "the snapshot's cluster was not founded with -init: run `agent -init`, then `snapshot restore`"
+            )
         self.trust = decode_row(Trust, entry.value)
         rows = (decode_row(Machine, each.value) for each in tables.system_metadata.scan(fold(MACHINES)))
         self.machines = {each.name.lower(): each for each in rows}
@@ -88,7 +90,9 @@ class SavedCluster:
         if first.startswith(backup.MAGIC):
             pieces = backup.decrypted(pieces, self._keys)
         elif not first.startswith(GZIP_MAGIC):
-            raise DecodeError("it is neither a backup nor a snapshot: specify a file from a server's backups directory")
+            raise DecodeError(
+                "the file is neither a backup nor a snapshot: specify a file from a server's backups directory"
+            )
         state: list[bytes] = []
         reader = ArchiveReader(state.append)
         parts = (piece[at : at + FEED_BYTES] for piece in pieces for at in range(0, len(piece), FEED_BYTES))

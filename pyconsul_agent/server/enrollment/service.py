@@ -206,7 +206,7 @@ class EnrollmentService:
             await self._rotation.prune_strangers()
 
     async def follow(self) -> None:
-        """Adopt each new generation from the state, and renew this server's certificate, until cancelled."""
+        """Adopt each new trust record from the state, and renew this server's certificate, until cancelled."""
         own, keys = self._identity_store, self._roster.fingerprints()
         while True:
             stated = self._rows.trust()

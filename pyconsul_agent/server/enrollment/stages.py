@@ -21,13 +21,13 @@ TokenBytes = Callable[[int], bytes]
 PENDING_MAX = 16
 """The maximum number of keys or CAs left over from rotations that were superseded before they finished."""
 REMOVED_MAX = 1024
-"""With more removed keys than this, the leader drops the older half."""
+"""The maximum number of removed keys to remember. Beyond it, the leader drops the older half."""
 LASTING_MAX = 256
 AUTHORITY_LEFT_S_MIN = 2 * certificates.YEAR_S
 
 
 def rotation_due(trust: Trust) -> int:
-    """Return when the leader replaces the CA automatically."""
+    """Return the time at which the leader will rotate the CA automatically."""
     return certificates.end_of(trust.authorities[0].certificate) - AUTHORITY_LEFT_S_MIN
 
 

@@ -14,10 +14,10 @@ from pyconsul_agent.telemetry.stopwatch import Stopwatch
 
 SAMPLE_INTERVAL_S = 1.0
 IDLE_S = 10.0
-"""After this long without a commit, the leader commits a barrier."""
+"""The idle time after which the leader commits a barrier to check that commits still work."""
 ELECTIONS_WINDOW_S = 600.0
 ELECTIONS_CALM_S = 60.0
-"""How long a leader must stay in office before earlier elections stop counting as recent."""
+"""How long a leader must remain stable before earlier elections stop counting as recent."""
 ELECTIONS_KEPT = 64
 
 
@@ -36,7 +36,7 @@ class CommitProbe:
         self._has_disk = has_disk
         self._barriers = TaskOwner(log)
         self.stopwatch = Stopwatch()
-        """Times the commits of the current leadership."""
+        """Measures commit latency during the current leadership term."""
         self._term = 0
         self._awaited_index = 0
         self._pending_at = 0.0

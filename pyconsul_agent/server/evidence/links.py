@@ -67,7 +67,7 @@ class LinkProbe:
     async def _check(self, peer: Server) -> None:
         info = self._directory.by_id(peer.id)
         if info is None:
-            self._results[peer.id] = _Result(self._now(), "gossip does not report it as alive")
+            self._results[peer.id] = _Result(self._now(), "gossip does not report the server as alive")
             return
         server, problem = ServerAddress(info.name, info.address, info.port, info.datacenter), ""
         try:

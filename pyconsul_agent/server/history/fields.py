@@ -12,7 +12,7 @@ from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
 
 FIELD_BYTES_MAX = 4096
-"""If a field's old and new values are larger than this, only its name is recorded."""
+"""The size limit for a field's old and new values. Beyond it, only the field's name is recorded."""
 ACL_TYPES = {
     "acl-tokens": "token",
     "acl-policies": "policy",

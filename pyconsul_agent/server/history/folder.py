@@ -190,7 +190,7 @@ class Folder:
     # --- the start ----------------------------------------------------------------------------------------------------
 
     async def load(self) -> tuple[list[Segment], Sequence[Term], dict[bytes, int]]:
-        """Return the segments, oldest first, and the terms and floors that were last saved."""
+        """Load the segments, oldest first, along with the saved Raft terms and each prefix's start index."""
         return await self._do(self._load)
 
     async def load_setting(self) -> Sequence[Any]:
@@ -264,11 +264,14 @@ class Folder:
             await self._do(partial(self._note, name, blocks.sealed(value)))
 
     async def save_setting(self, index: int, text: str) -> None:
-        """Store the cluster's setting durably, with the index at which it was set."""
+        """Durably store the cluster's kept-prefix setting, with the index at which it was set."""
         await self._do(partial(self._note, SETTING_FILE, blocks.sealed((index, text))))
 
     async def save_gaps(self, indexes: Sequence[int]) -> None:
-        """Store the gaps durably. Call this before the write that ends a segment at a gap."""
+        """Durably store the indexes at which snapshots left gaps.
+
+        Call this before the write that closes such a segment.
+        """
         await self._do(partial(self._note, GAPS_FILE, blocks.sealed(indexes)))
 
     async def append(self, segment: Segment, rows: Sequence[Row], size: int, through: int, *, sync: bool) -> None:

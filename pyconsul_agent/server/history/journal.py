@@ -76,15 +76,15 @@ IDLE_S = 60.0
 SECONDS_MAX = 2**33
 """Entry timestamps beyond this (the year 2242) are treated as missing."""
 
-AGED = "they are older than history.max_age"
-FULL = "they did not fit into history.max_bytes"
+AGED = "the changes are older than history.max_age"
+FULL = "the journal exceeded history.max_bytes"
 REPLACED = "the server's state was replaced by a snapshot, in a restore or to catch up"
 NOT_SEEN = "the server's journal ended before the snapshot that the server started from"
 OTHER_LOG = "the server's journal was ahead of its raft log"
 DAMAGED = "the server's journal was damaged, or one of its files was removed"
 UNWRITTEN = "the server could not write its journal"
 DEFECT = "the server could not record a commit"
-EARLIER = "they were dropped before the server's last start"
+EARLIER = "the changes were dropped before the server's last start"
 
 _INDEX = itemgetter(INDEX)
 
@@ -142,7 +142,7 @@ class Journal:
         self._agreed = agreed
         self._dating_ns = wall_ns if agreed is None else agreed.estimate_ns
         self._last_run_ns = wall_ns()
-        """A time at which this server was running before the current start."""
+        """A timestamp from this server's previous run."""
         self._log = log
         self._tasks = TaskOwner(log)
         self._since_ns = wall_ns()

@@ -36,15 +36,15 @@ Node rows have an empty service name.
 """
 NODE_FOLDED, SERVICE_FOLDED, NAME_FOLDED = b"N", b"S", b"C"
 TIME_BITS = 32
-"""The low bits dropped from a time in nanoseconds, so that time subjects are about four seconds apart."""
+"""The low bits dropped from a time in nanoseconds, so that its index keys are about four seconds apart."""
 PAGE_SUBJECTS = 64
 
 Range = tuple[bytes, bytes]
-"""A half-open range of subjects."""
+"""A half-open range of index keys (subjects)."""
 Condition = Sequence[Range]
-"""A block meets a condition if it has a subject in any of the ranges."""
+"""A list of index key ranges. A block matches if it has a key in any of them."""
 Wanted = Sequence[Sequence[Condition]]
-"""A block is wanted if it meets all conditions of any of the alternatives."""
+"""An index query, as a list of alternatives. A block matches if it meets every condition of one alternative."""
 Parts = Callable[[Sequence[tuple[int, int]]], list[bytes]]
 """Reads byte ranges from one file."""
 
@@ -55,17 +55,17 @@ def exactly(subject: bytes) -> Range:
 
 
 def beginning(prefix: bytes) -> Range:
-    """Return the range of subjects that start with `prefix`, which includes the subject's letter."""
+    """Return the range of index keys that start with `prefix`, which includes the leading type letter."""
     return prefix, prefix_end(prefix) or b"\xff"
 
 
 def moment(time_ns: int) -> bytes:
-    """Return the index subject under which a timestamp is filed."""
+    """Return the index key for a timestamp."""
     return TIME + (min(max(time_ns, 0), 2**63) >> TIME_BITS).to_bytes(4)
 
 
 def subjects_of(rows: Sequence[Row]) -> set[bytes]:
-    """Return all subjects under which these rows are indexed."""
+    """Return all index keys for these rows."""
     forms = {row[row_types.FORM] for row in rows}
     times = {row[row_types.TIME_NS] >> TIME_BITS for row in rows}
     actors = {row[row_types.ACTOR] for row in rows}
@@ -218,5 +218,5 @@ def exact_blocks(data: bytes, size: int) -> list[Block]:
     """Decode a byte range that an index refers to. Raises DecodeError unless all of it is readable."""
     found = blocks.readable(data)
     if sum(block.size for block in found) != size:
-        raise DecodeError("a block is damaged")
+        raise DecodeError("a journal block is damaged")
     return found

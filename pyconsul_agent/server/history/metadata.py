@@ -22,7 +22,7 @@ Term = tuple[int, int, int]
 
 
 def history_of(term: Term) -> str:
-    """Return the text that identifies a term to readers, or "" if the term is unknown."""
+    """Return the history ID that clients see for a Raft term, or "" if the term is unknown."""
     return "" if term[1:] == UNKNOWN else ".".join(f"{number:x}" for number in term)
 
 
@@ -65,8 +65,9 @@ class Terms:
         return history_of(self.all[at - 1]) if at else ""
 
     def has(self, history: str, index: int) -> bool:
-        """Return whether this log matches, up to `index`, the log of a server that reported `history` at or after
-        `index`.
+        """Return whether this log matches another server's log up to `index`.
+
+        `history` is the history ID that the other server reported at or after `index`.
         """
         if (term := term_of(history)) is None:
             return False
@@ -80,7 +81,7 @@ class Terms:
 
 
 class KeptValues:
-    """Decides which values of keys may be recorded and shown."""
+    """Decides which KV values the journal may record and return."""
 
     def __init__(self, prefixes: tuple[bytes, ...]) -> None:
         self.prefixes = prefixes

@@ -27,7 +27,7 @@ PAGE_BYTES = 4 * 1024 * 1024
 READS_AT_ONCE = 2
 """How many readers may hold blocks from disk in memory at once."""
 FEW_ROWS = 16
-"""Up to this many rows are processed without yielding to the event loop."""
+"""The maximum number of rows that are processed without yielding to the event loop."""
 TURN_BYTES = BLOCK_BYTES // 4
 """How many bytes of packed rows are processed before yielding to the event loop."""
 

@@ -81,10 +81,10 @@ class PeerJournals:
 
 
 def nobody_has(reason: str, silent: Sequence[str]) -> str:
-    """Append to the leader's explanation for missing changes whether any other server might still have them."""
+    """Extend the explanation for missing changes with a note on whether another server might still have them."""
     if silent:
-        return f"{reason}; these servers may have them, but did not respond: {', '.join(sorted(silent))}"
-    return f"{reason}; no other server has them"
+        return f"{reason}; these servers may have the changes, but did not respond: {', '.join(sorted(silent))}"
+    return f"{reason}; no other server has the changes"
 
 
 def lacks_value(change: Change) -> bool:

@@ -31,12 +31,12 @@ INDEX, TIME_NS, FORM, ACTOR = 0, 1, 2, -1
 """The positions of the fields that all rows have. The actor is empty if it is unknown."""
 
 KEY_SET, KEYS_DELETED, NODE, SERVICE, CHECK, CONFIG, ACL, RESTORE = 1, 2, 4, 8, 16, 32, 64, 128
-"""The forms of rows. Each is one bit, so that a set of forms fits in a byte."""
+"""The row types. Each is one bit, so that a set of types fits in a byte."""
 KEYS = KEY_SET | KEYS_DELETED
 CATALOG = NODE | SERVICE | CHECK
 FORMS = {"kv": KEYS, "node": NODE, "service": SERVICE, "check": CHECK, "config": CONFIG, "acl": ACL, "restore": RESTORE}
 FORGET = "forget"
-"""A kind of change that shares the form RESTORE, because all eight bits are taken."""
+"""The change kind for erased values. It shares the RESTORE row type, because all eight bits are taken."""
 
 
 class KeySetRow(NamedTuple):

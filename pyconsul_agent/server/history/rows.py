@@ -46,7 +46,7 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.wire.external_checks import REPORTS
 
 Keeps = Callable[[int, bytes], bool]
-"""Takes the index of a change and its key, and returns whether the change keeps its values."""
+"""A predicate that takes a change's index and key, and returns whether to keep the change's values."""
 
 KEYS_PER_ROW = 256
 ROW_BYTES = 160
@@ -298,7 +298,7 @@ def is_of_first_format(row: Row) -> bool:
 
 
 def upgraded(row: Row) -> Row:
-    """Convert a row of the first format to the current format."""
+    """Convert a row from the original file format to the current one."""
     if row[FORM] == KEY_SET:
         written = as_key_set(row)
         is_new = written.value is not None and written.previous is None

@@ -55,7 +55,7 @@ RANGES_MAX = 256
 """The limit on index ranges for one token. Beyond it, one range covers them all; rows are still authorized."""
 _KINDS = {form: kind for kind, form in FORMS.items()}
 _OPS = {True: ("", "delete"), False: ("", "set")}
-"""The values of a request's `op` that select a row, by whether the row is a deletion."""
+"""Maps whether a row is a deletion to the `op` filter values that match it."""
 
 
 class Selection:

@@ -102,7 +102,7 @@ class ACLDuties:
         if not secret or self._store.tables.acl_tokens.get(raw(secret)) is not None:
             return
         if enabled_at(self._store.tables, deletion_mark(secret)):  # compat: Consul creates it again
-            self._log.warn("acl.tokens.initial_management is a token that was deleted, so it is not created again")
+            self._log.warn("acl.tokens.initial_management refers to a deleted token, which will not be recreated")
             return
         token = self._fresh(management_token(INITIAL_NAMES[self._presented.initial_management_name], secret))
         if acl_reads.bootstrap_index(self._store):

@@ -163,7 +163,7 @@ def _lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotConfig) -> s
 
 
 def _awaited(stats: RaftStats, leader: LeaderPosition, now: float, before: ServerState | None) -> AwaitedEntry | None:
-    """Return the entry that the server should store next. It stays the same until the server has stored it."""
+    """Return the entry that the server is expected to store next. It stays the same until the server has stored it."""
     durable_index = stats.last_index if stats.evidence is None else stats.evidence.durable_index
     if before is not None and before.awaited is not None and durable_index < before.awaited.index:
         return before.awaited
@@ -231,7 +231,7 @@ def _version(info: ServerInfo) -> str:
 
 
 def if_recent(server_states: Mapping[str, ServerState], now: float) -> Mapping[str, ServerState]:
-    """Return the evaluation, or an empty one if it is too old to prove anything."""
+    """Return the health evaluation, or an empty one if it is stale."""
     is_recent = all(now - server.judged_at < JUDGMENT_VALID_S for server in server_states.values())
     return server_states if is_recent else {}
 

@@ -86,7 +86,7 @@ class Channel:
         if problem is None:
             if incident is not None and not incident.resolved_at:
                 self._standstill = replace(
-                    incident, resolved_at=self._time(), resolution="There is a working leader again."
+                    incident, resolved_at=self._time(), resolution="The cluster has a working leader again."
                 )
         elif incident is None and is_reporter and lasted_s >= max(self.receiver.after_s, STANDSTILL_S_MIN):
             self._standstill = self.new_incident(problem, lasted_s)

@@ -65,7 +65,7 @@ class Episodes:
             episode.is_due &= not episode.has_incident
 
     def due(self) -> Iterator[Episode]:
-        """Yield the episodes that need an incident."""
+        """Yield the problems that have lasted long enough to open an incident."""
         return (episode for episode in list(self._episodes.values()) if episode.is_due)
 
     def current(self, key: Key) -> Problem | None:

@@ -98,7 +98,7 @@ class Notifier(Family):
                 self._recording = self._tasks.start_task(self._record(), "notification incidents")
 
     def _observe_standstill(self, findings: Sequence[Finding]) -> None:
-        """Track the problems that cannot be stored as incidents: a missing leader, and one that cannot commit."""
+        """Track the problems that cannot be stored as incidents: a missing leader, and a leader that cannot commit."""
         core, now = self._core, self._core.env.clock.monotonic()
         if core.raft.leader_id:
             problem, is_reporter = stalled_commits(findings), core.raft.leader_id == core.config.node_id

@@ -93,7 +93,7 @@ async def _first_reply(
         except (ConsulError, OSError, ValueError) as error:
             raise DialFailed(address, _cause_of(error)) from None
         if reply is None:
-            raise DialFailed(address, "the server has closed the call without a response")
+            raise DialFailed(address, "the server closed the call without a response")
         yield call, reply
 
 

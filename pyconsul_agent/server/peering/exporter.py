@@ -89,9 +89,9 @@ class Exporter:
     def problem(self) -> str:
         """Return the reason why an export is not reaching the peer, or an empty string."""
         if self.oversized:
-            return f"the instances of {quote(min(self.oversized))} take more than {MESSAGE_BYTES_MAX >> 20} MiB"
+            return f"the instances of {quote(min(self.oversized))} exceed {MESSAGE_BYTES_MAX >> 20} MiB"
         for (_, name), reason in self._stream.refused.items():
-            return f"the peer has not stored {quote(name) if name else 'an update'}: {quote(reason[:200])}"
+            return f"the peer failed to store {quote(name) if name else 'an update'}: {quote(reason[:200])}"
         return ""
 
     def _instances_of(self, name: str) -> list[CheckServiceNode]:

@@ -61,14 +61,14 @@ def address_problem(address: str) -> str | None:
     if not _HOST.fullmatch(host) or not (
         port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65536
     ):
-        return f"{address[:100]!r} is not a host with a port, such as 203.0.113.5:8503"
+        return f"{address[:100]!r} is not a host:port address, such as 203.0.113.5:8503"
     return None
 
 
 def roots_problem(pems: Sequence[str]) -> str | None:
     """Validate a peer's root certificates. Return a description of the problem, or None if they are valid."""
     if not 0 < len(pems) <= ROOTS_MAX or any(len(pem) > ROOT_CHARACTERS_MAX for pem in pems):
-        return f"it must have 1 to {ROOTS_MAX} CA certificates of at most {ROOT_CHARACTERS_MAX} characters"
+        return f"expected 1 to {ROOTS_MAX} CA certificates of at most {ROOT_CHARACTERS_MAX} characters"
     try:
         for pem in pems:
             issuing.load_certificate(pem)

@@ -65,7 +65,7 @@ class Importer:
             else:
                 await self._addresses(NAMES.decode(first.payload).names or ())
         except DecodeError as error:
-            raise StreamError(f"the peer has sent a malformed resource: {error}") from None
+            raise StreamError(f"the peer sent a malformed resource: {error}") from None
 
     async def delete_all(self) -> None:
         """Delete every imported row."""
@@ -139,9 +139,9 @@ class Importer:
     async def _bundle(self, payload: bytes) -> None:
         bundle = replace(TRUST_BUNDLE.decode(payload), peer_name=self._peer, partition="")
         if problem := roots_problem(bundle.root_pems or ()):
-            raise StreamError(f"the peer has sent an invalid trust bundle: {problem}")
+            raise StreamError(f"the peer sent an invalid trust bundle: {problem}")
         if len(bundle.trust_domain) + len(bundle.exported_partition) > TEXT_CHARACTERS_MAX:
-            raise StreamError("the peer has sent a trust bundle whose name is too long")
+            raise StreamError("the peer sent a trust bundle whose name is too long")
         peering = self._rows.with_id(self._id)
         roots = tuple(pem.removesuffix("\n") + "\n" for pem in bundle.root_pems or ())
         own = own_bundle(self._core.store)
@@ -161,7 +161,7 @@ class Importer:
 
     async def _addresses(self, addresses: tuple[str, ...]) -> None:
         if len(addresses) > ADDRESSES_MAX or any(map(address_problem, addresses)):
-            raise StreamError(f"the peer has sent an invalid server address, or more than {ADDRESSES_MAX} addresses")
+            raise StreamError(f"the peer sent an invalid server address, or more than {ADDRESSES_MAX} addresses")
         await self._pay(WRITES_PER_BATCH)
         peering = self._rows.with_id(self._id)
         if peering is not None and addresses and set(addresses) != set(peering.peer_server_addresses or ()):

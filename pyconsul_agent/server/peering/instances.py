@@ -43,21 +43,21 @@ def exported_form(row: CheckServiceNode) -> CheckServiceNode:
 
 def imported_form(data: bytes, peer: str, service_name: str) -> Instance:
     """Decode an instance received from a peer into rows that are scoped to that peer. Raises StreamError."""
-    about = f"an instance of {quote(service_name)}"
+    about = f"the peer sent an invalid instance of {quote(service_name)}"
     if len(data) > INSTANCE_BYTES_MAX:
-        raise StreamError(f"the peer has sent {about} with more than {INSTANCE_BYTES_MAX} bytes")
+        raise StreamError(f"{about}: the instance has more than {INSTANCE_BYTES_MAX} bytes")
     try:
         row = INSTANCE.decode(data)
     except DecodeError as error:
-        raise StreamError(f"the peer has sent {about} that is malformed: {error}") from None
+        raise StreamError(f"{about}: malformed data: {error}") from None
     node, service = row.node or Node(), row.service or NodeService()
     names = (node.node, service.id, service.service)
     if not all(names) or "\0" in "".join(names) or service.service.lower() != service_name.lower():
-        raise StreamError(f"the peer has sent {about} without a valid node, ID or name")
+        raise StreamError(f"{about}: the node name, service ID or service name is missing or invalid")
     if service.kind not in ("", CONNECT_PROXY):
-        raise StreamError(f"the peer has sent {about} that is a gateway")
+        raise StreamError(f"{about}: a gateway cannot be imported")
     if problem := meta_problem(service.meta, allow_reserved=True):
-        raise StreamError(f"the peer has sent {about} with invalid metadata: {problem[:200]}")
+        raise StreamError(f"{about}: invalid metadata: {problem[:200]}")
     # Consul servers cannot apply a node ID that is not a UUID, or a reserved key in an instance's metadata.
     node_id = "" if node_id_problem(node.id) else node.id.lower()
     meta = {key: value for key, value in (service.meta or {}).items() if not key.startswith(META_RESERVED_PREFIX)}

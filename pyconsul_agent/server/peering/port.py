@@ -73,7 +73,7 @@ class PeeringPort:
         try:
             await core.lan.set_tags(tags if wanted is None else {**tags, PORT_TAG: wanted})
         except (ConsulError, ValueError) as error:  # gossip keeps spreading the tag even after a timeout
-            self._log.debug("the port for cluster peers is not announced yet", error=str(error))
+            self._log.debug("the peering port has not been announced yet", error=str(error))
 
     async def close(self) -> None:
         """Stop accepting peers."""

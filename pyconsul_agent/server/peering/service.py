@@ -97,7 +97,7 @@ class PeeringService:
             if self._core.raft.has_caught_up:  # during log replay, every past peering would open the port
                 await self.port.keep(is_needed=self._expects_peers())
             elif self._expects_peers():
-                self.port.problem = "it has not caught up with the leader"
+                self.port.problem = "the server has not caught up with the leader"
 
     def _expects_peers(self) -> bool:
         for peering in self.rows.all():
@@ -143,7 +143,7 @@ class PeeringService:
             raise RPCError(str(error)) from None
         name = server_name(core.config.datacenter, bundle.trust_domain)
         if asked.identity.role != SERVER or [host.value for host in asked.hosts] != [name]:
-            raise RPCError(f"the certificate must be for {name} alone")
+            raise RPCError(f"the certificate must be valid only for {name}")
         return await ca.signing.leaf(request.csr, UNRESTRICTED)
 
     async def _sign_own(self, csr: str) -> IssuedCert:
@@ -169,7 +169,10 @@ class PeeringService:
         link = new_link(self._core, peering) if self._streams is None else self._streams.link(peering)
         secrets = self.rows.secrets(peering.id)
         if link.is_stalled():
-            state, cause = PeeringState.FAILING, f"this cluster needs over {STORING_S_MAX:.0f} s to store an update"
+            state, cause = (
+                PeeringState.FAILING,
+                f"this cluster is taking more than {STORING_S_MAX:.0f} s to store an update",
+            )
         elif link.is_up:
             state, cause = PeeringState.ACTIVE, link.problem
         elif peering.dial_addresses and not secrets.active:
@@ -184,7 +187,7 @@ class PeeringService:
         elif secrets.pending and not secrets.establishment:
             state, cause = PeeringState.PENDING, "the token was used, but the peer has not connected"
         elif self.tokens.has_token_expired(peering.id):
-            state, cause = PeeringState.PENDING, "the token has expired unused"
+            state, cause = PeeringState.PENDING, "the token expired before it was used"
         else:
             state, cause = PeeringState.PENDING, "the token has not been used"
         return replace(peering, state=state, stream_status=link.status(cause))

@@ -48,7 +48,7 @@ class Session:
         self.closed = asyncio.Event()
         """Set once the session has finished and will propose no more writes."""
         self.has_said_farewell = False
-        """Whether the peer has closed the stream after `terminate`, which shows that it has read that message."""
+        """Whether the peer closed the stream after `terminate`, which shows that it has read that message."""
         self._is_terminating = False
 
     async def run(self) -> None:
@@ -82,7 +82,7 @@ class Session:
             data = await self._receive()
             if data is None:
                 self.has_said_farewell = self._is_terminating
-                raise StreamError("the peer has closed the stream")
+                raise StreamError("the peer closed the stream")
             message = stream.receive(data, self._clock.monotonic())
             self._link.received(is_heartbeat=message.heartbeat is not None, is_response=message.response is not None)
             self._link.problem = self._exporter.problem()

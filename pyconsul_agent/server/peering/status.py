@@ -52,7 +52,7 @@ class Link:
             self.changed.notify()
 
     def applied(self, imported: tuple[str, ...] | None) -> None:
-        """Note the services that the peer exports, once it has listed them."""
+        """Record the list of services that the peer exports, once it has been received."""
         if imported is not None and not (self.is_listed and imported is self.imported):
             self.imported, self.is_listed = imported, True
             self.changed.notify()

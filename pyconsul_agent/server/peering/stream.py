@@ -50,7 +50,7 @@ class StreamError(ConsulError):
 
 
 class Resource(Record):
-    """A value that the peer has sent."""
+    """A resource received from the peer."""
 
     type_url: str
     name: str
@@ -97,7 +97,7 @@ class PeerStream:
         try:
             message = STREAM_MESSAGE.decode(data)
         except DecodeError as error:
-            raise StreamError(f"the peer has sent a malformed message: {error}") from None
+            raise StreamError(f"the peer sent a malformed message: {error}") from None
         if message.request is not None:
             self._request(message.request)
         elif message.response is not None:
@@ -144,11 +144,11 @@ class PeerStream:
 
     def _response(self, response: Response) -> None:
         if response.type_url not in self._wanted_types or response.operation != UPSERT:
-            raise StreamError("the peer has sent a resource that was not requested")
+            raise StreamError("the peer sent a resource that was not requested")
         if response.resource is None or response.resource.type_url != response.type_url:
-            raise StreamError("the peer has sent a response without its resource")
+            raise StreamError("the peer sent a response without its resource")
         if max(len(response.nonce), len(response.resource_id)) > TEXT_CHARACTERS_MAX:
-            raise StreamError(f"the peer has sent a name of more than {TEXT_CHARACTERS_MAX} characters")
+            raise StreamError(f"the peer sent a name of more than {TEXT_CHARACTERS_MAX} characters")
         name = response.resource_id if response.type_url == SERVICE else ""
         # The new value goes to the end. In the old one's place it would overtake what the peer sent in between.
         if (replaced := self._remove((response.type_url, name))) is not None:
@@ -177,7 +177,7 @@ class PeerStream:
         self._forget_sent(key)
 
     def next_changed(self) -> Key | None:
-        """Remove and return a marked resource to which the peer has subscribed."""
+        """Remove and return a changed resource to which the peer has subscribed."""
         for type_url in () if self._is_ending else TYPES:
             names = self._changed[type_url]
             if names and type_url in self._subscribed:

@@ -232,7 +232,7 @@ class Tokens:
         self._log.info("deleting a peering", peer=peering.name)
 
     def _check(self, request: PeeringRequest, *, dials: bool) -> Peering | None:
-        """Refuse a request that cannot succeed. Return the existing peering of that name."""
+        """Validate the request, and return any existing peering with that name."""
         core, name = self._core, request.peer_name
         _check_partition(request)
         if not _NAME.fullmatch(name):
