@@ -317,7 +317,10 @@ class NoHost:
 
 
 class Env(Record):
-    """All of an agent's access to the outside world. `app` receives it and passes on only the parts needed."""
+    """The bundle of interfaces through which an agent accesses the operating system.
+
+    `app` receives it and passes each component only the parts that it needs.
+    """
 
     clock: Clock
     random: random.Random
@@ -376,7 +379,10 @@ class Writer(asyncio.StreamWriter):
         *,
         stands_for: asyncio.StreamWriter | None = None,
     ) -> None:
-        """Keep a reference to `stands_for`: since Python 3.12, an unreferenced writer closes its connection."""
+        """Wrap the transport, keeping a reference to the original writer `stands_for`.
+
+        Since Python 3.12, a writer that is garbage collected closes its connection.
+        """
         super().__init__(transport, protocol, reader, loop)
         self._stands_for = stands_for
 

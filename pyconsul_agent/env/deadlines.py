@@ -34,7 +34,7 @@ class Waits(Protocol):
 
 
 class Deadlines:
-    """The deadlines of one event loop, for use on that loop only. No timer is set while there are no deadlines."""
+    """A scheduler for the deadlines of one event loop. Use it only on that loop. It sets no timer while it is empty."""
 
     def __init__(self) -> None:
         self._instants: dict[int, dict[Waits, None]] = {}
@@ -88,7 +88,7 @@ class Deadlines:
             self._timer = asyncio.get_running_loop().call_at(self._armed * GRAIN_S, self._ring)
 
     def _ring(self) -> None:
-        """Fire the first instant and any later ones that are due. Callbacks may add and remove deadlines."""
+        """Fire the earliest group of deadlines and any others that are due. Callbacks may add and remove deadlines."""
         self._timer = None
         now = max(asyncio.get_running_loop().time(), self._armed * GRAIN_S)  # some loops round the time down
         try:

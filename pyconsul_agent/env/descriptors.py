@@ -55,7 +55,7 @@ def has_room(part: float) -> bool:
 
 
 def would_accept_client() -> bool:
-    """Return whether a new client would be accepted. Its own descriptor is already open when that is decided."""
+    """Return whether a new client would be accepted, allowing for the descriptor that its connection uses."""
     try:
         placeholder = _open_lowest()
     except OSError:

@@ -23,7 +23,7 @@ THAW_EVERY = 360
 
 
 class Heap:
-    """Manages the heap. `keep` runs for the lifetime of the agent."""
+    """Periodically tunes garbage collection and releases memory. `keep` runs for the lifetime of the agent."""
 
     def __init__(self) -> None:
         self._began_s = 0.0

@@ -19,7 +19,7 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.hostport import endpoint
 
 HELD_BYTES_MAX = 64 * 1024 * 1024
-"""A connection with more than this in flight in one direction is reset."""
+"""The maximum number of bytes in flight in one direction. A connection that exceeds it is reset."""
 
 Factory = Callable[[], asyncio.BaseProtocol]
 
@@ -215,7 +215,7 @@ class _Connection(asyncio.Protocol):
 
 
 class Network:
-    """A set of named parties, their listening addresses, and the links between them."""
+    """A set of named hosts (parties), their listening addresses, and the links between them."""
 
     def __init__(self) -> None:
         self.listening: dict[Address, str] = {}

@@ -296,10 +296,11 @@ def _tell(task: asyncio.Task[T], outcome: concurrent.futures.Future[T]) -> None:
 
 
 def prepare_certificates() -> None:
-    """Let cryptography see the real classes first, if freezegun is loaded. Call it in the thread that freezes time.
+    """Initialize `cryptography` with the real `datetime` class if freezegun is loaded.
 
-    The compiled part of cryptography looks `datetime.datetime` up once. If that happens while time is frozen, it keeps
-    freezegun's subclass, and refuses every real `datetime` for the rest of the process.
+    Call this in the thread that freezes time.     The compiled part of cryptography looks `datetime.datetime` up once.
+    If that happens while time is frozen, it keeps freezegun's subclass, and refuses every real `datetime` for the rest
+    of the process.
     """
     if "freezegun" in sys.modules:
         _show_real_classes()

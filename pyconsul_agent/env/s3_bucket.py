@@ -58,12 +58,12 @@ class S3Bucket:
         except OSError as error:
             raise NetError(f"cannot start {sys.executable}: {error.strerror or error}") from None
         if result.timed_out:
-            raise NetError(f"the store did not finish within {timeout_s:.0f}s: check the network and the store")
+            raise NetError(f"the S3 request did not finish within {timeout_s:.0f}s: check the network and the store")
         # Warnings may precede the result.
         last_line = result.output.decode(errors="replace").strip().rpartition("\n")[2]
         if result.exit_code != 0:
-            raise NetError(last_line or f"the copying process exited with code {result.exit_code}")
+            raise NetError(last_line or f"the S3 helper process exited with code {result.exit_code}")
         try:
             return json.loads(last_line)
         except ValueError:
-            raise NetError("the copying process printed no result: reinstall the 'aws' extra") from None
+            raise NetError("the S3 helper process printed no result: reinstall the 'aws' extra") from None

@@ -52,7 +52,7 @@ CAUSES_BY_ERROR = (
     (exceptions.PartialCredentialsError, "the credentials are incomplete: set both the key ID and the secret key"),
     (exceptions.CredentialRetrievalError, "the credentials cannot be retrieved: check their provider"),
     (exceptions.ProfileNotFound, "the AWS profile does not exist: correct AWS_PROFILE"),
-    (exceptions.SSLError, "TLS with the store failed: check backup.s3.ca_file and backup.s3.endpoint"),
+    (exceptions.SSLError, "the TLS connection to the store failed: check backup.s3.ca_file and backup.s3.endpoint"),
     ((exceptions.ConnectTimeoutError, exceptions.ReadTimeoutError), f"the store is not responding: {UNREACHABLE}"),
     (exceptions.ConnectionError, f"cannot connect to the store: {UNREACHABLE}"),
     (exceptions.ConnectionClosedError, f"the store closed the connection: {UNREACHABLE}"),
@@ -138,12 +138,12 @@ def cause_and_fix(error: Exception) -> str:
         status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
         if code not in FIXES_BY_CODE and not re.fullmatch(r"(?:[A-Z][a-z]+){1,8}", code):
             code = f"status {status}"
-        fix = "check backup.s3, and the store's log"
+        fix = "check the backup.s3 settings and the object store's logs"
         if status == 403:
             fix = f"allow {PERMISSIONS.get(error.operation_name, 'it')}"
         return f"{error.operation_name} failed with {code}: {FIXES_BY_CODE.get(code, fix)}"
     if isinstance(error, CopyDiffers):
-        return "the copy differs from the backup when it is read back: check the store"
+        return "the uploaded copy differs from the backup: check the store"
     for kinds, text in CAUSES_BY_ERROR:
         if isinstance(error, kinds):
             return text

@@ -50,9 +50,9 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         return value
 
     async def once(self, key: KeyT, make: Callable[[], Awaitable[ValueT]], size: Callable[[ValueT], int]) -> ValueT:
-        """Return the value, which the first caller computes.
+        """Return the cached value, computing it only once for concurrent callers.
 
-        If that caller fails or is cancelled, the next takes over.
+        If the computing caller fails or is cancelled, the next takes over.
         """
         while (value := self.get(key)) is None and (done := self._in_work.get(key)) is not None:
             await done.wait()

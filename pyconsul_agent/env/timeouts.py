@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Self
 
 sleep = asyncio.tasks.sleep
-"""`asyncio.sleep` for the agent. A test that mocks that name must not make an embedded agent's loops spin."""
+"""A private reference to `asyncio.sleep`, so that a test that mocks it does not make an embedded agent spin."""
 
 
 class Timeout(asyncio.Timeout):  # type: ignore[misc]  # final by its marking only

@@ -395,5 +395,8 @@ def _files_below(files: Files, folder: str) -> list[str]:
 
 
 def for_calls(files: Files, settings: TLSSettings, name: str) -> AgentTLS:
-    """Load TLS for HTTP requests with their own files, verifying `name` instead of the host. Raises ConfigError."""
+    """Load the TLS files configured for outgoing HTTP requests. Raises ConfigError.
+
+    The server's certificate is verified against `name` instead of the host.
+    """
     return AgentTLS(Contexts(checks=CheckTLS(_material(files, settings), name)))

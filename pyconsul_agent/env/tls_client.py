@@ -1,4 +1,7 @@
-"""TLS contexts for outgoing calls. The blocking client uses this module, so it imports only the standard library."""
+"""TLS contexts for outgoing connections.
+
+The blocking client uses this module, so it imports only the standard library.
+"""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ class RaftConfig(GoStruct):
     """A leader steps down if no quorum has responded for this long."""
     commit_timeout_s: float = 0.05
     read_lease_s: float = 0.15
-    """Default reads need no heartbeat round for this long after sending heartbeats that a quorum accepted (P3)."""
+    """How long default reads can skip the heartbeat round after sending heartbeats that a quorum accepted (P3)."""
     trailing_logs: int = 10240
     evidence_elections: bool = True
     """Forget a leader without waiting for a timeout if its connections closed and its address refuses new ones."""

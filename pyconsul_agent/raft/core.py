@@ -453,7 +453,7 @@ class Raft:
 
     @property
     def caught_up_at(self) -> int:
-        """The first commit index since startup that was known to be current in the cluster, or 0."""
+        """The commit index at which this server first caught up with the cluster after startup, or 0."""
         return self._s.caught_up_at
 
     @property
@@ -512,7 +512,7 @@ class Raft:
 
     @property
     def recovering(self) -> bool:
-        """Whether this server needs the vote of every survivor of a recovery to lead."""
+        """Whether a recovery is in progress, in which case this server needs every surviving server's vote to lead."""
         return self._s.recovering
 
     @property

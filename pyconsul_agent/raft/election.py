@@ -30,7 +30,7 @@ from pyconsul_agent.structs.raft import (
 )
 
 EVIDENCE_DELAY_S = 0.005
-"""Allows for a leader's last message reaching its followers at slightly different times."""
+"""The delay that allows for a leader's last message reaching its followers at slightly different times."""
 TURN_S = 0.05
 """The interval between the campaigns of followers that detected the same leader failure."""
 SILENCE_SPREAD = 0.15
@@ -218,7 +218,7 @@ def pre_vote_reply(s: State, pre_vote: PreVote, sequence: int, reply: RaftRespon
 
 
 def _catch_up(s: State, term: int, now: float) -> None:
-    """Adopt a higher term. It may have no leader either, so retry soon if pre-votes make that harmless."""
+    """Adopt a higher term. That term may have no leader either, so campaign again soon if pre-vote is enabled."""
     again = s.config.pre_vote and _campaigns(s)
     become_follower(s, now, term)
     if again:

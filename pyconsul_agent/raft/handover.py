@@ -23,8 +23,8 @@ STALL_S = 4.0
 RETRY_S = 5.0
 """The pause between the end of a failed handover and the next attempt."""
 
-SLOW_DISK = "its disk is stalled or much slower than the disks of the other servers"
-UNREACHABLE = "the other servers cannot connect to its server port"
+SLOW_DISK = "the leader's disk is stalled or much slower than the disks of the other servers"
+UNREACHABLE = "the other servers cannot connect to the leader's server port"
 
 
 def step(s: State, now: float) -> None:

@@ -182,7 +182,7 @@ def _is_sole_voter(s: State) -> bool:
 
 
 def _weigh_claim(s: State, request: RaftRequest, claim: Claim, now: float) -> None:
-    """Stop serving if two clusters share a gossip pool and this server belongs to the losing one.
+    """Stop serving if two clusters share a gossip pool and the other cluster takes precedence over this server's.
 
     Client agents use any server in their pool, so keeping the logs apart is not enough: a stray founder would still
     acknowledge their writes. A cluster of several voters that has a leader never yields.

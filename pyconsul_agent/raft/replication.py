@@ -135,7 +135,7 @@ def flush(s: State, now: float) -> None:
 
 
 def _choose_resting(s: State, now: float) -> None:
-    """Choose the voters that get fewer, larger requests under concurrent load because the quorum does not need them.
+    """Choose which voters to send fewer, larger batches to under load, as the quorum does not need them.
 
     The most up-to-date voters form the quorum. If one of them slows down, another overtakes it after one pause.
     """
@@ -241,7 +241,7 @@ def _forget(s: State, peer: Peer) -> None:
 
 # -- responses --------------------------------------------------------------------------------------------------
 def replied(s: State, sequence: int, reply: RaftResponse | str | None, now: float) -> bool:
-    """Handle a response to a request of this leadership term. Return False if `sequence` is unknown."""
+    """Handle the response to a request sent in the current term. Return False if `sequence` is unknown."""
     for peer in s.peers.values():
         if sequence in peer.heartbeats:
             _heartbeat_replied(s, peer, sequence, _unless_refused(s, peer, reply, now), now)

@@ -125,7 +125,7 @@ class Peer(MutableRecord):
     served_at: float = float("-inf")
     """When the peer was last sent entries, or a heartbeat to confirm leadership."""
     rests_until: float = 0.0
-    """The peer receives only regular heartbeats until this time. 0 if requests to it are not delayed."""
+    """The time until which the peer receives only regular heartbeats, or 0 if its requests are not delayed."""
     leaving_index: int = 0
     """The index of the entry that removed this peer, or 0 if the peer is in the latest configuration.
 
@@ -275,7 +275,10 @@ class State(MutableRecord):
     trusted_contact: float | None = None
     """The election rules' copy of `last_contact`. It is reset to None when they give up on the leader early."""
     bound_until: float = float("-inf")
-    """Until this time a leader's read lease may depend on us, so we neither vote for others nor drop that leader."""
+    """The time until which a leader's read lease may depend on us.
+
+    Until then, we keep that leader and vote for no other.
+    """
     commit_index: int = 0
     """Highest index known to be committed.
 
@@ -283,7 +286,7 @@ class State(MutableRecord):
     `unproven` snapshot, so peers are sent `committed` instead.
     """
     caught_up_at: int = 0
-    """The first commit index since startup that was known to be current in the cluster, or 0."""
+    """The commit index at which this server first caught up with the cluster after startup, or 0."""
     handed: int = 0
     """Highest index that the state machine was given, in `Ready.committed` or as a snapshot."""
     timer_at: float = 0.0

@@ -72,7 +72,7 @@ LEADING = Role.LEADER
 
 
 class Refusal(Record):
-    """A vote that we requested in `asked_in_term`, and that a server in `term` did not grant."""
+    """A record of a vote request from `asked_in_term` that was denied by a server in `term`."""
 
     asked_in_term: int
     term: int
@@ -164,7 +164,7 @@ class Ready(Record, eq=False):
     answers: tuple[Answer, ...] = ()
     events: tuple[Event, ...] = ()
     deadline: float | None = None
-    """Call `tick` no later than this (monotonic seconds)."""
+    """The latest time at which the driver must call `tick`, in monotonic seconds."""
 
     @property
     def must_sync(self) -> bool:

@@ -13,7 +13,7 @@ TOLD_MAX = 1024
 
 
 class Refusals:
-    """Called with the method and accessor of each refusal. Implements `guard.Refused`."""
+    """A callback that counts and logs ACL denials by method and accessor ID. Implements `guard.Refused`."""
 
     def __init__(self, log: Log, count: Series, clock: Clock) -> None:
         self._log = log

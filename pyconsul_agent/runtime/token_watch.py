@@ -26,7 +26,7 @@ class TokenWatch:
     def __init__(self, tokens: TokenResolver, log: Log) -> None:
         self._tokens = tokens
         self._waiting: dict[str, dict[Callable[[], None], Holds]] = {}
-        """The waits by secret: the function that ends each one, and the condition that it requires."""
+        """The waiting requests by token secret, each as a cancel callback and the permission check it must pass."""
         self._asking: set[str] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = TaskOwner(log)

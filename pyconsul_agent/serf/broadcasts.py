@@ -91,7 +91,7 @@ class Broadcasts:
         retain = max(config.queue_depth_min, 2 * members)
         for name, queue in (("Intent", self.intents), ("Event", self.events), ("Query", self.queries)):
             if len(queue) >= config.queue_depth_warning:
-                lines.append(log_line(LogLevel.WARN, "broadcast queue is deep", queue=name, depth=len(queue)))
+                lines.append(log_line(LogLevel.WARN, "broadcast queue is backing up", queue=name, depth=len(queue)))
             dropped = max(len(queue) - retain, 0)
             if dropped:
                 queue.prune(retain)

@@ -1,4 +1,4 @@
-"""The effects that serf asks of its driver, besides the member and user events (`structs.member`) for the agent."""
+"""The effects that serf emits for its driver. Member and user events are defined in `structs.member`."""
 
 from __future__ import annotations
 

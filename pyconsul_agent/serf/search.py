@@ -31,9 +31,7 @@ class Round(Record):
     places: tuple[str, ...]
     pause_s: float
     is_stranded: bool = False
-    """Whether there is no leader and no other live server: joins reached only this agent or members that
-    are now gone.
-    """
+    """Whether this agent is isolated: it has no leader, and its joins reached no other server that is still alive."""
 
 
 class Search:

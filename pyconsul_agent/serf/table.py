@@ -91,7 +91,7 @@ class LeaveOutcome(enum.Enum):
 
 
 class MemberTable(MutableRecord):
-    """The member list. `changes` grows until its owner empties it."""
+    """The member list. Events accumulate in `changes` until the caller drains them."""
 
     local_name: str
     config: SerfConfig

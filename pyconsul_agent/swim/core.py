@@ -508,7 +508,7 @@ class Swim:
 
 
 class _LogThrottle:
-    """Limits log lines per second and counts the rest, so that garbage from a stranger cannot flood the log."""
+    """Limits log lines per second and counts the rest, so that invalid packets cannot flood the log."""
 
     def __init__(self) -> None:
         self._second = -1

@@ -18,7 +18,7 @@ from pyconsul_agent.wire.gossip import NodeState, encode_message
 
 
 class Introductions:
-    """Sends one member's introductions. It remembers only which members were sent the current incarnation."""
+    """Sends this node's alive message directly to members, and tracks which were sent the current incarnation."""
 
     def __init__(self, config: SwimConfig, *, members: Membership, sender: Sender) -> None:
         self._config = config
@@ -29,7 +29,7 @@ class Introductions:
         self._steps_left = 0
         """The gossip intervals left for the announcement, from `introduction_steps` down to 0."""
         self._told: set[str] = set()
-        """The members notified in this half of the steps. Empty when no steps are left."""
+        """The members notified in the current pass (there are two). Empty once the announcement is complete."""
 
     def step(self) -> None:
         """Notify a few members, once per gossip interval. Dead members are included, since they may be alive."""

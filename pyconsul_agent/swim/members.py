@@ -46,11 +46,11 @@ DRAWS_PER_NODE = 4
 """The random draws per wanted member in a large pool. All members are scanned only if the draws find too few."""
 INCARNATION_MAX = (1 << 32) - 1
 REFUSAL_MEMORY_S = 5.0
-"""How long a refusal by the host counts as evidence in a suspicion that starts later."""
+"""How long a refused connection counts as evidence for a suspicion that starts later."""
 BACKDATED_PART_MAX = 0.5
-"""The largest fraction of a refused suspect's timeout that may have elapsed when the suspicion is announced."""
+"""The largest fraction of the timeout by which a suspicion is backdated after a refused connection."""
 MOVE_MEMORY_S = 30.0
-"""How long a refused new address, or a refusal by the old one's host, is remembered as evidence."""
+"""How long a rejected address change, or a refused connection to the old address, is remembered."""
 
 
 class Membership:
@@ -353,7 +353,7 @@ class Membership:
             self._accept_remembered_move(node.name, now)
 
     def note_silence(self, name: str, since: float, now: float) -> None:
-        """Backdate the suspicion of `name` to the start of its silence if its host has refused us.
+        """Backdate the suspicion of `name` to the start of its silence if its host refused a connection.
 
         Some time is always left for a refutation.
         """

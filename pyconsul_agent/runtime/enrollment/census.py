@@ -31,7 +31,7 @@ class Count(Record):
 
 
 class Census:
-    """Surveys servers. `seeds` are the servers named in the configuration."""
+    """Probes servers to find out which are running. `seeds` are the servers listed in the configuration."""
 
     def __init__(self, exchange: Exchange, seeds: Seeds) -> None:
         self._exchange = exchange
@@ -45,7 +45,7 @@ class Census:
         pinned: Collection[str] = (),
         with_seeds: bool = False,
     ) -> Count:
-        """Greet the `known` servers concurrently, and classify them.
+        """Contact the `known` servers concurrently, and classify them.
 
         A server counts as foreign unless one of `authorities` signed its certificate or its key is `pinned`.
         """

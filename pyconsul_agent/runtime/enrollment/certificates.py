@@ -109,7 +109,7 @@ def authorities_in(succession: Sequence[str]) -> list[str]:
 
 
 def audience(server: str, nonce: str) -> str:
-    """Return what a machine signs: the fingerprint of the server's TLS key, and the connection's nonce if any."""
+    """Return the value that a machine signs: the server's TLS key fingerprint, plus the connection's nonce if any."""
     return f"{server}/{nonce}" if nonce else server
 
 

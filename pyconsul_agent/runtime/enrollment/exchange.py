@@ -1,4 +1,4 @@
-"""The request with which a machine obtains its credentials (a *grant*): on first start, on renewal, and on return."""
+"""The client side of the enrollment RPC, which a machine uses to obtain or renew its credentials (a *grant*)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ReplyT = TypeVar("ReplyT")
 GREETING_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_S = 20.0
 WAIT_S = 30.0
-"""The longest that a server holds a request while waiting for the next generation."""
+"""The maximum time that a server blocks a request while waiting for the trust record to change."""
 CLOCKS_APART_S_MAX = 600
 READ_BYTES = 64 * 1024
 REPLY_BYTES_MAX = 1024 * 1024
@@ -43,7 +43,7 @@ class Foreign(Unfit):
 
 
 class Greeted(Record):
-    """A server's greeting, with what the connection has proven about that server."""
+    """A server's initial handshake message, together with the result of verifying its certificate."""
 
     greeting: Greeting
     fingerprint: str
@@ -88,20 +88,19 @@ class Exchange:
         async with self._greeted(host, port, authorities, pinned) as (streams, greeted):
             greeting = greeted.greeting
             if not accepts(greeted.fingerprint):
-                raise Unfit("it has been removed from the cluster")
+                raise Unfit("the server has been removed from the cluster")
             if 0 < request.generation < greeting.restored != restored:
-                raise Unfit("it was restored or recovered, and this machine has not joined it")
+                raise Unfit("the server was restored or recovered, and this machine has not joined it")
             if abs(ahead_s := greeted.ahead_ms // 1000) > CLOCKS_APART_S_MAX:
                 side = "ahead of" if ahead_s > 0 else "behind"
                 wrong_clock(
-                    f"the clock of this machine is {abs(ahead_s)} s {side} the server's: "
-                    "correct the clock that is wrong"
+                    f"the clock of this machine is {abs(ahead_s)} s {side} the server's: synchronize the clocks"
                 )
             proof = certificates.request_for(self._key, certificates.audience(greeted.fingerprint, greeting.nonce))
             async with timeout(ANSWER_TIMEOUT_S + request.wait_ms / 1000):
                 reply = await _call(*streams, GRANT, replace(request, csr=proof))
         if reply.grant is not None and reply.grant.trust.format > FORMAT:
-            raise Unfit(NewerFormat("its cluster's trust record", reply.grant.trust.format).reason)
+            raise Unfit(NewerFormat("the server's cluster's trust record", reply.grant.trust.format).reason)
         return reply
 
     async def greet(self, host: str, port: int, authorities: Collection[str], pinned: Collection[str] = ()) -> Greeted:
@@ -140,10 +139,14 @@ class Exchange:
             raise Unfit(str(error)) from None
         is_trusted = is_vouched or server in pinned
         if not is_trusted:
-            raise Foreign("it belongs to another cluster: check -retry-join, and which cluster issued the join token")
+            raise Foreign(
+                "the server belongs to another cluster: check -retry-join, and which cluster issued the join token"
+            )
         if self._server_name not in names:
             shown = names[0] if names else "no name"
-            raise Unfit(f"its certificate is for {shown}, not {self._server_name}: check -datacenter and -domain")
+            raise Unfit(
+                f"the server's certificate is for {shown}, not {self._server_name}: check -datacenter and -domain"
+            )
         return Greeted(greeting, server, is_vouched, self._clock.wall_ns() // 10**6 - greeting.now * 1000)
 
 
@@ -160,5 +163,5 @@ async def _call(
     if not header.error:
         return msgpack.decode(method.reply, reply)
     if isinstance(error := RPCError(header.error), UnknownMethod):
-        raise Unfit("its cluster was not founded with -init: check -retry-join")
+        raise Unfit("the server's cluster was not founded with -init: check -retry-join")
     raise error

@@ -25,7 +25,7 @@ class WasRetired(StartAgain):
 def recording_stops(
     files: Files, data_dir: str, log: Log, fatal: Callable[[BaseException], None]
 ) -> Callable[[BaseException], None]:
-    """Wrap `fatal`, so that it first writes the reason for a `Removed` to disk."""
+    """Wrap the `fatal` callback so that the reason for a `Removed` error is first written to disk."""
     path = f"{data_dir}/{STOPPED_FILE}"
 
     def stop(error: BaseException) -> None:

@@ -71,7 +71,7 @@ def server_proof(trust: Trust, fingerprint: str) -> str:
 def make_grant(
     trust: Trust, role: str, key: PublicKey, now: int, lifetime_s: int, extra_names: Sequence[str] = ()
 ) -> Grant:
-    """Return a grant with a new certificate. `trust` must be a server's, with the CA keys."""
+    """Issue a machine's credentials with a new certificate. `trust` must include the CA's private keys."""
     ends = now + lifetime_s
     trust = replace(trust, authorities=tuple(_lasting(each, now, ends) for each in valid_now(trust, now).authorities))
     return Grant(
@@ -88,7 +88,7 @@ def make_grant(
 def client_grant(
     trust: Trust, machine: Machine, key: PublicKey, now: int, lifetime_s: int, extra_names: Sequence[str]
 ) -> Grant:
-    """Return the grant of an enrolled client, with its voucher."""
+    """Issue an enrolled client's credentials, including its signed proof of enrollment (voucher)."""
     if machine.retire_after_s:
         extra_names = (f"{EPHEMERAL}.{trust.datacenter}.{trust.domain}", *extra_names)
     grant = make_grant(trust, CLIENT, key, now, lifetime_s, extra_names)

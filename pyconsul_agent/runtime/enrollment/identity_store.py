@@ -46,7 +46,7 @@ def write_identity(files: Files, path: str, identity: Identity) -> None:
 
 
 class IdentityStore:
-    """Holds the identity in use, and stores it. `use` is called with each new grant.
+    """Holds and persists this machine's identity. `use` is called with each new set of credentials.
 
     `identity` is ahead of `stored` until it has been written, which may take long if the disk is full.
     """
@@ -92,7 +92,7 @@ class IdentityStore:
         return max(0.0, left_s - grant.lifetime_s / 2)
 
     def request(self) -> GrantRequest:
-        """Return this machine's request for a grant."""
+        """Build this machine's request for new credentials."""
         return GrantRequest(
             name=self.identity.name,
             agent_token=grants.proof_of(self.identity.grant, self.fingerprint),
@@ -101,7 +101,7 @@ class IdentityStore:
         )
 
     def take(self, grant: Grant) -> None:
-        """Start using a grant, unless it belongs to an earlier generation."""
+        """Start using new credentials, unless they were issued under an older trust record."""
         # The machine may have received a newer grant while this response was in transit. Going back would make it trust
         # a removed machine again, or drop a key that others already use.
         if grant.trust.generation >= self.trust.generation:

@@ -19,7 +19,7 @@ BRIDGED_MS = 30_000
 """Gaps shorter than this, such as elections, do not interrupt a period with a leader unless the agent restarts."""
 UNSAVED_MS_MAX = 60_000
 UNSAVED_SHARE = 10
-"""A crash loses at most a tenth of the current span, and at most UNSAVED_MS_MAX."""
+"""The divisor that bounds unsaved time: a crash loses at most a tenth of the current period, up to UNSAVED_MS_MAX."""
 
 
 class StoredSpans(GoStruct):
@@ -46,7 +46,9 @@ class LeaderRecord:
         except FileNotFoundError:
             return ()
         except (OSError, ValueError, DecodeError) as error:
-            self._log.warn("cannot read when this machine last had a leader", file=self._path, error=str(error))
+            self._log.warn(
+                "cannot read the time of this machine's last leader contact", file=self._path, error=str(error)
+            )
             return ()
 
     async def note(self, has_leader: bool) -> None:

@@ -10,7 +10,7 @@ from pyconsul_agent.runtime.enrollment.certificates import read_peer
 from pyconsul_agent.structs.enrollment import EPHEMERAL, HTTPS, SERVER, Trust
 
 TRACKED_MIN = 64
-"""Closed connections are pruned when the number tracked has doubled, starting at this number."""
+"""The minimum number of tracked connections before closed ones are pruned. Pruning recurs as the number doubles."""
 
 
 def accepts_server(trust: Trust, fingerprint: str) -> bool:
@@ -66,7 +66,7 @@ class Peers:
         return True
 
     def use(self, trust: Trust) -> None:
-        """Authorize by this trust record from now on, and close the connections that it rejects."""
+        """Switch to a new trust record, and close the connections that it no longer allows."""
         self._trust = trust
         self.cut_refused()
 

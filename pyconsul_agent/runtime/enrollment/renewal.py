@@ -33,7 +33,7 @@ SERVERS_KEPT_MAX = 16
 
 
 def generation_of(member: Member | None) -> int:
-    """Return the generation that a member reports as stored, or 0 if it reports none."""
+    """Return the trust record generation that a member reports as stored, or 0 if it reports none."""
     text = "" if member is None else member.tags.get(GENERATION_TAG, "")
     return int(text) if text.isdecimal() else 0
 
@@ -132,7 +132,7 @@ class Renewal:
                 await sleep(backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0))
 
     async def _wait(self, wait_s: float) -> GrantReply | None:
-        """Like `ask`, but start over if gossip reports a newer generation first.
+        """Wait for new credentials from a server, but start over if gossip reports a newer trust record first.
 
         The server that holds the request may have died or been removed. The others would then finish a rotation while
         this client kept waiting, and it would be cut off.
@@ -172,7 +172,10 @@ class Renewal:
         return reply
 
     async def ask_all(self) -> None:
-        """Ask each server until one has a newer generation. The first to respond may be behind too, or removed."""
+        """Ask each server until one has a newer trust record.
+
+        The first to respond may itself be outdated or removed.
+        """
         await self._ask_each(0.0, partial(self._throttled.say, self._log.error), only_later=True)
 
     async def _ask_each(

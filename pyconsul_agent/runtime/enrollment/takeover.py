@@ -52,7 +52,7 @@ def begin_anew(trust: Trust, own_key: str, now: int, *, found_down: bool, recove
 
 
 def for_trial(trust: Trust, gossip_key: bytes) -> Trust:
-    """Isolate a trial restore's trust record, so that no machine accepts it even under a release without trial mode."""
+    """Modify a trial restore's trust record so that no machine accepts it, even on a release without trial mode."""
     return replace(trust, succession=(trust.authorities[0].certificate,), gossip_keys=(gossip_key.hex(),))
 
 

@@ -39,7 +39,7 @@ def claimed(text: str) -> Voucher:
 
 
 def verified(trust: Trust, name: str, text: str) -> Voucher | None:
-    """Return a voucher's terms, if this cluster has issued it to a machine of this name."""
+    """Return a voucher's terms, if this cluster issued it to a machine of this name."""
     terms, _, signature = text.rpartition(":")
     if FORM.fullmatch(text) and hmac.compare_digest(signature, _signature(trust, name, terms)):
         return claimed(text)

@@ -202,7 +202,7 @@ class GossipDriver:
         try:
             return isinstance(await self.streams.exchange(order), Ack)
         except (NetError, DecodeError) as error:
-            self._log.debug("no member with that name responds", node=name, address=endpoint(*to), error=str(error))
+            self._log.debug("no member with that name responded", node=name, address=endpoint(*to), error=str(error))
             return False
 
     async def _members_at(self, to: Address) -> Sequence[PushNodeState]:

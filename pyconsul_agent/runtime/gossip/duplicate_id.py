@@ -54,11 +54,11 @@ class DuplicateWatch:
 
     @property
     def is_contested(self) -> bool:
-        """Whether a twin is suspected or proven."""
+        """Whether another member is suspected or known to have this node's ID."""
         return not self._cleared.is_set()
 
     async def uncontested(self) -> None:
-        """Return when no twin is suspected, which is never if one is proven.
+        """Wait until no duplicate node ID is suspected. Never returns if a duplicate is confirmed.
 
         An agent learns of its servers from the same member list that raises a suspicion, and that list is inspected
         first. So a copy that waits here before each write never changes the original's rows in the catalog.
@@ -67,7 +67,7 @@ class DuplicateWatch:
             await self._cleared.wait()
 
     def inspect(self, members: Sequence[PushNodeState], *, we_asked: bool) -> None:
-        """Check a peer's member list from a push/pull for a twin."""
+        """Check a peer's push/pull member list for another member with this node's ID."""
         if self._established:
             return
         twin = self._twin_in(members)
@@ -78,7 +78,7 @@ class DuplicateWatch:
             self._cleared.clear()
 
     async def wait(self) -> Duplicate:
-        """Wait until a twin is proven, and return it."""
+        """Wait until another member is confirmed to have this node's ID, and return that member."""
         while True:
             twin = await self._suspects.get()
             for _ in range(CONFIRMATIONS):
@@ -91,7 +91,10 @@ class DuplicateWatch:
                 self._cleared.set()
 
     async def _is_there(self, twin: Duplicate) -> bool:
-        """Return whether the twin really exists. A ping is not enough, as our former address may still lead to us."""
+        """Return whether the duplicate really exists.
+
+        A ping is not enough, as our old address may still route to us.
+        """
         if not await self._answers(twin.name, twin.endpoint):
             return False
         return self._twin_in(await self._members_at(twin.endpoint)) == twin

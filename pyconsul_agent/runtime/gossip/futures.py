@@ -1,4 +1,4 @@
-"""Futures for a gossip core's pending joins, broadcasts, intents and queries, each by its number."""
+"""Futures for a gossip core's pending joins, broadcasts, intents and queries, keyed by ID."""
 
 from __future__ import annotations
 

@@ -66,13 +66,13 @@ class Reports:
         self._awaited: set[str] = set()
         self._complete = asyncio.Event()
         self._probes: dict[asyncio.Event, tuple[str, float]] = {}
-        """The member and stamp that each running `responds` waits for."""
+        """The member name and request timestamp that each pending `responds` call is waiting for."""
         self.heard: dict[str, ReceivedReport] = {}
         self.on_orders: Callable[[], None] | None = None
-        """Called when a member announces orders for this agent."""
+        """Called when a member signals that maintenance or deregistration requests are waiting for this agent."""
 
     def announce_orders(self, member: Member) -> None:
-        """Ask a member to fetch its orders from the leader."""
+        """Ask a member to fetch its pending maintenance and deregistration requests from the leader."""
         packet = REPORT_TYPE + msgpack.encode(Report(sender=self._name, has_orders=True))
         self._send((member.address, member.port), packet)
 
@@ -153,7 +153,7 @@ class Reports:
         """Handle a message that starts with `REPORT_TYPE`."""
         try:
             if len(data) > REPORT_BYTES_MAX:
-                raise DecodeError("the report is too long")
+                raise DecodeError("the member's report is too long")
             report = msgpack.decode(Report, data[len(REPORT_TYPE) :])
         except DecodeError as error:
             self._log.debug("report ignored", error=error.reason)

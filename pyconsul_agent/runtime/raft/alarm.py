@@ -21,7 +21,7 @@ class Alarm:
         self._due = 0.0
 
     def no_later_than(self, due: float) -> None:
-        """Ring no later than `due`, in boot time.
+        """Schedule the callback to run no later than `due`, measured on the boot clock.
 
         Event loop timers pause during suspend, so an overdue one is reset.
         """

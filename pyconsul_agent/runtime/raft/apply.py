@@ -21,7 +21,7 @@ from pyconsul_agent.structs.raft import EntryType, LogEntry
 SLICE_S = 0.005
 SLICE_ENTRIES = 64
 BACKLOG_MAX = 4096
-"""While more entries than this wait to be applied, no more are fetched from the core."""
+"""The number of unapplied entries above which no more are fetched from the Raft core."""
 
 
 class StateMachine(Protocol):

@@ -50,7 +50,7 @@ class Persister:
                 raise
             directory = await self.storage.set_aside()
             self._log.error(
-                "the raft log is damaged: setting it aside and getting it again from the other servers",
+                "the raft log is damaged: setting it aside and fetching it again from the other servers",
                 error=str(error).partition(". ")[0],
                 directory=directory,
             )

@@ -31,10 +31,10 @@ from pyconsul_agent.structs.raft import (
 from pyconsul_agent.wire.raft import RequestDecoder, decode_configuration, decode_peers, encode_reply
 
 MESSAGE_TIMEOUT_S = 30.0
-"""A message must be complete this long after its first byte; a snapshot must not stall for longer."""
+"""The time allowed to receive a message after its first byte, and the longest that a snapshot may stall."""
 WRITE_TIMEOUT_S = 30.0
 UNANSWERED_MAX = 256
-"""A connection is not read while this many of its requests wait for responses."""
+"""The number of pending requests at which reading from a connection pauses."""
 SNAPSHOTS_MAX = 2
 """The maximum number of snapshots received concurrently.
 

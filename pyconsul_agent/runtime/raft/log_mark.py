@@ -44,7 +44,7 @@ class HighWater(Record):
 
 
 def reached(index: int, term: int, vote_term: int, voted_for: bytes) -> HighWater:
-    """Return the high-water mark of a log that ends at `index`, with this term and vote."""
+    """Return the high-water mark for a log that ends at `index`, with this term and vote."""
     return HighWater(index, term, vote_term, zlib.crc32(voted_for))
 
 

@@ -48,21 +48,24 @@ ROUND_TRIP_SLACK_S = 0.5
 REMOVED_GRACE_S = 2.0
 """How long connections to a removed server stay open, so that it can receive its own removal."""
 QUEUE_MAX = 1024
-"""Limit on requests queued in a lane; further ones are reported as lost. The core keeps far fewer in flight."""
+"""The maximum number of queued requests per connection. Any excess is reported as lost; the core sends far fewer."""
 IN_FLIGHT_MAX = 256
 BACK_OFF_MIN_S = 0.02
 BACK_OFF_MAX_S = 0.5
 """The longest delay before a returning peer is dialed again. It can be short because a SYN is cheap."""
 PROBE_PAUSE_S = 0.005
 PROBE_DIAL_S = 0.1
-"""The probe's pause and dial timeout double with each attempt. The kernel retransmits a SYN only after a second."""
+"""The initial probe delay and dial timeout.
+
+Both double per attempt, since the kernel takes a second to resend a SYN.
+"""
 PROBE_WATCH_S = 0.5
 PROBES_MAX = 8
 READ_BYTES = 64 * 1024
 SNAPSHOT_CHUNK_BYTES = 64 * 1024
 SNAPSHOT_TIMEOUT_MIN_S = 10.0
 SNAPSHOT_BYTES_PER_TIMEOUT = 256 * 1024
-"""Sending a snapshot may take 10 s for each block of this size, and at least 10 s."""
+"""The number of snapshot bytes for which the send timeout allows 10 s. The timeout is never less than 10 s."""
 
 LOST = (NetError, OSError, DecodeError, TimeoutError)
 """The errors that mean that a connection was lost."""
@@ -150,7 +153,7 @@ class Peers:
         lane.put(request)
 
     def members(self, server_ids: frozenset[str]) -> None:
-        """Update the set of cluster members. Lanes to removed servers are closed after a grace period."""
+        """Update the set of cluster members. Connections to removed servers are closed after a grace period."""
         if server_ids == self._members:
             return
         if self._members - server_ids:
@@ -162,7 +165,7 @@ class Peers:
         self.retain(set(self._members))
 
     def retain(self, server_ids: set[str]) -> None:
-        """Close lanes to servers that are no longer members."""
+        """Close the connections to servers that are no longer members."""
         self._strangers &= server_ids
         self._nameless &= server_ids
         for server_id in self.dial_errors.keys() - server_ids:
@@ -276,7 +279,7 @@ class Peers:
                 self.dial_errors.pop(server.id, None)
             return True
         self._strangers.add(server.id)
-        error = AnotherServer(f"a different server responds at {host}:{port}")
+        error = AnotherServer(f"a different server is listening at {host}:{port}")
         self.dial_errors[server.id] = str(error)
         raise error
 
@@ -299,7 +302,7 @@ class Peers:
             finally:
                 await source.close()
         except (*LOST, StorageError) as error:
-            self.log.warn("sending a snapshot failed", peer=request.to.id, error=describe(error))
+            self.log.warn("failed to send a snapshot", peer=request.to.id, error=describe(error))
         self.events.replied(request.sequence, reply)
 
     async def _stream(
@@ -351,7 +354,7 @@ class Lane(MutableRecord, eq=False):
             self._dial.reschedule(asyncio.get_running_loop().time())
 
     def start(self) -> None:
-        """Start the lane's task. However it exits, its unanswered requests are reported as lost.
+        """Start the task that sends requests. When it exits for any reason, pending requests are reported as lost.
 
         Otherwise the core would wait for their responses forever, and the peer would receive no more entries.
         """
@@ -359,7 +362,7 @@ class Lane(MutableRecord, eq=False):
         self.task.add_done_callback(lambda _: self.lose_all())
 
     def end(self) -> None:
-        """Cancel the lane's task."""
+        """Cancel the task that sends requests to the peer."""
         assert self.task is not None
         self.task.cancel()
 

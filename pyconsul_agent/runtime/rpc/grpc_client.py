@@ -245,7 +245,7 @@ class _Connection:
             ("te", "trailers"),
         ]
         if not self.usable:
-            raise GRPCError(Status.UNAVAILABLE, "the server has closed the connection")
+            raise GRPCError(Status.UNAVAILABLE, "the server closed the connection")
         try:
             number = http.h2.get_next_available_stream_id()
             http.h2.send_headers(number, [*headers, *metadata])

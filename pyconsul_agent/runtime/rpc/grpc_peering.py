@@ -75,9 +75,9 @@ async def at_consul(
         async with timeout(wait_s * 1.1 + TIMEOUT_S), aclosing(calling) as replies:
             return decode(b"".join([reply async for reply in replies]))
     except TimeoutError:
-        raise RPCError(f"{server} has not responded") from None
+        raise RPCError(f"{server} did not respond") from None
     except DecodeError as error:
-        raise RPCError(f"{server} has sent a malformed response: {error}") from None
+        raise RPCError(f"{server} sent a malformed response: {error}") from None
     except NotOffered:
         raise unknown from None
     except GRPCError as error:

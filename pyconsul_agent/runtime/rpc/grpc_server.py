@@ -26,7 +26,7 @@ from pyconsul_agent.wire.grpc import GRPCError, MessageCutter, Status
 Send = Callable[[bytes], Awaitable[None]]
 """A function that sends complete, length-prefixed messages.
 
-It raises ConnectionLost if the client has disconnected or stopped reading.
+It raises ConnectionLost if the client disconnected or stopped reading.
 """
 StreamMethod = Callable[[bytes, Send], Awaitable[None]]
 """A handler for a server-streaming call.
@@ -96,7 +96,7 @@ class _Inbox:
 
 
 class _Call:
-    """A call, from its first header until it has been served."""
+    """The state of one incoming gRPC call."""
 
     def __init__(self, path: str, metadata: Metadata, timer: asyncio.TimerHandle) -> None:
         self.metadata = metadata
@@ -174,7 +174,7 @@ class _Connection:
             if self._server.shares.take(self._address):
                 return None
             self._server.log.warn("gRPC call limit reached", peer=self._peer)
-            return GRPCError(Status.RESOURCE_EXHAUSTED, "too many calls")
+            return GRPCError(Status.RESOURCE_EXHAUSTED, "too many concurrent calls")
         service, _, method = path.removeprefix("/").rpartition("/")
         if any(known.startswith(f"/{service}/") for known in paths):
             return GRPCError(Status.UNIMPLEMENTED, f"unknown method {method} for service {service}")
@@ -316,4 +316,4 @@ class _Connection:
         try:
             self._http.h2.send_headers(number, headers, end_stream=True)
         except ProtocolError as error:
-            self._server.log.debug("gRPC client has disconnected", peer=self._peer, error=str(error))
+            self._server.log.debug("gRPC client disconnected", peer=self._peer, error=str(error))

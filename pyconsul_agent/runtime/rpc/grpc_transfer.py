@@ -36,6 +36,6 @@ async def transfer(
         async with timeout(TIMEOUT_S), aclosing(pool.call(asked, PATH, REQUEST.encode(request), request.token)) as call:
             replies = [reply async for reply in call]
     except TimeoutError:
-        raise RPCError(f"{asked} has not responded to the request to transfer leadership") from None
+        raise RPCError(f"{asked} did not respond to the request to transfer leadership") from None
     if replies != [SUCCESS]:
         raise RPCError("Failed to transfer Leader")

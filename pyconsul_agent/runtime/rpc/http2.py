@@ -42,9 +42,9 @@ FRAMES_BURST = 4096.0
 FRAMES_PER_S = 200.0
 FRAMES_PER_MESSAGE = 4.0
 CONNECTION_WINDOW_BYTES = 1024 * 1024
-"""How much a server may send ahead to a client, across all streams."""
+"""The connection-level flow control window that a client grants to a server, in bytes."""
 SEND_TIMEOUT_S = 60.0
-"""How long a peer may take to make room for one message."""
+"""How long to wait for the peer's flow control window to allow one message."""
 SILENCE_S = 60.0
 PING_TIMEOUT_S = 20.0
 PING_DATA = b"consulpy"
@@ -221,7 +221,7 @@ class HTTP2Connection:
             waiting.set_result(None)
 
     def _pass_on(self) -> None:
-        """Wake one sender that waits for the connection's window. After sending, it passes on what is left."""
+        """Wake one sender that is waiting for the connection's window. It wakes the next if any capacity remains."""
         if not self._waiting or self.h2.outbound_flow_control_window <= 0:
             return
         for number, waiting in self._waiting.items():

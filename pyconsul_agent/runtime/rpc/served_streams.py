@@ -16,7 +16,7 @@ from pyconsul_agent.wire.read_shortcuts import Answered
 from pyconsul_agent.wire.sliced import LARGE_BYTES
 
 ServePlain = Callable[[str, bytes, Answered], None]
-"""The hook for the shortcuts: serve(method name, body, answered). The body may be truncated or have extra bytes."""
+"""The fast-path hook: serve(method name, body, answered). The body may be truncated or have extra bytes."""
 
 
 class ServedSession:

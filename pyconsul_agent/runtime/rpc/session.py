@@ -21,7 +21,7 @@ from pyconsul_agent.wire.netrpc import MessageReader, ResponseHeader
 
 IN_FLIGHT_PER_SERVER_MAX = 8192
 BATCH_CALLS_MAX = 16
-"""A batch of this many calls is sent early, so that the server can work while more requests are read."""
+"""The batch size that triggers an early send, so that the server can work while more requests are read."""
 BURST_STREAMS_MAX = 256
 BURST_S = 2.0
 """How many extra idle streams are kept, and for how long. Calls finish in batches, and new streams are costly."""

@@ -1,4 +1,4 @@
-"""Merges an agent's equal blocking queries into one call to the servers.
+"""Merges an agent's identical blocking queries into one call to the servers.
 
 The first caller makes the call. Callers that arrive while it is in flight, the *followers*, wait for it to end. They
 then share the reply of a second, non-blocking call. A thousand watchers therefore cost the servers two calls.
@@ -39,7 +39,7 @@ class _NoReply(Enum):
 
 
 class _Follower:
-    """A caller that waits for an equal call. `woken` receives the reply, or a `_NoReply`."""
+    """A caller that waits for an identical call in flight. `woken` receives the reply, or a `_NoReply`."""
 
     __slots__ = ("woken",)
 
@@ -47,18 +47,18 @@ class _Follower:
         self.woken: Pending[Any] = Pending(asyncio.get_running_loop())
 
     def late(self) -> None:
-        """Wake the follower when its own wait time is over."""
+        """Wake the waiting caller when its own timeout expires."""
         self.woken.set(_NoReply.READ_NOW)
 
 
 class SharedWaits:
-    """Wraps `call`, and merges equal blocking queries."""
+    """Wraps `call`, and merges identical blocking queries."""
 
     def __init__(self, call: Call, draw: random.Random) -> None:
         self._call = call
         self._draw = draw
         self._followers: dict[tuple[str, bytes], dict[_Follower, None]] = {}
-        """The followers of each call in flight."""
+        """The additional callers that are waiting on each in-flight call."""
         self._deadlines = Deadlines()
         self._wakes = WakeQueue()
 
