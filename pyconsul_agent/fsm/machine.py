@@ -38,7 +38,7 @@ Measure = Callable[[int, str, str, float], None]
 
 
 class Observer(Recorder, Protocol):
-    """Keeps a journal of changes."""
+    """An observer that is notified of applied entries and snapshots, in order to record the change journal."""
 
     def applying(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
         """Attribute the following commits to this entry. `actor` and `forgets` come from `wire.raft.encode_note`."""
@@ -176,7 +176,7 @@ class StateMachine:
         return switch
 
     def blank(self) -> Callable[[], None]:
-        """Return a function that swaps in an empty state, as for `restore`."""
+        """Return a function that swaps in an empty state. It must be called on the event loop."""
 
         def switch() -> None:
             self.store.restore(Store())

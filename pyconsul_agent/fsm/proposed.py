@@ -6,7 +6,7 @@ from pyconsul_agent.structs.requests import KVSRequest, TxnRequest
 
 REQUESTS_MAX = 1024
 BODY_BYTES_MAX = 16 * 1024
-"""Longer commands are not cached. They consist mostly of a value, which decoding only has to copy."""
+"""The maximum size of a cached command. Longer commands consist mostly of a value, which decoding only has to copy."""
 
 
 class ProposedRequests:

@@ -209,7 +209,7 @@ def read(stream: Iterable[bytes]) -> tuple[Store, Assembler]:
 
 
 class _Loader:
-    """A state under construction."""
+    """Builds the state from snapshot records."""
 
     def __init__(self, last_index: int) -> None:
         self.store = Store()
@@ -363,7 +363,7 @@ class _Loader:
                 dropped_data.note(txn, f"field {name}")
 
     def _spell_indexes(self) -> None:
-        """Give each letter case of a service name an index. Consul stores only one, under the latest spelling."""
+        """Create an index entry for each capitalization of a service name. Consul stores only the latest spelling."""
         recorded = {key.decode("utf-8", "surrogateescape").lower(): at for key, at in self.tables.index.rows.items()}
         for name in {service_index(row.service.service) for row in self.tables.services.rows.values()}:
             if not self.store.index(name) and name.lower() in recorded:

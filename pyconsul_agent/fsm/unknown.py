@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class NotApplied(RPCError):
-    """A command was skipped entirely. The message names its subject."""
+    """Raised when a command is skipped entirely. The message describes what was skipped."""
 
 
 def read(txn: Txn, form: type[T], body: bytes) -> T:

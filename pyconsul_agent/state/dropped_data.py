@@ -26,7 +26,7 @@ def findings(store: Store) -> list[str]:
 
 
 def of_records(store: Store) -> list[str]:
-    """Return the lines of `findings`, except those for config entries."""
+    """Return one line for each kind of lost or ignored data, excluding config entries."""
     index = store.tables.index
     lost = [
         f"not applied since index {index.rows[key]}: {key.decode(errors='replace').removeprefix(PREFIX)}"

@@ -63,7 +63,7 @@ class Runners:
 
     def _state(self, node: Node, agent: str, name: str) -> tuple[str, str]:
         if not external.is_external(node):
-            return UNATTENDED, f'its node lacks the metadata "{EXTERNAL_NODE}": "true"'
+            return UNATTENDED, f'the node lacks the metadata "{EXTERNAL_NODE}": "true"'
         if not agent:
             return UNATTENDED, NO_AGENT + (IF_SWITCHED_OFF if self.gone else "")
         report = self._reports.get(agent)

@@ -13,7 +13,7 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import Duration, seconds
 
 HEAP_SLACK = 64
-"""The heap is rebuilt when its outdated entries outnumber the current ones by this many."""
+"""The number by which outdated heap entries must exceed current ones before the heap is rebuilt."""
 
 
 class Expiry(Record):

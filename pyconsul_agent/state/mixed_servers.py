@@ -22,7 +22,7 @@ MISSPELLED_NODE = (
 )
 MISSPELLED_CHECK = "a deleted instance had a check that capitalizes the service ID differently; Consul keeps both"
 MISSPELLED_ENTRY = (
-    "a changed config entry and other entries capitalize a service name differently; "
+    "an updated config entry capitalizes a service name differently from other entries; "
     "Consul may have validated the change differently"
 )
 

@@ -23,7 +23,7 @@ NO_BASIS = RightsBasis()
 
 
 def no_basis(secret: str) -> RightsBasis:
-    """Return an empty basis, for use while ACLs are disabled."""
+    """Return an empty `RightsBasis`, for use while ACLs are disabled."""
     return NO_BASIS
 
 

@@ -209,7 +209,7 @@ def is_template(query: PreparedQuery) -> bool:
 
 
 class Tables:
-    """Every table of one state. Their names are those of the index table.
+    """All tables in the state store. Their names match their entries in the index table.
 
     Names in keys are folded to lower case unless a table says otherwise, and the parts of a key are joined by NUL.
     """
@@ -472,13 +472,13 @@ class Store:
 
     def begin(self, index: int, now: float = 0.0) -> Txn:
         """Start the only open write transaction, at Raft index `index`. `now` is used for lock delays and expiries."""
-        assert not self._open, "a transaction is open"
+        assert not self._open, "another transaction is already open"
         self._open = True
         return Txn(self, index, now)
 
     def commit_key(self, row: DirEntry) -> None:
         """Store a KV row and commit it, without a transaction. This cannot fail, so it needs no undo log."""
-        assert not self._open, "a transaction is open"
+        assert not self._open, "another transaction is already open"
         old = self.tables.kvs.put(row.key, row)
         if self.recorder is not None:
             self.recorder.key_committed(old, row)

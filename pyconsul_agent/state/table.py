@@ -20,9 +20,9 @@ Index: TypeAlias = "dict[bytes, tuple[bytes, ...] | SortedList]"
 
 SEPARATOR = b"\0"
 FEW_MAX = 16
-"""Up to this many rows under one secondary key are stored as a tuple.
+"""The maximum number of rows per secondary key that are stored as a tuple.
 
-Most have one, and a SortedList takes 600 bytes.
+Most keys have one row, and a SortedList takes 600 bytes.
 """
 SCAN_SLICE = 8192
 
@@ -56,7 +56,7 @@ class Table(Generic[RowT]):
         Values are never None. Other code may read the dict, but only this class modifies or replaces it.
         """
         self._order = SortedList()
-        """Exactly the keys of `rows`, sorted."""
+        """The keys of `rows`, in sorted order."""
         self._functions = dict(indexes or {})
         self._indexes: dict[str, Index] = {index: {} for index in self._functions}
         """The secondary indexes: index name -> index key -> sorted primary keys of the matching rows.

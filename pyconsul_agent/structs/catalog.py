@@ -96,7 +96,7 @@ class AccessLogsConfig(GoStruct):
     text_format: str = wire("TextFormat", default="", json_omit=True, snake=True)
 
     def __bool__(self) -> bool:
-        """Return whether any field is set. Otherwise codecs omit the block."""
+        """Return whether any field is set. Codecs omit an empty block."""
         return any((self.enabled, self.disable_listener_logs, self.type, self.path, self.json_format, self.text_format))
 
 

@@ -215,7 +215,7 @@ class HTTPService(Open):
 
     name: str = wire("Name", default="")
     weight: int = wire("Weight", default=1)
-    """An omitted weight is 1, so that it differs from an explicit 0."""
+    """The service's relative share of traffic. It defaults to 1, so that an explicit 0 can be detected."""
     filters: HTTPFilters = wire("Filters", default=HTTPFilters())
     response_filters: HTTPResponseFilters = later("ResponseFilters", default=HTTPResponseFilters())
     limits: UpstreamLimits | None = later("Limits", default=None)

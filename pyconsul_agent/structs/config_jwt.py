@@ -46,7 +46,7 @@ class JWKSTLSCertTrustedCA(Open):
 
 
 class JWKSTLSCertificate(Open):
-    """How the certificate of the key set's server is verified."""
+    """The settings for verifying the JWKS server's certificate."""
 
     ca_certificate_provider_instance: JWKSTLSCertProviderInstance | None = wire(
         "CaCertificateProviderInstance", default=None, json_omit=True
@@ -55,7 +55,7 @@ class JWKSTLSCertificate(Open):
 
 
 class JWKSCluster(Open):
-    """How Envoy connects to the key set's server."""
+    """The settings that Envoy uses to connect to the JWKS server."""
 
     discovery_type: str = wire("DiscoveryType", default="", json_omit=True)
     tls_certificates: JWKSTLSCertificate | None = wire("TLSCertificates", default=None, json_omit=True)

@@ -118,7 +118,7 @@ class Machine(GoStruct):
     join_token: str = wire("JoinToken", default="")
     ends: int = wire("Ends", default=0, json_omit=True)
     holds: str = wire("Holds", default="", json_omit=True)
-    """For credentials only: a digest of the cluster secrets in their files. `ends` is when those files expire."""
+    """For issued credentials, a digest of the cluster secrets that they contain. `ends` is their expiration time."""
     signs_nonce: bool = wire("SignsNonce", default=False, json_omit=True)
     """Whether the machine has ever signed a server's nonce. If so, a request without a nonce may be a replay."""
     retire_after_s: int = wire("RetireAfter", default=0, json_omit=True)
@@ -205,7 +205,7 @@ class Span(GoStruct):
 
 
 class Greeting(GoStruct):
-    """The information that a server returns to any caller."""
+    """The handshake message that a server sends to any caller, before authentication."""
 
     succession: tuple[str, ...] = wire("Succession", default=())
     now: int = wire("Now", default=0)
@@ -235,7 +235,7 @@ class GrantRequest(GoStruct):
     generation: int = wire("Generation", default=0)
     wait_ms: int = wire("Wait", default=0)
     objects: bool = wire("Objects", default=False)
-    """If set, the request reports to a restored server that the earlier cluster is alive, and asks for no grant."""
+    """Whether this request only reports to a restored server that the original cluster is still running."""
     recovery: str = wire("Recovery", default="")
     """The recovery digest, sent between servers that survived `operator recover`. See `Takeover.recovery`."""
     voucher: str = wire("Voucher", default="", secret=True)
@@ -244,7 +244,7 @@ class GrantRequest(GoStruct):
 
 
 class GrantReply(GoStruct):
-    """A grant, a permanent refusal, or neither if the wait timed out."""
+    """The reply to a credentials request: the credentials, a permanent refusal, or neither on timeout."""
 
     grant: Grant | None = wire("Grant", default=None)
     refusal: str = wire("Refusal", default="")
@@ -344,7 +344,7 @@ class Retired(GoStruct):
 
 
 class RemovalPlan(GoStruct):
-    """What `cluster remove` would do. `role` is empty if the removal is under way."""
+    """The result of a `cluster remove` dry run. `role` is empty if the removal is already in progress."""
 
     name: str = wire("Name", default="")
     role: str = wire("Role", default="")

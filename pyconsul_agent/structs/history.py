@@ -15,7 +15,7 @@ FROM_COMMAND, FROM_DEFAULT, FROM_CONFIGURATION = "command", "default", "configur
 
 
 class Change(GoStruct, HoldsValue):
-    """What one commit did to one key, node, service instance, check, config entry or ACL object."""
+    """A change that one commit made to a key, node, service instance, check, config entry or ACL object."""
 
     index: int = wire("Index", default=0)
     time_ns: int = wire("Time", default=0)
@@ -64,7 +64,7 @@ class ChangesRequest(QueryOptions):
     before: int = wire("Before", default=0)
     """If nonzero, return only changes below this index, and never block. 0 means no upper bound."""
     rest: bytes = wire("Rest", default=b"")
-    """If set, request only the keys after this one that commit `after` deleted."""
+    """A pagination cursor. If set, return only the remaining keys that commit `after` deleted."""
     kinds: tuple[str, ...] | None = wire("Kinds", default=None)
     key: bytes = wire("Key", default=b"")
     prefix: bytes = wire("Prefix", default=b"")
@@ -74,7 +74,7 @@ class ChangesRequest(QueryOptions):
     newest: bool = wire("Newest", default=False)
     values: bool = wire("Values", default=False)
     history: str = wire("History", default="", omit_zero=True)
-    """The history to which `after` belongs, if the caller knows it."""
+    """The history ID of the log that the index `after` refers to, if the caller knows it."""
     node_checks: bool = wire("NodeChecks", default=False, omit_zero=True)
     type: str = wire("Type", default="", omit_zero=True)
     name: str = wire("Name", default="", omit_zero=True)
@@ -166,7 +166,7 @@ class KeepRequest(WriteRequest):
     prefixes: tuple[bytes, ...] | None = wire("Prefixes", default=None)
     reset: bool = wire("Reset", default=False)
     erase: bool = wire("Erase", default=False)
-    """Whether values that are kept now may be erased."""
+    """Whether the request may erase values that are currently retained."""
 
 
 class KeptPrefixes(QueryMeta):

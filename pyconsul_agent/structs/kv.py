@@ -1,4 +1,4 @@
-"""The record of one entry of the key-value store.
+"""The data type for entries in the key-value store.
 
 Keys are bytes: Consul compares and orders them bytewise and they may be any bytes.
 """

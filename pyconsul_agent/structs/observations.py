@@ -43,7 +43,7 @@ class Report(GoStruct):
     has_probes: bool = later("Probes", default=False)
     """Whether the sender's release checks commits, links and disk writes. 0.3.0 does not."""
     has_orders: bool = later("Orders", default=False)
-    """If set, the packet is the leader's request to fetch orders rather than a request for findings."""
+    """Whether this packet asks the agent to fetch pending operator requests, instead of asking for its findings."""
 
 
 class Peer(Record, kw_only=True):
@@ -112,7 +112,7 @@ class TakeoverStatus(Record, kw_only=True):
     absent_clients: tuple[str, ...] = ()
     """The enrolled clients that this restored server is still trying to contact."""
     rival: str = ""
-    """How this restored server knows that the earlier cluster is running too."""
+    """A description of the evidence that the cluster from before the restore is still running."""
     waits_for: str = ""
     """A restored server that this machine does not join, because its own cluster may have a quorum."""
 
@@ -136,7 +136,7 @@ class ServerObservations(Record, kw_only=True):
     Otherwise it is 0, like `commit_stalled_s`.
     """
     elections: int = 0
-    """The length of the current series of elections."""
+    """The number of recent leader elections."""
     is_stray: bool = False
     """Whether this server has stepped aside in favor of another cluster."""
     foreign_servers: tuple[str, ...] = ()
@@ -188,7 +188,7 @@ class Observations(Record, kw_only=True):
     """The error from the last join attempt, if the agent knows of no live member."""
     name_taken_by: str = ""
     wrong_keys: Mapping[str, str] = field(default_factory=dict)
-    """Hosts whose gossip cannot be read here, and why."""
+    """The hosts whose gossip this agent cannot decrypt, with the error for each."""
     lifetimes: tuple[Lifetime, ...] = ()
     unfit_certificates: tuple[str, ...] = ()
     acls: str = ACLS_OFF
@@ -209,7 +209,7 @@ class Observations(Record, kw_only=True):
     disk_error: str = ""
     """Why the last test write failed."""
     unused_raft: str = ""
-    """A server's directory that was found in a client's data directory."""
+    """The path of a leftover server Raft directory in a client agent's data directory."""
     damaged_logs: tuple[str, ...] = ()
     """The directories with the damaged Raft logs that this server has set aside."""
     is_trial: bool = False

@@ -1,4 +1,4 @@
-"""Orders: changes that an operator asks of another machine's agent (docs/internals/rpc.md#orders)."""
+"""Data types for orders, which are operator requests relayed to another agent (docs/internals/rpc.md#orders)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SERVICE_REASON = NODE_REASON.replace("node", "service")
 
 
 def maintenance_check(node: str, service_id: str, reason: str) -> HealthCheck:
-    """Return the check that takes a service out of use, or the whole node if `service_id` is empty."""
+    """Build the maintenance check for a service, or for the whole node if `service_id` is empty."""
     return HealthCheck(
         node=node,
         check_id=SERVICE_MAINTENANCE + service_id if service_id else NODE_MAINTENANCE,
@@ -30,7 +30,7 @@ def maintenance_check(node: str, service_id: str, reason: str) -> HealthCheck:
 
 
 class Order(GoStruct):
-    """An order as the target agent receives it.
+    """A maintenance or deregistration request, as the target agent receives it.
 
     It has no token, so that a machine cannot learn the operator's secret.
     """

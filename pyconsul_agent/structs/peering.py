@@ -173,6 +173,6 @@ class IndexedPeeredServiceList(QueryMeta):
 
 
 class IndexedMessages(QueryMeta):
-    """Trust bundles, each as the protobuf message that is stored."""
+    """A reply that contains trust bundles, each encoded as its stored protobuf message."""
 
     messages: tuple[bytes, ...] = wire("Messages", default=())

@@ -1,7 +1,7 @@
-"""Raft's vocabulary: log entries, configurations and the messages between servers.
+"""Raft's data types: log entries, configurations and the messages between servers.
 
-Names are hashicorp/raft's; the wire form is `docs/internals/raft.md`. Every request and response embeds a header,
-which is flattened into the same map. `Leader` and `Candidate` carry the sender's "ip:port" as bytes.
+Names are hashicorp/raft's; the wire form is `docs/internals/raft.md`. Every request and response embeds a header, which
+is flattened into the same map. `Leader` and `Candidate` carry the sender's "ip:port" as bytes.
 """
 
 from __future__ import annotations

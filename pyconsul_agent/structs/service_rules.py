@@ -47,7 +47,7 @@ class Fault(Record):
 
 
 def faults(definition: ServiceDefinition, *, reworded: bool = False) -> Iterator[Fault]:
-    """Yield the faults of a definition in order of precedence. `reworded` selects the messages of Consul 1.16.4."""
+    """Yield a definition's validation errors in order of precedence. `reworded` selects Consul 1.16.4's messages."""
     if not definition.name:
         yield Fault("name", "Service name missing")
     if definition.address in ("0.0.0.0", "::", "[::]"):  # noqa: S104 - refused, not bound
@@ -72,7 +72,7 @@ def faults(definition: ServiceDefinition, *, reworded: bool = False) -> Iterator
 
 
 def _proxy_faults(service: NodeService, reworded: bool) -> Iterator[Fault]:
-    """Yield the faults of a proxy, a gateway, or a service's sidecar."""
+    """Yield the validation errors for a proxy, a gateway, or a service's sidecar."""
     if problem := service_problems(service, reworded=reworded):
         yield Fault("proxy", problem)
         return

@@ -1,4 +1,4 @@
-"""The record of a session, which holds locks on keys."""
+"""Data types for sessions, which hold locks on keys."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from pyconsul_agent.structs.requests import QueryMeta
 
 
 class ServiceTopology(GoStruct):
-    """The upstreams and downstreams of a service, with the intentions' decision on each."""
+    """The upstreams and downstreams of a service, and whether intentions allow each connection."""
 
     upstreams: tuple[CheckServiceNode, ...] | None = wire("Upstreams", default=None)
     downstreams: tuple[CheckServiceNode, ...] | None = wire("Downstreams", default=None)

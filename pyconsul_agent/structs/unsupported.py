@@ -75,12 +75,12 @@ class Unsupported(enum.Enum):
         f"Envoy before {_ENVOY_MIN} and Consul Dataplane get no configuration.",
     )
     TEMPLATE = (
-        "the expression is malformed, or of a kind that is not supported",
+        "the expression is malformed or not supported",
         "Prepared query templates support only variable names and match(), not other expressions.",
     )
 
     def refusal(self, what: str = "") -> str:
-        """Return the message for the caller or the log."""
+        """Return the error message for the caller or the log."""
         words: str = self.value[0]
         return words.format(what)
 

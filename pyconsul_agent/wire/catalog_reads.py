@@ -54,7 +54,7 @@ def _empty_reply() -> dict[str, Any]:
 
 
 def encode_node_reply(index: int, node: Node | None, services: Sequence[NodeService], last_contact: int) -> bytes:
-    """Encode the reply of a server that knows the leader."""
+    """Encode a `Catalog.NodeServices` reply with `KnownLeader` set."""
     reply = _empty_reply().copy()
     reply["Index"], reply["LastContact"] = index, last_contact
     if node is not None:

@@ -25,7 +25,7 @@ LATER_FIELDS = (
     *LATER_TRUST_FIELDS,
 )
 EXTRAS_FILE = "enrollment.extras"
-"""The file that stores a client's voucher, or a server's LATER_TRUST_FIELDS."""
+"""The file that stores a client's proof of enrollment, or a server's LATER_TRUST_FIELDS."""
 
 
 class NewerFormat(DecodeError):
@@ -33,7 +33,7 @@ class NewerFormat(DecodeError):
 
     def __init__(self, what: str, found: int) -> None:
         super().__init__(
-            f"{what} has format {found}, and this release reads up to format {FORMAT}: upgrade pyconsul on this machine"
+            f"{what} has format {found}, but this release supports up to {FORMAT}: upgrade pyconsul on this machine"
         )
         self.found = found
 
@@ -50,13 +50,13 @@ def decode_row(form: type[StructT], text: str) -> StructT:
     fields, end = scan(text)
     later = scan(text[end:])[0] if text[end:].strip() else {}
     if not (isinstance(fields, dict) and isinstance(later, dict)):
-        raise ValueError("a row is not a JSON object")
+        raise ValueError("an enrollment record is not a JSON object")
     _check_format("the cluster's trust record", fields | later)
     return decode(form, fields | {name: later[name] for name in LATER_FIELDS if name in later})
 
 
 def terms_file(restored: int) -> str:
-    """Return the name of a server's takeover terms file for the cluster that was restored at this generation."""
+    """Return the name of the file that stores the `Takeover` record for the restore at this generation."""
     return f"enrollment.takeover-{restored}"
 
 
@@ -87,7 +87,7 @@ def decode_identity(data: bytes, terms: bytes = b"", extras: bytes = b"") -> Ide
     _check_format("it", fields)
     try:
         trust = fields["Grant"]["Trust"]
-        _check_format("its trust", trust)
+        _check_format("its trust record", trust)
         if terms:
             later = parse(terms)
             trust["Takeover"], fields["Recovering"] = later["Takeover"], later["Recovering"]
@@ -97,7 +97,7 @@ def decode_identity(data: bytes, terms: bytes = b"", extras: bytes = b"") -> Ide
             if later["Generation"] >= trust["Generation"]:  # otherwise 0.3.0 has written a newer trust record
                 trust.update(later["Trust"])
     except (KeyError, TypeError):
-        raise ValueError("a field is missing") from None
+        raise ValueError("the enrollment record is missing a required field") from None
     return decode(Identity, fields)
 
 

@@ -54,7 +54,7 @@ def _rule(rule: HTTPRouteRule) -> Iterator[str]:
 def _match(match: HTTPMatch) -> Iterator[str]:
     for header in match.headers or ():
         if _CONTROL.search(header.name):
-            yield f"{quote(header.name)} is not a header name"
+            yield f"{quote(header.name)} is not a valid header name"
     for parameter in match.query or ():
         if _size(parameter.name) > QUERY_NAME_BYTES_MAX:
             yield f"the name of a query parameter is longer than {QUERY_NAME_BYTES_MAX} bytes"
@@ -74,7 +74,7 @@ def _filters(owner: HTTPRouteRule | HTTPService) -> Iterator[str]:
         yield from _headers(changes)
     rewrite = owner.filters.url_rewrite
     if rewrite is not None and _CONTROL.search(rewrite.path):
-        yield f"URLRewrite, {quote(rewrite.path)} is not a path"
+        yield f"URLRewrite, {quote(rewrite.path)} is not a valid path"
     yield from _retries_and_timeouts(owner.filters)
 
 
@@ -84,7 +84,7 @@ def _headers(changes: HTTPHeaderFilter) -> Iterator[str]:
         if name.lower() == "host" or name.startswith(":"):
             yield f"Headers, a filter cannot change the header {quote(name)}"
         elif not _HEADER_NAME.fullmatch(name) or len(name) > HEADER_BYTES_MAX:
-            yield f"Headers, {quote(name)} is not a header name"
+            yield f"Headers, {quote(name)} is not a valid header name"
     for name, value in values:
         if _CONTROL.search(value) or _size(value) > HEADER_BYTES_MAX:
             yield f"Headers, the value of {quote(name)} must be one line of at most {HEADER_BYTES_MAX} bytes"

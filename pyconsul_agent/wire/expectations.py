@@ -69,7 +69,7 @@ def cost_problem(expect: Expectation | None) -> str | None:
 def _problem(expect: Expectation, *, is_http: bool, method: str) -> str | None:
     statuses, paths = expect.status or (), expect.json or {}
     if not is_http:
-        return "Expect is only for HTTP checks"
+        return "Expect is only supported for HTTP checks"
     if len(statuses) > STATUSES_MAX or not all(100 <= status <= 999 for status in statuses):
         return f"Expect.Status takes at most {STATUSES_MAX} codes from 100 to 999"
     if method == "HEAD" and (expect.body or paths):

@@ -40,16 +40,16 @@ def parse_join_token(text: str) -> JoinToken:
     """Parse a join token. Raises DecodeError, which never quotes the input."""
     text = text.strip().strip(QUOTES).strip()
     if (found := FORM.fullmatch(text)) is None:
-        raise DecodeError("it does not begin with PYC1-server- or PYC1-client-")
+        raise DecodeError("the token does not begin with PYC1-server- or PYC1-client-")
     role, body = found.groups()
     if len(body) != BODY_CHARACTERS:
-        raise DecodeError("it is truncated" if len(body) < BODY_CHARACTERS else "it is too long")
+        raise DecodeError("the token is truncated" if len(body) < BODY_CHARACTERS else "the token is too long")
     if BODY.fullmatch(body):
         content = base64.b32decode(body.upper())[:-CHECKSUM_BYTES]
         token = JoinToken(role, content[:FINGERPRINT_BYTES].hex(), content[FINGERPRINT_BYTES:])
         if token.text() == text:
             return token
-    raise DecodeError("it contains a typo")
+    raise DecodeError("the token contains a typo")
 
 
 def digest_of(secret: bytes) -> str:

@@ -92,7 +92,7 @@ EXCHANGE_REPLY = Message(ExchangeOutcome, Text(1, "stream_secret"))
 
 
 class Open(Record, kw_only=True):
-    """The dialer's first message."""
+    """The first message that the dialing cluster sends on a peering stream."""
 
     peer_id: str = ""
     stream_secret: str = field(default="", repr=False)
@@ -100,7 +100,7 @@ class Open(Record, kw_only=True):
 
 
 class Refusal(Record, kw_only=True):
-    """Why a response was not applied."""
+    """The error details with which a peer rejects a response."""
 
     code: int = 0
     message: str = ""
@@ -196,12 +196,12 @@ def encode_token(token: PeeringToken) -> str:
 def decode_token(text: str) -> PeeringToken:
     """Decode a peering token, ignoring line breaks. Raises ValueError with a message that never includes the token."""
     if len(text) > TOKEN_CHARACTERS_MAX:
-        raise ValueError(f"it is longer than {TOKEN_CHARACTERS_MAX} characters")
+        raise ValueError(f"the token is longer than {TOKEN_CHARACTERS_MAX} characters")
     try:
         data = base64.b64decode("".join(text.split()), validate=True)
     except (binascii.Error, ValueError):
-        raise ValueError("it is not base64, or it is truncated") from None
+        raise ValueError("the token is not base64, or is truncated") from None
     try:
         return decode(PeeringToken, parse(data), lenient=True)
     except ValueError:
-        raise ValueError("it is truncated, or it is not the output of `peering generate-token`") from None
+        raise ValueError("the token is truncated, or is not the output of `peering generate-token`") from None

@@ -21,7 +21,7 @@ Answered = Callable[[bytes | RPCError | None], None]
 """A callback that receives the encoded reply, the final error, or None to retry on the general path."""
 
 NOT_BLOCKING = b"\xadMinQueryIndex\x00"
-"""Bytes that occur in the body of every plain read."""
+"""A byte sequence that appears in the encoded body of every non-blocking read."""
 
 _KEY = b"\xa3Key"
 _LAST_CONTACT = b"\xabLastContact"
@@ -29,7 +29,7 @@ _DURATION = re.compile(UNSIGNED + rb"|\xd1[\x00-\x7f].|\xd2[\x00-\x7f].{3}|\xd3[
 
 
 def is_plain(method: Method[Any, Any], request: Any, datacenter: str) -> bool:
-    """Return whether a call is a plain read."""
+    """Return whether a call qualifies for the read fast path."""
     if not method.is_read or request.min_query_index or request.use_cache:
         return False
     if request.require_consistent and method is not KVS_GET:
@@ -98,7 +98,7 @@ def key_call(before: bytes, key: bytes, after: bytes) -> bytes:
 
 
 class KeyReplies:
-    """Encodes the replies of a server that knows the leader. Not thread-safe."""
+    """Encodes `KVS.Get` replies with `KnownLeader` set. Not thread-safe."""
 
     def __init__(self) -> None:
         self._pack: Callable[[object], bytes] = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS).pack
@@ -131,7 +131,7 @@ class KeyReplies:
 
 
 def decode_key_reply(data: bytes) -> tuple[DirEntry | int, int] | None:
-    """Return the arguments of `KeyReplies.encode`, or None if the reply is malformed or has more information."""
+    """Decode a `KVS.Get` reply into the arguments of `KeyReplies.encode`, or None if it is malformed or unusual."""
     try:
         reply = msgpack.unpackb(data, raw=True)
         index, last_contact, entries = reply[b"Index"], reply[b"LastContact"], reply[b"Entries"]

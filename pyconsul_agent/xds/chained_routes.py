@@ -165,7 +165,7 @@ def _regex_below_prefix(prefix: str, seen: str, regex: str) -> _Path | None:
         return _Path({"safe_regex": {"regex": translated}}, _prefix_replacement(re.escape(prefix), seen))
     if not seen.startswith(literal):
         return None
-    raise ValueError(f"its router's PathRegex {regex} cannot follow a URLRewrite, unless it starts with {seen}")
+    raise ValueError(f"the service router's PathRegex {regex} cannot follow a URLRewrite, unless it starts with {seen}")
 
 
 def _within_regex(own: Document, inner: Document, inner_rewrite: str) -> _Path | None:

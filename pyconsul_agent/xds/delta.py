@@ -186,7 +186,7 @@ def _changed(subscription: _Subscription, wanted: Mapping[str, Resource]) -> dic
 
 
 def _outdated(subscription: _Subscription, wanted: Mapping[str, Resource]) -> list[str]:
-    """Return the resources that Envoy may hold with outdated intentions, and rejects with the current ones."""
+    """Return the resources whose latest intentions Envoy rejected, so that it may still enforce outdated ones."""
     return [
         name
         for name in sorted(subscription.suspects & subscription.versions.keys())

@@ -58,7 +58,7 @@ def verifiers(
     for name in names:
         try:
             if name not in entries:
-                raise ValueError("it does not exist, or the proxy's token cannot read it")
+                raise ValueError("the provider does not exist, or the proxy's token cannot read it")
             usable[name] = _verifier(name, entries[name])
         except ValueError as error:
             problems.append(f"jwt-provider {name} rejects all tokens: {error}")
@@ -153,7 +153,7 @@ def _verifier(name: str, entry: JWTProviderConfigEntry) -> Verifier:
     if unknown := unserved(entry):
         raise ValueError(f"this agent does not know the {unknown[0]}")
     if not entry.issuer:
-        raise ValueError("it has no Issuer")
+        raise ValueError("the provider has no Issuer")
     config: Document = {
         "issuer": entry.issuer,
         "audiences": list(entry.audiences or ()),
@@ -172,7 +172,7 @@ def _verifier(name: str, entry: JWTProviderConfigEntry) -> Verifier:
     if keys is not None and keys.remote is not None:
         cluster = _key_server(f"jwks_cluster_{name}", keys.remote)
         return Verifier(entry.issuer, {**config, "remote_jwks": _remote_keys(keys.remote, cluster["name"])}, cluster)
-    raise ValueError("it has no JSONWebKeySet")
+    raise ValueError("the provider has no JSONWebKeySet")
 
 
 def _unsigned(field: str, value: int, most: int = UINT32_MAX) -> int:

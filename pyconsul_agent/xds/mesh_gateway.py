@@ -34,7 +34,7 @@ DNS names are omitted, because sidecars do not expect them after the URI.
 
 
 def exported_chain(chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
-    """Return a chain as a gateway applies it to calls from peers: without failover, and with clusters of its own."""
+    """Adapt a discovery chain for traffic from peers, by removing failover and giving it separate clusters."""
     nodes = {
         name: replace(node, resolver=replace(node.resolver, failover=None)) if node.resolver else node
         for name, node in (chain.nodes or {}).items()
@@ -46,12 +46,15 @@ def exported_chain(chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
         if key in used
     }
     if any(each.peer or each.datacenter != chain.datacenter for each in targets.values()):
-        raise ValueError("its discovery chain has a target outside this datacenter")
+        raise ValueError("the service's discovery chain has a target outside this datacenter")
     return replace(chain, nodes=nodes, targets=targets)
 
 
 class MeshGateway:
-    """Builds a mesh gateway's resources. Call `parts` and `export` before `listener`. `report` receives omissions."""
+    """Builds a mesh gateway's resources.
+
+    Call `parts` and `export` before `listener`. Skipped parts are passed to `report`.
+    """
 
     def __init__(self, snapshot: ProxySnapshot, report: Callable[[str], None]) -> None:
         assert snapshot.mesh_routes is not None

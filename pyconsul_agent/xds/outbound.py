@@ -41,7 +41,7 @@ def upstream_id(upstream: Upstream) -> str:
 def query_chain(
     upstream: Upstream, datacenter: str, trust_domain: str, found: DiscoveryTarget
 ) -> CompiledDiscoveryChain:
-    """Return a prepared query as a chain whose only target is the service that it `found`. Raises ValueError."""
+    """Convert a prepared query to a discovery chain whose only target is the service `found`. Raises ValueError."""
     settings = Settings(upstream.config)
     name = f"{upstream.destination_name}.default.{datacenter}.query.{trust_domain}"
     timeout = Duration(settings.ms_as_ns("connect_timeout_ms") or 0)

@@ -43,7 +43,7 @@ def trusts(bundles: Iterable[TrustBundle], own_domain: str) -> tuple[dict[str, P
         if domain == own_domain.lower():
             cause = "the peer has the same trust domain as this cluster"
         elif not (_LABELS.fullmatch(domain) and _LABELS.fullmatch(partition)):
-            cause = "its trust domain or partition is not a valid name"
+            cause = "the peer's trust domain or partition is not a valid name"
         elif not roots:
             cause = f"the peers {', '.join(names)} share a trust domain but have no root certificate in common"
         else:
@@ -70,7 +70,7 @@ def imported_meta(instances: Sequence[CheckServiceNode], trust: PeerTrust | None
 
 
 def peer_chain(upstream: Upstream, datacenter: str, exported_protocol: str) -> CompiledDiscoveryChain:
-    """Return an upstream at a peer as a chain with one target. Raises ValueError."""
+    """Build a single-target discovery chain for an upstream in a peer cluster. Raises ValueError."""
     settings, name, peer = Settings(upstream.config), upstream.destination_name, upstream.destination_peer
     key = f"{name}.default.default.external.{peer}"
     timeout = Duration(settings.ms_as_ns("connect_timeout_ms") or 0)

@@ -46,7 +46,7 @@ class ProxyResources:
         self.absent: set[str] = set()
         self._snapshot = snapshot
         for each in snapshot.service.proxy.envoy_extensions or ():
-            effect = "it is required, so all traffic is denied" if each.required else "it is not applied"
+            effect = "it is required, so all traffic is denied" if each.required else "the extension is ignored"
             self.problems.append(f"{Unsupported.EXTENSION.refusal(each.name)}: {effect}")
         if any(each.required for each in snapshot.service.proxy.envoy_extensions or ()):
             closed = [_closed(each) for each in snapshot.destinations]

@@ -79,7 +79,7 @@ class ExternalService(Record):
 
 
 class InferredUpstream(Record):
-    """An upstream of a transparent sidecar, with the service's own instances, whose tagged addresses lead to it."""
+    """A transparent sidecar's inferred upstream, with the instances whose tagged addresses are routed to it."""
 
     resolved: ResolvedUpstream
     instances: Sequence[CheckServiceNode]

@@ -276,7 +276,7 @@ def with_plain_chain(service: NodeService, listener: Document, cluster: str) -> 
     """Return the public listener with a chain that has neither TLS nor intentions. Raises ValueError."""
     port = service.proxy.local_service_port
     if Settings(service.proxy.config).text("envoy_public_listener_json"):
-        raise ValueError("it does not apply to envoy_public_listener_json, so only mutual TLS is accepted")
+        raise ValueError("permissive mode does not apply to envoy_public_listener_json, so only mutual TLS is accepted")
     if port == listener["address"]["socket_address"]["port_value"]:
         raise ValueError(f"the service and its proxy both have port {port}, so only mutual TLS is accepted")
     forward = listeners.tcp_filter(service, PERMISSIVE, cluster)

@@ -38,5 +38,5 @@ def apply(txn: Txn, kind: int, body: bytes) -> None:
 def record(kind: int, value: Any) -> tuple[bytes, OpaqueRecord]:
     """Return the key and the row for a snapshot record. Raises DecodeError if the key cannot be determined."""
     if kind not in TABLES:
-        raise DecodeError(f"no table has records of {type_name(kind)}")
+        raise DecodeError(f"no table is defined for {type_name(kind)}")
     return TABLES[kind].record(RawMessage(build(bytes, value)))

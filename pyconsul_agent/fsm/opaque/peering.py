@@ -151,9 +151,9 @@ def write_secrets(txn: Txn, request: RawMessage) -> None:
     given = request.only(ID, step).message(step).only(1, 2)
     secret, peering = given.text(2 if step == EXCHANGE else 1), PEERINGS.find(txn, _id(request))
     if not secret or peering is None or _dials(peering) != (step == ESTABLISH):
-        raise RPCError("the secret is empty, or its peering is unknown or on the other side")
+        raise RPCError("the secret is empty, the peering is unknown, or this handshake step belongs to the peer")
     if step in (GENERATE, EXCHANGE) and SECRETS.find(txn, _uuid(secret)):
-        raise RPCError("the secret is in use")
+        raise RPCError("the peering secret is already in use")
     row = (SECRETS.get(txn, _id(request)) or EMPTY).replace({ID: request.text(ID)})
     establishment, active, pending = secrets_of(row)
     if step == GENERATE:
@@ -165,5 +165,5 @@ def write_secrets(txn: Txn, request: RawMessage) -> None:
     elif step == ESTABLISH:
         row = row.replace({ESTABLISHMENT: None, STREAM: EMPTY.replace({1: secret})})
     else:
-        raise RPCError("the secret is not the current one")
+        raise RPCError("the peering secret does not match the stored secret")
     SECRETS.put(txn, row)

@@ -31,7 +31,7 @@ Predicate = Callable[[Any], bool]
 
 
 class FilterError(ValueError):
-    """An expression is not a valid filter for these rows. The message is meant for its author."""
+    """Raised when an expression is not a valid filter for the row type. The message is shown to the user."""
 
 
 class SyntaxProblem(FilterError):

@@ -24,7 +24,7 @@ UNICODE_CLASS_SIZE = 32
 """The size charged for a class such as `\\pL`, for which RE2 needs a thousand instructions."""
 MEMORY_BYTES = 128 * 1024
 MEMORY_BYTES_PER_SIZE = 768
-"""With `MEMORY_BYTES`, RE2's memory limit for one expression's program and automata: at most 3.2 MiB."""
+"""The memory that RE2 may use per unit of expression size, on top of `MEMORY_BYTES`. The total is at most 3.2 MiB."""
 SMALL_SIZE_MAX = 256
 SMALL_KEPT_MAX = 128
 LARGE_KEPT_MAX = 4
