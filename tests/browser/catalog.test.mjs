@@ -71,7 +71,7 @@ browse("the overview shows three servers, their leader, and a failed member", as
   await open(page, "overview");
   for (const name of ["server1", "server2", "server3"]) await page.getByRole("rowheader", { name }).waitFor();
   await page.locator("b.tag", { hasText: "leader" }).waitFor();
-  await page.getByText("The cluster survives the loss of 1 server.").waitFor();
+  await page.getByText("The cluster can survive the loss of 1 server.").waitFor();
   await page.locator("dl", { hasText: "failed" }).getByText("client1").waitFor();
 });
 

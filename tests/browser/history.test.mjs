@@ -198,7 +198,7 @@ guarded(
     await manage("kv/trial/seen", "PUT", "1");
     await open(page, "history");
     await lineOf(page, "trial/seen: created by a token").waitFor();
-    await page.getByText("The token that made a change is hidden: it needs acl:read.").waitFor();
+    await page.getByText("The token that made a change is hidden without acl:read.").waitFor();
   },
   (await writer("onlooker", 'key_prefix "trial/" { policy = "read" }')).SecretID,
 );

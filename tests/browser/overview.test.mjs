@@ -133,7 +133,7 @@ browse("without a leader the overview promises no tolerance, and its reason fits
   await page.setViewportSize(PHONE.viewport);
   await calm(page, { "status/leader": { contentType: "application/json", body: '""' }, "status/diagnosis": { json } });
   await page.getByText("no quorum").waitFor();
-  await page.getByRole("region", { name: "Servers" }).getByText("Their health is not known.").waitFor();
+  await page.getByRole("region", { name: "Servers" }).getByText("Server health is unknown.").waitFor();
   assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth));
 });
 

@@ -101,7 +101,7 @@ def test_every_setting_reaches_the_store(tmp_path, backup):
     tls.load_cert_chain(tmp_path / "store.pem")
     settings = {"prefix": "/a b/ü", "region": "eu-north-1", "path_style": True, **KEYS}
     with store(tls=tls) as server:
-        with pytest.raises(NetError, match=r"TLS with the store failed: check backup\.s3\.ca_file"):
+        with pytest.raises(NetError, match=r"TLS connection to the store failed: check backup\.s3\.ca_file"):
             run_async(bucket_at(server.url, **settings).sizes("s1", []))
         bucket = bucket_at(server.url, ca_file=str(tmp_path / "ca.pem"), **settings)
         server.objects["/backups/a b/ü/1-s2.backup"] = b"other"
@@ -123,7 +123,7 @@ def test_every_setting_reaches_the_store(tmp_path, backup):
         ("PUT", 403, "AccessDenied", "PutObject failed with AccessDenied: allow s3:PutObject"),
         ("PUT", 403, "SignatureDoesNotMatch", "PutObject failed with SignatureDoesNotMatch: correct the secret"),
         ("PUT", 409, "HUSH1", "PutObject failed with status 409: check backup.s3"),
-        ("GET", 200, "", "the copy differs from the backup"),
+        ("GET", 200, "", "the uploaded copy differs from the backup"),
     ],
 )
 def test_a_refusal_or_a_wrong_copy_is_one_line_without_secrets(backup, method, status, code, line):

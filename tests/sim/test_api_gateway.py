@@ -88,7 +88,7 @@ def test_a_status_names_a_rule_whose_rewrite_the_router_cannot_follow():
         await write(api, HTTP_EVERYWHERE, gateway(listener("a", 80)), http_route("r", *rules), router(".*/admin"))
         assert await reasons(api, "http-route/r") == SERVED
         text = await messages(api, "http-route/r")
-        assert "but Rule[1] responds with 503: service web: its router's PathRegex .*/admin cannot follow" in text
+        assert "but Rule[1] responds with 503: service web: the service router's PathRegex .*/admin cannot" in text
         assert "Rule[0]" not in text
         await write(api, router("/v2/.*/admin"))
         assert "503" not in await messages(api, "http-route/r")

@@ -75,7 +75,7 @@ def test_each_bad_token_ends_the_start_with_its_cause_and_blocks_no_later_one():
             (expired, {}, "has expired: create a new one"),
             (used, {}, "is used up: create a new one"),
             (revoked, {}, "was revoked: create a new one"),
-            (foreign, {}, "it belongs to another cluster"),
+            (foreign, {}, "server belongs to another cluster"),
             (good, {"node_name": "N2"}, "the name n2 is taken"),
             (good, {"node_name": 'a" {'}, "choose one with -node"),
             (good, {"datacenter": "dc2"}, "check -datacenter"),

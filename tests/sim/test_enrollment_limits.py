@@ -39,12 +39,12 @@ def test_the_secret_goes_to_no_server_that_the_token_does_not_vouch_for_and_no_k
         server = await site.found()
         token = await site.token()
         client, foreign = await site.join(token), await site.found()
-        assert "it belongs to another cluster" in await site.refusal(site.add(token, retry_join=[foreign.ip]))
+        assert "server belongs to another cluster" in await site.refusal(site.add(token, retry_join=[foreign.ip]))
         own = server.server._enrolling._identity_store
         sent_before = len(sent)
         shown = certificates.sign(own.trust, "client", own.key.public_key(), site.now + 999)
         own._use(replace(own.identity.grant, certificate=shown))
-        assert "its certificate is for client.dc1.consul" in await site.refusal(site.add(token))
+        assert "server's certificate is for client.dc1.consul" in await site.refusal(site.add(token))
         assert [each for each in sent[sent_before:] if each[0] is GRANT and each[2].secret] == []
         assert {method for method, host, _ in sent if host == foreign.ip} == {GREET}
         key = site.read(client, "enrollment.key").splitlines()[1]

@@ -128,7 +128,7 @@ def test_a_newer_format_is_refused_by_name_in_the_file_in_the_state_and_in_an_ar
         other = site.add()
         site.files(other).write_atomic("/archive", archive)
         other.init_flags = {"restore": "/archive"}
-        assert "has format 2, and this release reads up to format 1" in await site.refusal(other)
+        assert "has format 2, but this release supports up to 1" in await site.refusal(other)
         site.files(server).write_atomic(f"{DATA_DIR}/enrollment.json", b'{"Format": 2, "Other": []}')
         with pytest.raises(ConfigError, match=r"enrollment\.json: it has format 2.*upgrade pyconsul"):
             stored_identity(site.files(server), DATA_DIR)

@@ -92,7 +92,7 @@ def test_a_deleted_initial_management_token_stays_deleted():
         api.node.start()
         await site.cluster.ready()
         assert (await api.ask("GET /v1/acl/tokens", token=ROOT)).status == 403
-        assert any("it is not created again" in line for line in site.log)
+        assert any("will not be recreated" in line for line in site.log)
 
     acl_cluster.simulate(scenario)
 

@@ -68,7 +68,7 @@ def test_a_new_leader_reads_and_rolls_back_with_the_journal_of_another_server(fr
         assert (await new.ok("PUT /v1/changes/forget?prefix=app/"))["Pending"] == []
         await new.ok("DELETE /v1/kv/app/color")
         status, said = await new.said(rollback)
-        assert status == 409 and "no other server has them" in said
+        assert status == 409 and "no other server has the changes" in said
 
     simulate(scenario)
 

@@ -149,7 +149,7 @@ def test_a_token_that_cannot_work_is_refused_by_name_and_stores_nothing(monkeypa
         assert "cannot reach the peer, and nothing was stored: 10.1.0.1:8503: no response" in await refusal(token)
         east.lab.world.network.heal()
         await asyncio.sleep(100)
-        assert (east.listening(), await east.state("west")) == ([], ("PENDING", "the token has expired unused"))
+        assert (east.listening(), await east.state("west")) == ([], ("PENDING", "the token expired before it was used"))
 
         await east.token_for("third")  # keeps the port open
         assert "the token has expired" in await refusal(token)

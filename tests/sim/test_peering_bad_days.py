@@ -33,7 +33,7 @@ def test_a_cluster_that_cannot_store_updates_does_not_call_its_peering_active():
         server.host.disk.sync_delay_s = 50
         await east.register("db", port=81)
         await asyncio.sleep(40)
-        assert await west.state("east") == ("FAILING", "this cluster needs over 30 s to store an update")
+        assert await west.state("east") == ("FAILING", "this cluster is taking more than 30 s to store an update")
         assert [value for name, value, _ in server.server.peering.gauges() if name == "peering.healthy"] == [0]
         server.host.disk.clear_faults()
         await until(west, "the state", lambda: west.state("east"), ("ACTIVE", ""), 120)

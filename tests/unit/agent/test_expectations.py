@@ -132,7 +132,7 @@ def test_no_expression_makes_a_search_long():
 @pytest.mark.parametrize(
     ("fields", "problem"),
     [
-        ({"HTTP": "", "TCP": "a:1", "Expect": {"Status": [200]}}, "Expect is only for HTTP checks"),
+        ({"HTTP": "", "TCP": "a:1", "Expect": {"Status": [200]}}, "Expect is only supported for HTTP checks"),
         ({"Expect": {"Status": [20]}}, "codes from 100 to 999"),
         ({"Expect": {"Body": "(?<=a)b"}}, "Expect.Body: error parsing regexp"),
         ({"Expect": {"Body": "a"}, "Method": "HEAD"}, "need a body"),

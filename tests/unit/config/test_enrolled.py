@@ -63,9 +63,9 @@ def test_https_leaves_the_grpc_port_plain_on_the_loopback_of_an_enrolled_agent(o
 @pytest.mark.parametrize(
     ("given", "cause"),
     [
-        ({"join-token": TOKEN[:-1]}, "it is truncated: copy everything"),
+        ({"join-token": TOKEN[:-1]}, "the token is truncated: copy everything"),
         ({"join-token": TOKEN[1:]}, "does not begin with PYC1-"),
-        ({"join-token": TOKEN.replace("server", "client")}, "it contains a typo"),
+        ({"join-token": TOKEN.replace("server", "client")}, "the token contains a typo"),
         ({"join-token": ""}, "it is empty"),
         ({"join-token-file": "nowhere"}, "open nowhere: no such file"),
         ({"join-token-file": TOKEN}, "instead of a file name"),

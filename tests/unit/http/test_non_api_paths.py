@@ -89,7 +89,7 @@ def test_files_carry_their_type_and_come_compressed_to_who_takes_it():
 def test_joining_leaves_out_indentation_and_types_and_refuses_a_string_of_several_lines():
     source = "function f(/** @type {{ a: 1 }} */ x) {\n  return `  ${x}`;\n}"
     assert "function f(x) {\nreturn `  ${x}`;\n}" in ui_bundle.script("a.js", lambda path: source)
-    with pytest.raises(ValueError, match="cannot be joined: const a = `one"):
+    with pytest.raises(ValueError, match="cannot bundle unsupported syntax: const a = `one"):
         ui_bundle.script("a.js", lambda path: "const a = `one\n  two`;")
 
 

@@ -183,7 +183,7 @@ def test_a_vote_counts_only_for_the_server_that_gave_it(id_, seen, counts):
         assert (reply is not None and reply.granted) is counts
         assert ("n1" in peers.dial_errors) is not counts
         if not counts:
-            assert "a different server responds at 10.0.0.1:8300" in peers.dial_errors["n1"]
+            assert "a different server is listening at 10.0.0.1:8300" in peers.dial_errors["n1"]
         await peers.close()
 
     run_sim(1, scene)

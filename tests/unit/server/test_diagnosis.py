@@ -81,7 +81,7 @@ def test_those_that_gossip_has_not_seen_yet_are_named_from_memory():
     """All left, and the last one, which has everything, is not back."""
     names = {"id-3": "server3"}
     assert reason(raft_of("3"), [info("1")], remembered=names) == (
-        "this server has no vote; the voters are server3; missing: server3 (unknown)"
+        "this server is not a voter; the voters are server3; missing: server3 (unknown)"
     )
     text = reason(raft_of("1", "3"), [info("1")], remembered=names, dial_errors={"id-3": "i/o timeout"})
     assert text.endswith("missing: server3 (i/o timeout)")
@@ -113,12 +113,12 @@ def test_refused_votes_are_told_with_their_terms():
     refusals = {"id-2": Refusal(5, 5), "id-3": Refusal(5, 8)}
     text = reason(raft_of("1", "2", "3"), found, refusals=refusals)
     assert text.startswith("votes refused: 2 (refused in term 5: it already has a leader, has voted for another")
-    assert text.endswith("3 (refused: it is in term 8, we asked in term 5)")
+    assert text.endswith("3 (refused: the voter is in term 8, but the request was for term 5)")
 
 
 def test_server_without_vote_says_who_has_one():
     text = reason(raft_of("2", "3", nonvoters=("1",)), [info("1"), info("2"), info("3")])
-    assert text == "this server has no vote; the voters are 2, 3"
+    assert text == "this server is not a voter; the voters are 2, 3"
 
 
 def test_every_server_that_raft_or_gossip_knows_has_a_row():

@@ -125,7 +125,7 @@ def remote(uri="https://keys.example/jwks", **cluster):
 @pytest.mark.parametrize(
     ("entry", "words"),
     [
-        (provider(Issuer=""), "it has no Issuer"),
+        (provider(Issuer=""), "the provider has no Issuer"),
         (provider(ClockSkewSeconds=-1), "ClockSkewSeconds is negative"),
         (provider(CacheConfig={"Size": 2**32}), "CacheConfig.Size is too large"),
         (provider({"Local": {"JWKS": "e30="}}), 'no list of "keys"'),
