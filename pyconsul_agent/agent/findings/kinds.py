@@ -170,6 +170,7 @@ KINDS: Mapping[str, Kind] = {
     "peering-failing": Kind(
         "Check that the dialing cluster can reach the other cluster's servers. Run `peering list` in both clusters.",
         HOLD_S,
+        public="A cluster peering is failing, so imported or exported services may be outdated.",
     ),
     "peering-terminated": Kind("Remove the peering with `peering delete`. To peer again, generate a new token."),
     "peering-port-closed": Kind("Free that port, or set ports.grpc_tls to another one on every server.", HOLD_S),
@@ -177,6 +178,8 @@ KINDS: Mapping[str, Kind] = {
         "Compare the peer name with the output of `peering list`. Correct or remove the reference, or create the "
         "peering.",
         HOLD_S,
+        public="An export, upstream or prepared query refers to a peer that does not exist. "
+        "Run `troubleshoot` on the leader to see which one.",
     ),
     "data-set-aside": Kind(
         "Recover any data that you need from the directory (see the manual's page on restoring), then delete it."

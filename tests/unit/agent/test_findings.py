@@ -20,6 +20,7 @@ from pyconsul_agent.structs.observations import (
     ReportedFault,
     ServerObservations,
 )
+from pyconsul_agent.structs.peering import Peering, PeeringState, StreamStatus
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.gossip_crypto import NO_KEY_FITS
 
@@ -171,3 +172,11 @@ def test_a_bad_report_is_neither_answered_nor_kept(body):
     reports.publish([], leads=False)
     reports.receive(REPORT_TYPE + body)
     assert (sent, reports.heard) == ([], {})
+
+
+@pytest.mark.parametrize("state", [PeeringState.ACTIVE, PeeringState.FAILING])
+def test_findings_about_peerings_do_not_reveal_service_names_to_other_agents(state):
+    peering = Peering(name="west", state=state, stream_status=StreamStatus(cause='cannot store "payroll"'))
+    ledger = judged(**leading(A, peerings=(peering,), unknown_peers={"north": "The export of payroll"}))
+    assert [each.kind for each in ledger.findings if "payroll" in each.summary] == ["peering-failing", "peer-unknown"]
+    assert [each.kind for each in ledger.told if "payroll" not in each.summary] == ["peering-failing", "peer-unknown"]
