@@ -40,7 +40,10 @@ def check_s3(options: Options) -> None:
     if not options.backup.interval:
         raise ConfigError("backup.s3 has nothing to copy while backup.interval is 0: remove one of them")
     if find_spec("botocore") is None:
-        raise ConfigError("backup.s3 needs the extra 'aws': pip install 'pyconsul-agent[aws]'")
+        raise ConfigError(
+            "backup.s3 needs the extra 'aws': run `scripts/install -with botocore` if you installed pyconsul "
+            "with that script, or `pip install 'pyconsul-agent[aws]'` otherwise"
+        )
 
 
 def _is_endpoint(text: str) -> bool:

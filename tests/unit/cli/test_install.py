@@ -37,7 +37,7 @@ def refusal(*words, **more):
 
 def test_the_example_is_the_unit_that_install_writes():
     example = (ROOT / "examples/systemd/pyconsul.service").read_text()
-    text = systemd.Unit((PROGRAM,), (f"-config-dir={install.CONFIG}", f"-data-dir={install.DATA}")).text()
+    text = systemd.Unit(("/usr/bin/pyconsul",), (f"-config-dir={install.CONFIG}", f"-data-dir={install.DATA}")).text()
     assert example[example.index("[Unit]") :] == text.removeprefix(systemd.MARK)
 
 
