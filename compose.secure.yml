@@ -1,6 +1,6 @@
 # Three servers and a client with TLS, ACLs and gossip encryption: `docker compose -f compose.secure.yml up`. Build the
 # image first: scripts/docker-build. `docker exec server1 cat /data/admin.token` prints a management token.
-# `prepare` makes the secrets once. Each agent gets only its own, and needs it only at its first start.
+# `prepare` generates the secrets once. Each agent receives only its own secret, and needs it only on first start.
 x-agent: &agent
   image: pyconsul
   restart: unless-stopped

@@ -1,6 +1,6 @@
 # Three servers and a client: `docker compose up` (or docker-compose 1.29). Build the image first: scripts/docker-build.
-# Any server may be the first, and all may be started again in any order. Host ports are bound to this machine only;
-# PUBLISH_ON=0.0.0.0 docker compose up opens them to others.
+# The servers can be started and restarted in any order. Ports are published on localhost only.
+# To expose them to other machines, run `PUBLISH_ON=0.0.0.0 docker compose up`.
 x-agent: &agent
   image: pyconsul
   restart: unless-stopped

@@ -1,6 +1,7 @@
 """Two services that find each other through Consul: `python shop.py stock` and `python shop.py front`.
 
-The front asks one of the passing stocks, and says so when there is none. Consul is found by $CONSUL_HTTP_ADDR.
+The front end queries a healthy stock instance, and reports it if there is none. Consul's address comes from
+$CONSUL_HTTP_ADDR.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ async def serving(application: web.Application, host: str) -> AsyncIterator[int]
 
 @contextlib.asynccontextmanager
 async def stock(consul: Consul, items: int, *, host: str = HOST, name: str = "stock-1") -> AsyncIterator[Registration]:
-    """Tells how many items there are."""
+    """Run a stock service, which reports the number of items."""
 
     async def count(request: web.Request) -> web.Response:
         return web.json_response({"stock": name, "items": items})
@@ -48,7 +49,7 @@ async def stock(consul: Consul, items: int, *, host: str = HOST, name: str = "st
 
 @contextlib.asynccontextmanager
 async def front(consul: Consul, *, host: str = HOST) -> AsyncIterator[str]:
-    """The page of the shop; its URL."""
+    """Serve the shop's page and yield its URL."""
     async with aiohttp.ClientSession(connector=consul.connector()) as client:
 
         async def page(request: web.Request) -> web.Response:

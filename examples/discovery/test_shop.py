@@ -1,4 +1,4 @@
-"""The shop with a real Consul: one stock fails, the front notices. Run with `pytest`."""
+"""Tests with a real agent that the front end notices when a stock instance fails. Run with `pytest`."""
 
 import aiohttp
 import pytest_asyncio

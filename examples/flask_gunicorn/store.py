@@ -1,4 +1,4 @@
-"""Two Flask services: the shop finds a stock by name, and the stock guards its count with a lock.
+"""Two Flask services: `shop` looks up `stock` by name, and `stock` guards its count with a lock.
 
 PORT=8001 gunicorn --preload --workers 2 --bind 127.0.0.1:8001 'store:stock()'
 PORT=8000 gunicorn --preload --workers 2 --bind 127.0.0.1:8000 'store:shop()'
@@ -15,7 +15,7 @@ from pyconsul_agent import LockLost, LockTimeout, TransactionFailed, Txn, WebSer
 
 
 class Settings(BaseSettings, env_prefix="STORE_"):
-    """From the keys below `store/settings`, else from the environment."""
+    """Settings read from the keys under `store/settings`, with the environment as a fallback."""
 
     currency: str = "EUR"
     capacity: int = 100
@@ -23,7 +23,7 @@ class Settings(BaseSettings, env_prefix="STORE_"):
 
 
 def started(name):
-    """Return the client, the live settings and the application. A worker can start while Consul is away."""
+    """Return the client, the live settings and the application. A worker can start while Consul is down."""
     service = WebService(name, address=os.environ.get("HOST", "127.0.0.1"), port=int(os.environ["PORT"]))
     application = service.wsgi(Flask(name))
     local_copy = Path.home() / ".cache" / "store" / "settings.json"
@@ -40,7 +40,7 @@ def stock():
 
     @application.put("/reservations/<int:order>")
     def reserve(order):
-        """Idempotent, so that a caller may repeat it at another instance."""
+        """Reserve an item. This is idempotent, so a caller can retry on another instance."""
         settings, key = live.value, f"store/reservations/{order}"
         # No interrupt is needed: the transaction fails if the lock has been lost.
         with consul.lock("store/lock", timeout=settings.patience_s, interrupt=False) as lock:
@@ -66,7 +66,7 @@ def shop():
 
     @application.get("/offer")
     def offer():
-        """Needs no request to Consul, so it works through an outage."""
+        """Return the current offer. This sends no request to Consul, so it works during an outage."""
         response = session.get("http://stock.service.consul/capacity", timeout=(2, 30))
         return {**response.json(), "currency": live.value.currency}, response.status_code
 
@@ -76,7 +76,7 @@ def shop():
             answer = session.put(f"http://stock.service.consul/reservations/{order}", timeout=(2, 30))
         except requests.RequestException as error:
             application.logger.warning("no stock: %s", error)
-            return {"error": "no stock answers"}, 503
+            return {"error": "no stock instance is responding"}, 503
         return {**answer.json(), "currency": live.value.currency}, answer.status_code
 
     return application

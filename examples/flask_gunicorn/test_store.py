@@ -1,4 +1,4 @@
-"""The store under gunicorn, with real processes. Run with `pytest`."""
+"""Tests that run the store under gunicorn, with real processes. Run with `pytest`."""
 
 import itertools
 import os
@@ -30,7 +30,7 @@ def until(client, read, argument, wanted):
 
 @pytest.fixture
 def serve(client, tmp_path):
-    """Starts a service, and returns its process when it answers and is in the catalog."""
+    """Provide a function that starts a service and returns its process once it responds and is registered."""
     servers = []
 
     def serve(name, *options):

@@ -1,4 +1,7 @@
-"""Each application under its real server: found by name while it runs, gone after SIGTERM. Run with `pytest`."""
+"""Tests that each application is discoverable while it runs and deregisters on SIGTERM.
+
+Each application runs under its real server. Run with `pytest`.
+"""
 
 import asyncio
 import os
@@ -32,7 +35,7 @@ async def first_answer(client, server):
                     return await answer.json()
             except aiohttp.ClientConnectorError:
                 await asyncio.sleep(0.1)
-    pytest.fail("the server has ended")
+    pytest.fail("the server has exited")
 
 
 @pytest.mark.parametrize("command", SERVERS)

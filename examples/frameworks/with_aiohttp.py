@@ -1,4 +1,4 @@
-"""aiohttp in the catalog: `python with_aiohttp.py`."""
+"""An aiohttp application that registers itself in the catalog. Run `python with_aiohttp.py`."""
 
 import os
 

@@ -1,4 +1,7 @@
-"""Django in the catalog: `gunicorn 'with_django:wsgi()'` or `uvicorn --factory with_django:asgi`."""
+"""A Django application that registers itself in the catalog.
+
+Run `gunicorn 'with_django:wsgi()'` or `uvicorn --factory with_django:asgi`.
+"""
 
 import functools
 import os
@@ -18,7 +21,7 @@ service = WebService("web", port=int(os.environ.get("PORT", "8000")))
 
 @functools.cache
 def live_settings():
-    """Read at the first use, so that a test can import this module before it names its Consul."""
+    """Load the settings on first use, so that a test can import this module before setting Consul's address."""
     return service.sync_consul.live_settings(Settings, "web", local_copy=LOCAL_COPY)
 
 
@@ -30,12 +33,12 @@ urlpatterns = [path("", color)]
 
 
 def wsgi():
-    """What a project's wsgi.py calls `application`."""
+    """Return the WSGI application. In a real project, assign it to `application` in wsgi.py."""
     live_settings()
     return service.wsgi(get_wsgi_application())
 
 
 def asgi():
-    """What a project's asgi.py calls `application`."""
+    """Return the ASGI application. In a real project, assign it to `application` in asgi.py."""
     live_settings()
     return service.asgi(get_asgi_application())

@@ -1,4 +1,4 @@
-"""FastAPI in the catalog: `uvicorn with_fastapi:application`."""
+"""A FastAPI application that registers itself in the catalog. Run `uvicorn with_fastapi:application`."""
 
 import os
 from contextlib import asynccontextmanager

@@ -1,4 +1,5 @@
-# For Prometheus on a machine with a client agent. docs/guides/monitoring.md prepares the servers, and fills in the token.
+# Configuration for Prometheus on a machine that runs a client agent.
+# See docs/guides/monitoring.md for how to prepare the servers and fill in the token.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -11,14 +12,14 @@ scrape_configs:
     scheme: https
     tls_config:
       ca_file: /var/lib/pyconsul-ca/ca.pem
-      # The certificates of all servers have this name, and those of clients do not.
+      # Every server certificate includes this name. Client certificates do not.
       server_name: server.dc1.consul
     consul_sd_configs:
       - server: 127.0.0.1:8500
         token: TOKEN
         services: [consul]
     relabel_configs:
-      # The catalog has the servers' port 8300; their metrics are on the HTTPS port.
+      # The catalog lists the servers with port 8300, but their metrics are on the HTTPS port.
       - source_labels: [__meta_consul_address]
         replacement: $1:8501
         target_label: __address__

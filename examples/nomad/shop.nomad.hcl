@@ -5,7 +5,7 @@
 locals {
   envoy = ["-c", "$${NOMAD_SECRETS_DIR}/envoy_bootstrap.json", "--disable-hot-restart", "--concurrency", "1"]
 
-  # Answers with the words of its arguments; a URL stands for what it answers.
+  # Responds with its arguments, replacing each URL with the response from that URL.
   app = <<-END
     import http.server, sys, urllib.request
 

@@ -1,7 +1,7 @@
-# `front` calls `back` by its virtual IP, through transparent sidecars. Port 8081 of the host leads to `front` without the mesh.
+# `front` calls `back` by its virtual IP, through transparent sidecars. Host port 8081 reaches `front` directly, bypassing the mesh.
 #
-# Everything runs with raw_exec, from /usr/bin/python3 and `envoy` in PATH. Envoy then runs as root, and its traffic is told from
-# the application's by the user, who must be able to enter Nomad's data_dir.
+# Everything runs with raw_exec, from /usr/bin/python3 and `envoy` in PATH. Envoy then runs as root. Its traffic is distinguished
+# from the application's by user ID. The application's user must be able to access Nomad's data_dir.
 # With Docker, leave out `uid`, `user` and the `sidecar_task` blocks.
 
 locals {

@@ -1,4 +1,4 @@
-"""The recipes against real servers, through a failover and an outage of Consul. Needs PostgreSQL and Redis."""
+"""Tests the recipes against real servers, through a failover and a Consul outage. Needs PostgreSQL and Redis."""
 
 import json
 import os
@@ -75,7 +75,7 @@ def make_primary(consul, service, port):
 
 
 def test_sqlalchemy_follows_the_promotion_of_a_standby(consul, client, stack):
-    user = "postgres" if os.geteuid() == 0 else None  # it refuses to run as root
+    user = "postgres" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root
     directory = stack.enter_context(tempfile.TemporaryDirectory())
     if user:
         shutil.chown(directory, user)
@@ -141,7 +141,7 @@ def test_grpc_moves_on_from_a_critical_instance_and_from_a_dead_one(consul, clie
         return server, consul.service("orders", id=name, address=HOST, port=port)
 
     def reaches(name):
-        """Only the server of that name knows it."""
+        """Check that calls reach the named server, which is the only one that recognizes the name."""
         request = health_pb2.HealthCheckRequest(service=name)
         stub: Any = health_pb2_grpc.HealthStub(orders.get())
         return stub.Check(request, timeout=PATIENCE_S).status
@@ -165,7 +165,7 @@ def test_grpc_moves_on_from_a_critical_instance_and_from_a_dead_one(consul, clie
 
 def test_one_of_two_celery_beats_sends_tasks_and_the_other_takes_over(client, stack, tmp_path):
     def senders():
-        """The process IDs of the senders of the queued tasks, oldest first."""
+        """Return the ID of the process that sent each queued task, oldest first."""
         origins = (json.loads(message)["headers"]["origin"] for message in reversed(broker.lrange("celery", 0, -1)))
         return [int(origin.removeprefix("gen").partition("@")[0]) for origin in origins]
 

@@ -1,4 +1,4 @@
-"""APScheduler on one host at a time. Run `python with_apscheduler.py` on every host."""
+"""Runs APScheduler on one host at a time. Start `python with_apscheduler.py` on every host."""
 
 import os
 import threading
@@ -10,9 +10,9 @@ from pyconsul_agent import sync
 
 
 def report(election: sync.Election) -> None:
-    """A job. A real one would pass the fencing token to the store that it writes to."""
+    """Run an example job. A real job would pass the fencing token to the store that it writes to."""
     token = election.fencing_token
-    if not token:  # the term has ended since the job was queued
+    if not token:  # this host lost leadership after the job was queued
         return
     began = time.time()
     time.sleep(0.2)
@@ -20,14 +20,14 @@ def report(election: sync.Election) -> None:
 
 
 class Jobs:
-    """Runs a scheduler for each term."""
+    """Runs a new scheduler each time this host becomes the leader."""
 
     def __init__(self, consul: sync.Consul) -> None:
         self.scheduler = BackgroundScheduler()
         self.election = consul.election("reports", on_elected=self.start, on_lost=self.stop)
 
     def start(self) -> None:
-        self.scheduler = BackgroundScheduler()  # one that was shut down cannot run jobs again
+        self.scheduler = BackgroundScheduler()  # a scheduler cannot be reused after shutdown
         self.scheduler.add_job(report, "interval", seconds=0.25, args=[self.election])
         self.scheduler.start()
 

@@ -1,4 +1,4 @@
-"""Celery beat on one host at a time. Run `celery --app with_celery_beat beat` on every host."""
+"""Runs Celery beat on one host at a time. Start `celery --app with_celery_beat beat` on every host."""
 
 import os
 from contextlib import ExitStack
@@ -11,7 +11,10 @@ from pyconsul_agent import sync
 
 
 class ElectedScheduler(PersistentScheduler):
-    """Every host follows the schedule, and only the leader sends tasks. So a new leader sends no backlog."""
+    """A scheduler that sends tasks only on the leader.
+
+    Every host tracks the schedule, so a new leader does not send a backlog.
+    """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self._exits = ExitStack()
@@ -27,7 +30,7 @@ class ElectedScheduler(PersistentScheduler):
             super().apply_entry(entry, producer)
 
     def close(self) -> None:
-        """Celery calls this at SIGTERM."""
+        """Leave the election. Celery calls this on SIGTERM."""
         self._exits.close()
         super().close()
 

@@ -17,7 +17,7 @@ class ServiceChannel:
         self._channel: grpc.Channel | None = None
 
     def get(self) -> grpc.Channel:
-        """Return the present channel. A replaced one is not closed, so its calls can finish."""
+        """Return the current channel. A replaced channel stays open so that its calls can finish."""
         with self._lock:
             address = self._consul.pick(self._service, tag=self._tag, prefer=self._address)
             if self._channel is None or address != self._address:
@@ -25,5 +25,5 @@ class ServiceChannel:
             return self._channel
 
     def avoid(self) -> None:
-        """Call this after the status UNAVAILABLE, to move on before the health check notices."""
+        """Switch to another instance without waiting for the health check. Call this after an UNAVAILABLE status."""
         self._consul.pick(self._service, tag=self._tag, avoid=self._address)

@@ -8,11 +8,11 @@ from pyconsul_agent import ConsulError, sync
 
 
 def redis_for(consul: sync.Consul, service: str, tag: str = "", **options: Any) -> redis.Redis:
-    """Return a client whose connections go to passing instances. `options` are those of `redis.Connection`."""
+    """Return a client that connects to passing instances. `options` are passed to `redis.Connection`."""
 
     class ServiceConnection(redis.Connection):
         def connect(self) -> None:
-            """The pool calls this before each command, also for a connection that is open."""
+            """Connect to a passing instance. The pool calls this before each command, even if already connected."""
             present = (self.host, self.port)
             try:
                 address = consul.pick(service, tag=tag, prefer=present)

@@ -9,7 +9,7 @@ from pyconsul_agent import sync
 
 
 def engine_for(consul: sync.Consul, url: str, service: str, tag: str = "") -> Engine:
-    """Return an engine whose connections go to passing instances. A checkout raises NoInstance without one."""
+    """Return an engine that connects to passing instances. A checkout raises NoInstance if there are none."""
     engine = create_engine(url, pool_pre_ping=True, connect_args={"connect_timeout": 5})
 
     @event.listens_for(engine, "do_connect")
@@ -23,7 +23,7 @@ def engine_for(consul: sync.Consul, url: str, service: str, tag: str = "") -> En
 
     @event.listens_for(engine, "checkout")
     def check(connection: Any, record: Any, proxy: Any) -> None:
-        """A former primary may still accept queries, so a ping is not enough."""
+        """Reject a connection to a former instance. A ping is not enough: an old primary may still accept queries."""
         address = record.info["address"]
         if consul.pick(service, tag=tag, prefer=address) != address:
             raise DisconnectionError(f"{address} is no longer an instance of {service}")  # the pool reconnects
