@@ -1,13 +1,13 @@
 #!/bin/sh
-# Make the two base images that the Dockerfile builds on, with no image registry: only a Debian package mirror is needed.
+# Build the Dockerfile's two base images from a Debian package mirror, without an image registry.
 #
 #   scripts/docker-base.sh [--name pyconsul-base] [--suite bookworm] [--mirror URL] [--keep DIR] [--force]
 #
-# NAME:SUITE is a small Debian with Python and venv, the build stage runs there; NAME:SUITE-slim is the same system
-# without what a running agent never opens (perl, apt, pip's wheels, test suites, character tables, time zones), it is
-# what ships. Both have the same interpreter at the same path, so a virtual environment made in one runs in the other.
-# Does nothing when both exist, unless --force. Needs root, debootstrap and a running Docker engine; debootstrap is
-# installed with apt-get when it is missing. --keep DIR keeps (and uses again) the unpacked system. About a minute.
+# NAME:SUITE is a small Debian system with Python and venv, for the build stage. NAME:SUITE-slim is the runtime image. It
+# omits files that a running agent never opens (perl, apt, pip's wheels, test suites, character tables, time zones).
+# Both have the same interpreter at the same path, so a virtual environment created in one works in the other.
+# If both images exist, nothing is built unless you pass --force. --keep DIR keeps the unpacked system for reuse.
+# Needs root, a running Docker engine and debootstrap, which is installed with apt-get if missing. Takes about a minute.
 set -eu
 
 name=pyconsul-base suite=bookworm mirror='' keep='' force=''
@@ -26,11 +26,11 @@ done
 have_image() { docker image inspect "$1" >/dev/null 2>&1; }
 
 if [ -z "$force" ] && have_image "$name:$suite" && have_image "$name:$suite-slim"; then
-    echo "docker-base: $name:$suite and $name:$suite-slim are there already"
+    echo "docker-base: $name:$suite and $name:$suite-slim already exist"
     exit 0
 fi
 [ "$(id -u)" = 0 ] || { echo "docker-base: debootstrap needs root" >&2; exit 1; }
-docker info >/dev/null 2>&1 || { echo "docker-base: no Docker engine answers (scripts/docker-engine starts one)" >&2; exit 1; }
+docker info >/dev/null 2>&1 || { echo "docker-base: cannot reach a Docker engine (scripts/docker-engine starts one)" >&2; exit 1; }
 if ! command -v debootstrap >/dev/null 2>&1; then
     { apt-get update -qq && apt-get install -y -qq --no-install-recommends debootstrap; } >/dev/null 2>&1 \
         || { echo "docker-base: debootstrap is missing and apt-get cannot install it" >&2; exit 1; }
@@ -49,13 +49,13 @@ if [ ! -x "$root/usr/bin/python3" ]; then
     rm -f "$root.log"
 fi
 
-# What neither image needs.
+# Exclude files that neither image needs.
 set -- --exclude=./var/cache --exclude=./var/lib/apt/lists --exclude=./var/log --exclude=./usr/share/doc \
     --exclude=./usr/share/man --exclude=./usr/share/info --exclude=./usr/share/locale --exclude='__pycache__' \
     --exclude=./usr/share/lintian --exclude=./usr/share/bug
 tar -C "$root" -c "$@" . | docker import --change 'CMD ["python3"]' - "$name:$suite" >/dev/null
 
-# What a running agent does not need. The package database stays, so that scanners know the versions of what is left.
+# Exclude files that a running agent does not need. Keep the package database so that scanners can identify versions.
 lib=./usr/lib/$(ls "$root/usr/lib" | grep -- '-linux-gnu$' | head -n 1)
 set -- "$@" --exclude='./usr/bin/perl*' --exclude="$lib/perl-base" --exclude="$lib/perl" --exclude=./usr/share/perl5 \
     --exclude='./usr/bin/apt*' --exclude=./usr/lib/apt --exclude="$lib/libapt-*" --exclude=./usr/share/bash-completion \

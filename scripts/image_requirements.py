@@ -1,8 +1,8 @@
-"""What the image is to contain, from pyproject.toml and requirements.lock. Standard library only.
+"""Derive the image's dependencies from pyproject.toml and requirements.lock, using only the standard library.
 
 image_requirements.py DIR      writes DIR/requirements.txt (pyproject's dependencies) and
                                DIR/constraints.txt (the lock's versions)
-image_requirements.py DIR -v   checks every file of DIR/wheels against the lock's hashes; exit code 1 for a stranger
+image_requirements.py DIR -v   checks every file in DIR/wheels against the lock's hashes; exit code 1 on a mismatch
 """
 
 import hashlib
@@ -19,7 +19,7 @@ def canonical(name: str) -> str:
 
 
 def locked() -> dict[str, tuple[str, set[str]]]:
-    """name -> (version, sha256 sums of its files)."""
+    """Map each locked package to its version and the SHA-256 hashes of its files."""
     found: dict[str, tuple[str, set[str]]] = {}
     name = ""
     for line in (ROOT / "requirements.lock").read_text().splitlines():
@@ -43,7 +43,7 @@ def main() -> int:
             not in lock.get(canonical(file.name.split("-")[0]), ("", set()))[1]
         ]
         if bad:
-            print(f"not the files of requirements.lock: {', '.join(sorted(bad))}", file=sys.stderr)
+            print(f"these files do not match requirements.lock: {', '.join(sorted(bad))}", file=sys.stderr)
         return 1 if bad else 0
     wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     (target / "requirements.txt").write_text("".join(f"{line}\n" for line in wanted))

@@ -1,1 +1,1 @@
-"""The subjects of scripts/bench, one a module with `main(arguments) -> exit code`, and the frame they share."""
+"""The benchmarks and their shared code. Each benchmark has a `main(arguments)` that returns an exit code."""

@@ -1,12 +1,13 @@
-"""What ACLs cost: reads and DNS beside the same without ACLs, and a server with many tokens.
+"""Measure the overhead of ACLs on reads and DNS, and the cost of having many tokens.
 
     scripts/bench acl [--rounds 5] [--seconds 3] [--tokens 10000] [--policies 1000]
 
-Of each make two servers run side by side, one without ACLs and one that denies by default. The token's rules name what
-is read, so results are filtered row by row. Ratios are with / without ACLs, round by round.
+Each implementation runs two servers, one without ACLs and one that denies by default. The token's rules list the
+resources that are read, so results are filtered row by row. Ratios are with / without ACLs, per round.
 
-The bounds: reads and DNS keep 0.85 of their rate, and a repeated read takes 5 us more processor time at most. Tokens
-and policies, each used once, take at most 30 MiB; beside them a login with a first use takes under 50 ms.
+Limits: reads and DNS must keep 0.85 of their rate, and a repeated read may take at most 5 us more CPU time. The tokens
+and policies, each used once, may take at most 30 MiB. With all of them loaded, logging in and using the new token must
+take under 50 ms.
 """
 
 from __future__ import annotations
@@ -53,11 +54,11 @@ READS = {
     "health": ("/v1/health/service/web", ""),
     "health, consistent": ("/v1/health/service/web?consistent", ""),
 }
-"""Subject -> path and wrk's script. The answers of the first and the third are repeated, the others made anew."""
+"""The path and wrk script for each case. Only the first and third cases let the server reuse a response."""
 
 
 def ask(server: Server, line: str, body: object = None, token: str = ROOT) -> Any:
-    """The JSON of an answer that must be good."""
+    """Send a request that must succeed, and return its JSON response."""
     method, path = line.split()
     with contextlib.closing(http.client.HTTPConnection(server.address, HTTP_PORT, timeout=30)) as connection:
         connection.request(method, path, None if body is None else json.dumps(body), {"X-Consul-Token": token})
@@ -69,7 +70,7 @@ def ask(server: Server, line: str, body: object = None, token: str = ROOT) -> An
 
 
 def start(agents: Fleet, make: Make) -> tuple[Server, Server, str]:
-    """Servers without and with ACLs that hold the same, and the secret that reads it."""
+    """Start two servers with the same data, without and with ACLs. Return them and a token that can read the data."""
     (plain,), (guarded,) = agents.cluster(make), agents.cluster(make, 1, [ACLS])
     until(lambda: guarded.tried("GET", "/v1/acl/policies")[0] == 200, START_TIMEOUT_S, f"{make.label} has no ACLs")
     for server in (plain, guarded):
@@ -83,7 +84,7 @@ def start(agents: Fleet, make: Make) -> tuple[Server, Server, str]:
 
 
 def in_turn(plain: Server, guarded: Server, rounds: int, measure: Callable[[Server], Any]) -> list[tuple[Any, Any]]:
-    """(without, with) of each round, after one that does not count."""
+    """Return each round's results without and with ACLs, after one warm-up round."""
     found = []
     for number in range(rounds + 1):
         order = 1 if number % 2 else -1
@@ -93,7 +94,7 @@ def in_turn(plain: Server, guarded: Server, rounds: int, measure: Callable[[Serv
 
 
 def rates(plain: Server, guarded: Server, secret: str, chosen: argparse.Namespace) -> Iterator[tuple[str, str, bool]]:
-    """Subject, what was measured, and whether its bound is kept."""
+    """Measure the request rates. Each result has a title, the measurement and whether it is within its limit."""
 
     def read(path: str, script: str, server: Server) -> Any:
         header = f'wrk.headers["X-Consul-Token"] = "{secret}"\n' if server is guarded else ""
@@ -115,7 +116,7 @@ def rates(plain: Server, guarded: Server, secret: str, chosen: argparse.Namespac
 
 
 def size(server: Server, chosen: argparse.Namespace) -> Iterator[tuple[str, str, bool]]:
-    """The same for many tokens."""
+    """Measure memory use and login time with many tokens. The results have the same form as in `rates`."""
 
     def policy(number: int) -> None:
         rules = RULES + rule("key_prefix", f"team{number}/", "write") + rule("service", f"team{number}", "write")
@@ -148,7 +149,7 @@ def size(server: Server, chosen: argparse.Namespace) -> Iterator[tuple[str, str,
 
 
 def main(arguments: list[str]) -> int:
-    """Measure each make in turn; the exit code is 1 when ours misses a bound."""
+    """Measure each implementation in turn. Return 1 if pyconsul misses a limit."""
     options = parser(__doc__, rounds=5, seconds=3)
     options.add_argument("--tokens", type=int, default=10_000)
     options.add_argument("--policies", type=int, default=1000)
@@ -159,11 +160,11 @@ def main(arguments: list[str]) -> int:
         for make in found:
             with fleet(chosen) as agents:
                 plain, guarded, secret = start(agents, make)
-                # Memory first: what was used once is not given back.
+                # Measure memory first, because a process does not release memory that it has used.
                 for part in (size(guarded, chosen), rates(plain, guarded, secret, chosen)):
                     for subject, text, kept in part:
                         print(f"acl {subject:<20} {make.label:<8} {text}", flush=True)
                         if make.label == OURS and not kept:
                             missed.append(subject)
-    print(f"missed: {'; '.join(missed)}" if missed else "all bounds are kept", flush=True)
+    print(f"missed: {'; '.join(missed)}" if missed else "all limits met", flush=True)
     return int(bool(missed))

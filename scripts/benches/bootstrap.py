@@ -1,9 +1,9 @@
-"""Three empty servers, started at once: seconds until one of them says who leads, and until a write succeeds.
+"""Measure how long three new servers, started together, take to report a leader and to accept a write.
 
     scripts/bench bootstrap [--rounds 10] [--multipliers 5 1] [--consul]
 
-Counted from the start of the first process, Python's own start included, and from the first HTTP answer of the last of
-the three: by then each has listened, but perhaps not met the others.
+Times are measured from two points: the start of the first process, which includes Python's startup, and the first HTTP
+response from the slowest server. By then all three are listening, but may not have found each other.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ POLL_S = 0.005
 
 
 def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Figure]:
-    """The times."""
+    """Measure the time to the first leader and the first write."""
     figures = [
         Figure("first leader of three, from the start of the processes", LIMIT),
-        Figure("first leader of three, from the last one's first answer", LIMIT),
+        Figure("first leader of three, from when all respond to HTTP", LIMIT),
         Figure("first write of three, from the start of the processes"),
     ]
     for _ in range(options.rounds):
@@ -44,7 +44,7 @@ def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Fi
 
 
 def at_once(looks: list[Callable[[], bool]]) -> Callable[[], list[float]]:
-    """Look at several things from now on, each in a thread of its own; when each came true, once all have."""
+    """Poll each condition in its own thread until all are true. Return the time at which each became true."""
     times: list[float] = [0.0] * len(looks)
 
     def watch(number: int) -> None:
@@ -78,5 +78,5 @@ def _writes(server: Server) -> bool:
 
 
 def main(arguments: list[str]) -> int:
-    """Measure."""
+    """Run the benchmark and return the exit code."""
     return run(options_of(__doc__).parse_args(arguments), measure)

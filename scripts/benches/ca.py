@@ -1,7 +1,7 @@
-"""Leaf certificates a second, and the longest stall of the server's event loop meanwhile.
+"""Measure the rate of issuing leaf certificates, and the server's longest event loop stall under that load.
 
-One server with a data directory and no signing limit is asked over HTTP for the leaves of ever new services, so it
-makes the keys too. Exit code 1 when a goal is missed.
+One server runs with a data directory and no signing limit. Each HTTP request is for a new service, so the server also
+generates the keys. The exit code is 1 if a goal is missed.
 """
 
 import argparse
@@ -35,7 +35,7 @@ def signs(agent):
 
 
 async def load(address, connections, end):
-    """How many leaves were made."""
+    """Request leaf certificates until `end`, and return how many were issued."""
     numbers = itertools.count()
 
     async def ask():
@@ -63,7 +63,7 @@ def main(arguments: list[str]) -> int:
         agent = AgentProcess(words_of(program, "ca", address, folder / "data", *FLAGS), address, folder / "log").start()
         try:
             if not until(lambda: signs(agent), 60):
-                raise SystemExit(f"the server signs nothing:\n{agent.log()}")
+                raise SystemExit(f"the server did not sign a certificate:\n{agent.log()}")
             began, cpu_s = time.monotonic(), agent.cpu_s()
             count = asyncio.run(load(address, given.connections, began + given.seconds))
             ended, cpu_s = time.monotonic(), agent.cpu_s() - cpu_s

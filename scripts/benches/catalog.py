@@ -1,10 +1,10 @@
-"""10,000 services on 100 nodes: how long their registration takes, and what the server's memory is afterwards.
+"""Measure the time to register 10,000 services on 100 nodes, and the server's memory use afterwards.
 
     scripts/bench catalog [--services 10000] [--nodes 100] [--connections 8] [--rounds 1] [--against REV]
 
-Each service has a name of its own, a check and two tags, and is one PUT to /v1/catalog/register of a single server
-with its data on disk; so many connections send them, each one after the other. Registration must take no longer than a
-real Consul's in the same run, or than 30 s, and resident memory be 190 MiB at most.
+Each service has a unique name, a check and two tags. It is registered with one PUT to /v1/catalog/register on a single
+server that stores its data on disk. Each connection sends its requests sequentially. Registration must take no longer
+than Consul's in the same run, or than 30 s, and resident memory must not exceed 190 MiB.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SETTLE_S = 3.0
 
 
 def row(number: int, nodes: int) -> bytes:
-    """The registration of one service."""
+    """Build the registration request for one service."""
     node = f"node-{number % nodes:03}"
     service = f"service-{number:05}"
     return json.dumps(
@@ -38,7 +38,7 @@ def row(number: int, nodes: int) -> bytes:
 
 
 def register(server: Server, services: int, nodes: int, connections: int) -> float:
-    """Register all; seconds. Raises RuntimeError when one was refused."""
+    """Register all services and return the elapsed seconds. Raises RuntimeError if a registration is rejected."""
     failures: list[str] = []
 
     def send(first: int) -> None:
@@ -69,7 +69,7 @@ def register(server: Server, services: int, nodes: int, connections: int) -> flo
 
 
 def main(arguments: list[str]) -> int:
-    """Measure each make; the exit code is 1 when a limit is missed."""
+    """Measure each implementation. Return 1 if a limit is missed."""
     options = parser(__doc__, rounds=1, seconds=0)
     options.add_argument("--services", type=int, default=10_000)
     options.add_argument("--nodes", type=int, default=100)
@@ -91,7 +91,7 @@ def main(arguments: list[str]) -> int:
             taken.setdefault(make.label, []).append(seconds)
             resident.setdefault(make.label, []).append(mib)
             print(f"catalog {make.label:<8} registered in {seconds:6.1f} s, {cpu / chosen.services * 1e6:5.0f} us of "
-                  f"processor each, resident {mib:6.1f} MiB", flush=True)  # fmt: skip
+                  f"CPU time each, resident {mib:6.1f} MiB", flush=True)  # fmt: skip
             agents.stop(server)
 
         for number in range(chosen.rounds):

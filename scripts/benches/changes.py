@@ -1,14 +1,18 @@
-"""The journal of changes: what it costs writers, and what one changed key of a large tree costs its readers.
+"""Measure the change journal's overhead on writes, and the cost of notifying readers of a large tree.
 
     scripts/bench changes [--keys 100000] [--readers 5000] [--tree-readers 10] [--rows 1000000] [--rounds 5]
                           [--seconds 2]
 
-Writes are those of `scripts/bench kv` on one server: with the journal, with values too, and without it; then
-the same with ACLs, where each write names its actor. A token that may read one key in 10,000 asks for its newest 100
-changes among ROWS; the time is the server's processor for a read, from files that it has just opened. Then one key of
-KEYS is written, while readers wait on a connection each: at /v1/changes, at its event stream, at `?recurse` (only
-TREE_READERS, since each gets the whole tree), and at a watch of etcd if there is one on the path. The time is from
-before the write until the last reader has all of its answer; the readers are this process, on the same processors.
+First, the `scripts/bench kv` workload runs on one server: with the journal, with values in the journal, and without a
+journal. This is repeated with ACLs, where each write records its actor.
+
+Next, a token that can read one key in 10,000 requests its latest 100 changes out of ROWS. The result is the server's
+CPU time per read, from freshly opened files.
+
+Finally, one key out of KEYS is written while readers wait, each on its own connection. They use /v1/changes, its event
+stream, `?recurse` (only TREE_READERS of them, since each receives the whole tree), or an etcd watch if etcd is in PATH.
+The time runs from just before the write until the last reader has its full response. The readers run in this process
+and share the server's CPUs.
 """
 
 from __future__ import annotations
@@ -51,7 +55,7 @@ NARROW_ROWS, NARROW_READS = 100, 25
 SETTINGS = {OURS: "", "with values": 'kv_prefixes=[""]', "without": "enabled=false"}
 PREFIX = "tree/"
 LAST_KEY = f"{PREFIX}~changed"
-"""The last of the tree, so that who has its value has the whole answer."""
+"""The last key in the tree. A reader that has seen its value has received the whole response."""
 ANSWER_TIMEOUT_S = 120.0
 ETCD_PER_TXN = 128
 NARROW_RULES = 'key_prefix "team/" { policy = "read" }'
@@ -62,7 +66,7 @@ ACLS = f'-hcl=acl{{enabled=true default_policy="deny" tokens{{initial_management
 
 
 def write_rates(make: Make, chosen: argparse.Namespace, *flags: str) -> bool:
-    """Whether writes keep their rate."""
+    """Measure the write rate with and without the journal, and return whether it meets the goal."""
     with fleet(chosen) as agents:
         servers = {
             label: agents.cluster(make, extra=[f"-hcl=history{{{text}}}", *flags]) for label, text in SETTINGS.items()
@@ -78,7 +82,7 @@ def write_rates(make: Make, chosen: argparse.Namespace, *flags: str) -> bool:
 
 
 def narrow_read_s(make: Make, chosen: argparse.Namespace) -> float:
-    """Processor seconds for the newest rows of a narrow token, which lie evenly among all others."""
+    """Return the CPU seconds to read the latest rows visible to a restricted token. These are spread evenly."""
     with fleet(chosen) as agents:
         (server,) = agents.cluster(make, extra=[ACLS, f"-hcl=history{{max_bytes={2**30}}}"])
         until(lambda: server.tried("GET", "/v1/acl/token/self")[0] == 200, START_TIMEOUT_S, "ACLs are not ready")
@@ -91,13 +95,13 @@ def narrow_read_s(make: Make, chosen: argparse.Namespace) -> float:
         server.request("GET", "/v1/snapshot")  # so that the start below replays nothing
         server.stop()
         server = agents.again(server)
-        until(lambda: server.tried("GET", "/v1/kv/team/0")[0] == 200, START_TIMEOUT_S, "the server is not back")
+        until(lambda: server.tried("GET", "/v1/kv/team/0")[0] == 200, START_TIMEOUT_S, "the server did not restart")
         used = _at_rest(server)
-        for number in range(NARROW_READS):  # each is another question, so that no answer is reused
+        for number in range(NARROW_READS):  # each query differs, so no response is reused
             target = f"/v1/changes?newest&limit={NARROW_ROWS}&before={2**40 + number}"
             rows = server.call("GET", target, headers={"X-Consul-Token": secret}).json()["Changes"]
             if [row["Key"] for row in rows] != [f"team/{part}" for part in range(NARROW_ROWS)]:
-                raise RuntimeError(f"the narrow token was given {len(rows)} rows, not its {NARROW_ROWS}")
+                raise RuntimeError(f"the narrow token received {len(rows)} rows instead of {NARROW_ROWS}")
         seconds = (server.cpu_s() - used) / NARROW_READS
     print(
         f"the newest {NARROW_ROWS} of {chosen.rows} rows for a narrow token: {seconds * 1e3:.1f} ms of processor time"
@@ -106,7 +110,7 @@ def narrow_read_s(make: Make, chosen: argparse.Namespace) -> float:
 
 
 def _at_rest(server: Server) -> float:
-    """Its processor seconds, once they hardly grow."""
+    """Wait until the server is almost idle, and return its CPU time in seconds."""
     used = -1.0
     while server.cpu_s() - used > 0.03:
         used = server.cpu_s()
@@ -116,7 +120,7 @@ def _at_rest(server: Server) -> float:
 
 @dataclass(frozen=True)
 class Way:
-    """How readers learn of a write. `ask` is what one sends now; `write` sets the key."""
+    """One way for readers to learn of a write. `ask` builds a reader's next request, and `write` sets the key."""
 
     title: str
     server: AgentProcess
@@ -158,7 +162,7 @@ class Round:
 
 
 async def one_round(way: Way) -> tuple[float, float, float]:
-    """Seconds until the last reader has it, bytes for each, and seconds of the server's processor."""
+    """Write once. Return the seconds until the last reader is notified, bytes per reader and server CPU seconds."""
     loop, value, request = asyncio.get_running_loop(), b"at %d" % time.time_ns(), way.ask()
     state, transports = Round(way.readers, value), []
     try:
@@ -169,7 +173,7 @@ async def one_round(way: Way) -> tuple[float, float, float]:
             )
             transports += [transport for transport, _ in await asyncio.gather(*dials)]
         used = -1.0
-        while way.server.cpu_s() - used > 0.03:  # until all wait
+        while way.server.cpu_s() - used > 0.03:  # until all readers are blocked
             used = way.server.cpu_s()
             await asyncio.sleep(0.5)
         state.received, used, began = 0, way.server.cpu_s(), time.perf_counter()
@@ -183,9 +187,9 @@ async def one_round(way: Way) -> tuple[float, float, float]:
 
 
 def measured(way: Way, rounds: int) -> dict[str, str]:
-    """A row of the table: medians."""
+    """Run the rounds and return their medians as a table row."""
     seconds, size, cpu_s = map(median, zip(*(asyncio.run(one_round(way)) for _ in range(rounds)), strict=True))
-    row = {"way": way.title, "readers": f"{way.readers}", "last has it, ms": f"{seconds * 1e3:.1f}"}
+    row = {"way": way.title, "readers": f"{way.readers}", "last notified, ms": f"{seconds * 1e3:.1f}"}
     row |= {"bytes each": f"{size:.0f}", "server cpu, ms": f"{cpu_s * 1e3:.0f}"}
     print(*row.values(), sep="; ", flush=True)
     return row
@@ -200,7 +204,7 @@ def _keys(count: int) -> list[str]:
 
 
 def ways_of_an_agent(server: Server, chosen: argparse.Namespace) -> list[Way]:
-    """The server gets the tree."""
+    """Write the tree to the server, and return the ways to watch it."""
     value = _text(b"v" * VALUE_BYTES)
     server.transact([{"KV": {"Verb": "set", "Key": key, "Value": value}} for key in _keys(chosen.keys)])
 
@@ -221,7 +225,7 @@ def ways_of_an_agent(server: Server, chosen: argparse.Namespace) -> list[Way]:
 
 
 def rows_of_etcd(chosen: argparse.Namespace) -> list[dict[str, str]]:
-    """Of one server. Raises Missing."""
+    """Measure watches on a single etcd server. Raises Missing."""
     with tempfile.TemporaryDirectory(prefix="bench-", dir=chosen.data) as folder:
         store = Etcd([f"{chosen.net}.201"], Path(folder))
         (server,) = store.servers
@@ -234,7 +238,7 @@ def rows_of_etcd(chosen: argparse.Namespace) -> list[dict[str, str]]:
 
         server.start()
         try:
-            until(lambda: "ready to serve client" in server.log(), START_TIMEOUT_S, "etcd does not serve")
+            until(lambda: "ready to serve client" in server.log(), START_TIMEOUT_S, "etcd did not become ready")
             keys = _keys(chosen.keys)
             for begin in range(0, len(keys), ETCD_PER_TXN):
                 put(keys[begin : begin + ETCD_PER_TXN], b"v" * VALUE_BYTES)
@@ -251,7 +255,7 @@ def rows_of_etcd(chosen: argparse.Namespace) -> list[dict[str, str]]:
 
 
 def main(arguments: list[str]) -> int:
-    """Writers, then readers."""
+    """Run the write benchmarks, then the read benchmarks."""
     options = parser(__doc__, rounds=5, seconds=2)
     options.add_argument("--keys", type=count, default=100_000)
     options.add_argument("--readers", type=count, default=5000)
@@ -273,8 +277,8 @@ def main(arguments: list[str]) -> int:
                 (server,) = agents.cluster(make, extra=extra)
                 rows += [measured(way, chosen.rounds) for way in ways_of_an_agent(server, chosen)]
     ours = [row for row in rows if row["way"].startswith(OURS) and "recurse" not in row["way"]]
-    slowest_s = max(float(row["last has it, ms"]) for row in ours) / 1e3
-    goals[f"all readers have a change within {READERS_GOAL_S:g} s"] = slowest_s <= READERS_GOAL_S
+    slowest_s = max(float(row["last notified, ms"]) for row in ours) / 1e3
+    goals[f"all readers receive a change within {READERS_GOAL_S:g} s"] = slowest_s <= READERS_GOAL_S
     try:
         rows += rows_of_etcd(chosen)
     except Missing as error:

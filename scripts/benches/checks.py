@@ -1,11 +1,11 @@
-"""A thousand checks on one client agent: HTTP, TCP and scripts in equal parts, every 10 s.
+"""Run 1,000 checks on one client agent every 10 s, split evenly between HTTP, TCP and scripts.
 
     scripts/bench checks [--checks 1000] [--seconds 60]
 
-A server and a client agent of this tree; the checks' targets are here and note when they are asked. Printed is how late
-the client's event loop was (measured inside it), what it used of one processor (its own, and its scripts'), how many
-runs of checks were missed or late, and whether anti-entropy wrote to the catalog although nothing had changed. Absolute
-figures of a machine that others use too are upper bounds. The exit code is 1 when a promise is broken.
+A server and a client agent run from this checkout. The check targets run in this process and record each probe. The
+output shows the client's event loop lag (measured inside the agent), the CPU use of the agent and its scripts, the
+number of missed or late check runs, and whether anti-entropy wrote to the catalog although nothing had changed. On a
+shared machine, treat the figures as upper bounds. The exit code is 1 if a goal is missed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.support.waiting import wait_for
 LAG_P99_S_MAX = 0.05
 CPU_SHARE_MAX = 0.6
 LATE_S = 1.0
-"""A run that begins this much after its interval is late; a whole interval after, it is missed."""
+"""A check run is late if it starts this long after it was due. After a whole interval, it counts as missed."""
 
 SAMPLER = """
 import asyncio, json, sys, time
@@ -58,13 +58,14 @@ arguments = sys.argv[1:]
 sys.argv.append(path)
 sys.exit(main(arguments))
 """
-"""Runs an agent and notes how late its loop wakes from sleeps of 10 ms, and for how much of that it was ready to run
-but others had the processors.
+"""A program that runs an agent and records how late its event loop wakes from 10 ms sleeps.
+
+It also records how much of that delay was spent waiting for a CPU.
 """
 
 
 class Targets:
-    """What HTTP and TCP checks ask: notes when each is asked. Lives on a thread of its own."""
+    """The targets of the HTTP and TCP checks. They run in their own thread and record the time of each probe."""
 
     def __init__(self, ports: int) -> None:
         self.asked: dict[str, list[float]] = defaultdict(list)
@@ -112,13 +113,13 @@ class Targets:
             self.tcp_ports.append(port)
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the thread."""
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
 
 
 def configuration(count: int, targets: Targets, folder: Path, interval_s: int) -> dict[str, object]:
-    """The checks, one third of each kind; a script leaves a line with the time."""
+    """Build the check definitions, a third of each kind. Each script check appends a timestamp to a file."""
     checks: list[dict[str, object]] = []
     for number in range(count):
         check: dict[str, object] = {"id": f"c{number}", "name": f"c{number}", "interval": f"{interval_s}s"}
@@ -133,7 +134,7 @@ def configuration(count: int, targets: Targets, folder: Path, interval_s: int) -
 
 
 def agent(folder: Path, address: str, flags: list[str], *, lag: Path | None = None) -> AgentProcess:
-    """Start an agent of this tree."""
+    """Start an agent from this checkout."""
     program = [sys.executable, "-c", SAMPLER, str(lag)] if lag else OURS
     name = address.rpartition(".")[2]
     words = words_of(program, f"n{name}", address, folder / f"data.{name}", *flags)
@@ -141,7 +142,7 @@ def agent(folder: Path, address: str, flags: list[str], *, lag: Path | None = No
 
 
 def ask(asked: AgentProcess, path: str) -> tuple[int, str, bytes]:
-    """(status, X-Consul-Index, body) of a GET; status 0 while nobody answers."""
+    """Send a GET and return (status, X-Consul-Index, body). The status is 0 if there is no response."""
     try:
         reply = asked.call("GET", path, timeout_s=5)
     except OSError:
@@ -150,13 +151,13 @@ def ask(asked: AgentProcess, path: str) -> tuple[int, str, bytes]:
 
 
 def passing(server: AgentProcess, node: str) -> int:
-    """How many checks of the node pass in the catalog."""
+    """Count the node's passing checks in the catalog."""
     status, _, body = ask(server, f"/v1/health/node/{node}")
     return sum(check["Status"] == "passing" for check in json.loads(body)) if status == 200 else 0
 
 
 def gaps(runs: dict[str, list[float]], begin: float, end: float, interval_s: float) -> tuple[list[float], list[str]]:
-    """How late each run began beyond its interval, and the checks that missed one."""
+    """Return how late each run started, and the checks that missed an interval."""
     late, missed = [], []
     for name, times in runs.items():
         inside = [moment for moment in times if begin <= moment <= end]
@@ -170,7 +171,7 @@ def gaps(runs: dict[str, list[float]], begin: float, end: float, interval_s: flo
 
 
 def measure(chosen: argparse.Namespace, folder: Path) -> bool:
-    """Run it all; whether every promise was kept."""
+    """Run the benchmark and return whether all goals were met."""
     server_at, client_at = f"{chosen.net}.11", f"{chosen.net}.12"
     targets = Targets(chosen.checks // 3 + 1)
     (folder / "checks.json").write_text(json.dumps(configuration(chosen.checks, targets, folder, chosen.interval)))
@@ -210,13 +211,13 @@ def measure(chosen: argparse.Namespace, folder: Path) -> bool:
     own, children = ((b - a) / seconds for a, b in zip(used, after, strict=True))
     late, missed = gaps(runs, began, ended, chosen.interval)
     p99 = statistics.quantiles(own_lags, n=100)[98]
-    print(f"checks: {chosen.checks} every {chosen.interval} s, {seconds:.0f} s, {len(runs)} targets asked")
+    print(f"checks: {chosen.checks} every {chosen.interval} s, {seconds:.0f} s, {len(runs)} targets probed")
     for name, these in (("loop lag", lags), ("without waiting for a processor", own_lags)):
         high, most = statistics.quantiles(these, n=100)[98] * 1e3, max(these) * 1e3
         print(f"  {name}: median {statistics.median(these) * 1e3:.1f} ms, p99 {high:.1f} ms, max {most:.1f} ms")
-    print(f"  processor: {own:.0%} of one, scripts {children:.0%}")
+    print(f"  processor: {own:.0%} of one core, scripts {children:.0%}")
     behind = statistics.quantiles(late, n=100)[98] * 1e3
-    print(f"  runs: {len(late)}, p99 of beginning after the interval {behind:.0f} ms, missed {len(missed)}")
+    print(f"  runs: {len(late)}, p99 start delay {behind:.0f} ms, missed {len(missed)}")
     print(f"  catalog index: {index} before, {index_after} after")
     kept = {
         f"own loop lag p99 below {LAG_P99_S_MAX * 1e3:.0f} ms": p99 < LAG_P99_S_MAX,
@@ -230,14 +231,14 @@ def measure(chosen: argparse.Namespace, folder: Path) -> bool:
 
 
 def main(arguments: list[str]) -> int:
-    """Measure once."""
+    """Run the benchmark once and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="scripts/bench checks", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--checks", type=int, default=1000, help="how many (1000)")
-    parser.add_argument("--interval", type=int, default=10, help="seconds between runs of each (10)")
+    parser.add_argument("--checks", type=int, default=1000, help="number of checks (1000)")
+    parser.add_argument("--interval", type=int, default=10, help="seconds between runs of each check (10)")
     parser.add_argument("--seconds", type=float, default=60, help="length of the measurement (60)")
-    parser.add_argument("--net", default="127.0.61", help="agents live on NET.11 and NET.12 (127.0.61)")
+    parser.add_argument("--net", default="127.0.61", help="agents listen on NET.11 and NET.12 (127.0.61)")
     chosen = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="bench-", dir="/var/tmp") as scratch:
         return 0 if measure(chosen, Path(scratch)) else 1

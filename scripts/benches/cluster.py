@@ -1,9 +1,10 @@
-"""Print four figures: image size, first leader of three empty servers, memory of an idle server, start to first answer.
+"""Measure the image size, the time to elect a first leader, idle server memory and agent startup time.
 
     scripts/bench cluster [--net 127.0.0] [--port-base 8300] [--python PATH] [--image pyconsul] [--rounds 3]
 
-Servers run as processes on loopback addresses, with raft_multiplier 1 as in the image. The first-leader time is counted
-from the start of the first process; the servers come up together and -retry-join is not needed. Times are medians.
+Three servers run as processes on loopback addresses, with raft_multiplier 1 as in the image. The time to the first
+leader is measured from the start of the first process. The servers start together, so -retry-join is not needed. Times
+are medians.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from pathlib import Path
 
 
 def image_size(image: str) -> str:
-    """Uncompressed, as `docker images` counts."""
+    """Return the uncompressed image size, as `docker images` reports it."""
     try:
         done = subprocess.run(
             ["docker", "image", "inspect", "-f", "{{.Size}}", image], capture_output=True, text=True, check=False
@@ -80,5 +81,5 @@ def main(arguments: list[str]) -> int:
     print(f"image size                                {image_size(options.image)}")
     print(f"first leader of three empty servers       {statistics.median(leader_s):.2f} s")
     print(f"memory of an idle follower (RSS)          {statistics.median(resident_kb) / 1024:.0f} MiB")
-    print(f"agent start to first HTTP answer          {statistics.median(answer_s):.2f} s")
+    print(f"agent start to first HTTP response        {statistics.median(answer_s):.2f} s")
     return 0

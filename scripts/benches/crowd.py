@@ -1,10 +1,11 @@
-"""Many watchers of one large answer, with gzip: the longest turn of each event loop, and whether the leader stays.
+"""Measure event loop stalls and leader stability while many clients watch one large, gzipped response.
 
     scripts/bench crowd [--watchers 500] [--writes 20] [--only key tree health] [--tokens 1 50]
 
-Three servers and a client agent, with ACLs. The watchers wait at the leader, at a follower and at the client agent in
-turn, and each write is made when all have the last one. The key has 250 kB of random bytes, the tree 500 keys of 500
-bytes, the service 100 instances. Fails on an election, or when a turn takes more than 100 ms of processor time.
+Three servers and a client agent run with ACLs. The watchers connect to the leader, a follower and the client agent in
+turn. Each write is sent once all watchers have seen the previous one. The key has 250 kB of random bytes, the tree has
+500 keys of 500 bytes, and the service has 100 instances. The benchmark fails if there is an election, or if one event
+loop iteration takes more than 100 ms of CPU time.
 """
 
 from __future__ import annotations
@@ -35,19 +36,19 @@ Write = Callable[[int], None]
 
 
 def key(server: Server) -> tuple[str, Write]:
-    """The path to watch, and what changes its answer."""
+    """Return the path for watching one large key, and a function that changes the key."""
     return "/v1/kv/ring?", lambda _: server.put("/v1/kv/ring", random.randbytes(KEY_BYTES))
 
 
 def tree(server: Server) -> tuple[str, Write]:
-    """As `key`."""
+    """Return the path for watching a key tree, and a function that changes the tree."""
     values = (base64.b64encode(random.randbytes(TREE_VALUE_BYTES)).decode() for _ in range(TREE_KEYS))
     server.transact([{"KV": {"Verb": "set", "Key": f"tree/{n}", "Value": value}} for n, value in enumerate(values)])
     return "/v1/kv/tree/?recurse&", lambda number: server.put("/v1/kv/tree/0", b"%f" % time.time())
 
 
 def health(server: Server) -> tuple[str, Write]:
-    """As `key`."""
+    """Return the path for watching a service's health, and a function that changes the service."""
 
     def register(number: int) -> None:
         check = {"Name": "up", "ServiceID": "web", "Status": "passing", "Output": str(time.time())}
@@ -63,14 +64,14 @@ SUBJECTS = {subject.__name__: subject for subject in (key, tree, health)}
 
 
 def tokens(server: Server, number: int) -> list[str]:
-    """The secrets of so many tokens that read everything."""
+    """Create `number` tokens that can read everything, and return their secrets."""
     server.put("/v1/acl/policy", json.dumps({"Name": "reader", "Rules": READER}).encode())
     body = json.dumps({"Policies": [{"Name": "reader"}]}).encode()
     return [json.loads(server.request("PUT", "/v1/acl/token", body)[1])["SecretID"] for _ in range(number)]
 
 
 def watch(agent: Server, path: str, write: Write, secrets: Sequence[str], watchers: int, writes: int) -> None:
-    """Let the watchers follow the writes. Raises RuntimeError when one gets another answer than the rest."""
+    """Run the watchers through a series of writes. Raises RuntimeError if their responses differ."""
     with ExitStack() as stack:
         links = [
             stack.enter_context(closing(http.client.HTTPConnection(agent.address, HTTP_PORT, timeout=120)))
@@ -92,12 +93,12 @@ def watch(agent: Server, path: str, write: Write, secrets: Sequence[str], watche
 
 
 def terms(servers: Sequence[Server]) -> list[str]:
-    """The raft term of each."""
+    """Return each server's Raft term."""
     return [json.loads(server.request("GET", "/v1/agent/self")[1])["Stats"]["raft"]["term"] for server in servers]
 
 
 def measure(name: str, work: Callable[[], None], agents: Sequence[Server], folder: Path, writes: int) -> bool:
-    """Print a row; whether it holds. The last of `agents` is the client agent."""
+    """Print a result row and return whether it is within the limits. The last of `agents` is the client agent."""
 
     def turns() -> list[list[str]]:
         return [(folder / f"{agent.pid}.turns").read_text().split() for agent in agents]
@@ -114,12 +115,14 @@ def measure(name: str, work: Callable[[], None], agents: Sequence[Server], folde
 
 
 def main(arguments: list[str]) -> int:
-    """Measure."""
+    """Run the benchmark and return the exit code."""
     made = parser(__doc__, rounds=1, seconds=0)
     made.add_argument("--watchers", type=count, default=500)
     made.add_argument("--writes", type=count, default=20)
     made.add_argument("--only", nargs="+", choices=SUBJECTS, default=list(SUBJECTS))
-    made.add_argument("--tokens", nargs="+", type=count, default=[1, 50], help="how many the watchers share (1 50)")
+    made.add_argument(
+        "--tokens", nargs="+", type=count, default=[1, 50], help="number of tokens that the watchers share (1 50)"
+    )
     options = made.parse_args(arguments)
     allow_connections(options.watchers)
     holds = True

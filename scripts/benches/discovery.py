@@ -1,14 +1,15 @@
-"""Calling a service by its name: what it adds to httpx's own time, and an application through the loss of the quorum.
+"""Measure the overhead that service discovery adds to httpx, and how an application survives a loss of quorum.
 
     scripts/bench discovery [--rounds 9] [--seconds 1] [--clients 200] [--outage 60]
 
-Three servers and a client agent deny by default; the two programs of examples/discovery run at that agent, with a token
-for their services only. First httpx asks the stock by name and by address in turn, request by request; the ratio is of
-this process's processor time, so the stock's share does not hide anything. Then CLIENTS ask the front without a pause:
-for 5 s, for OUTAGE seconds after the leader and another server are killed, and until 5 s after these are back. A relay
-before the agent counts every request of the two programs.
+Three servers and a client agent run with default-deny ACLs. The two programs in examples/discovery use the client
+agent, with a token limited to their services. First, httpx calls the stock service by name and by address in
+alternation. The ratio compares only this process's CPU time, so the stock service cannot mask the overhead. Then
+CLIENTS clients call the front end continuously: for 5 s, for OUTAGE seconds after the leader and another server are
+killed, and until 5 s after both are back. A relay in front of the agent counts the two programs' requests.
 
-The bounds: discovery adds under 10 %; no request fails; Consul gets under one request for each 1,000 of the front.
+Limits: discovery adds under 10 %, no request fails, and Consul receives less than one request per 1,000 front-end
+requests.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ Get = Callable[[str], Awaitable[httpx.Response]]
 
 
 class Relay:
-    """Passes connections on to an agent, and counts the requests by their token."""
+    """Forwards connections to an agent, and counts the requests per token."""
 
     def __init__(self, agent: Server, token: str) -> None:
         self._agent, self._token = agent, token.encode()
@@ -74,7 +75,7 @@ class Relay:
 
 @contextlib.asynccontextmanager
 async def program(role: str, consul: Consul, url: str, token: str) -> AsyncIterator[str]:
-    """A program of the example; its URL, once it is passing."""
+    """Run one of the example programs, and yield its URL once its health check passes."""
     environ = {**os.environ, "CONSUL_HTTP_ADDR": url, "CONSUL_HTTP_TOKEN": token, "PYTHONPATH": str(ROOT)}
     process = await asyncio.create_subprocess_exec(
         sys.executable, ROOT / "examples/discovery/shop.py", role, env=environ, stdout=asyncio.subprocess.DEVNULL
@@ -88,7 +89,7 @@ async def program(role: str, consul: Consul, url: str, token: str) -> AsyncItera
 
 
 async def ratios(by_name: Get, by_address: Get, url: str, chosen: argparse.Namespace) -> list[float]:
-    """Processor time by name / by address, for each round after one that does not count."""
+    """Return each round's ratio of CPU time by name to CPU time by address, after one warm-up round."""
     found = []
     for _ in range(chosen.rounds + 1):
         used, end = [0.0, 0.0], time.monotonic() + chosen.seconds
@@ -103,7 +104,7 @@ async def ratios(by_name: Get, by_address: Get, url: str, chosen: argparse.Names
 
 
 async def costs(consul: Consul, token: str, url: str, chosen: argparse.Namespace) -> dict[str, list[float]]:
-    """The ratios of both kinds of httpx."""
+    """Measure the overhead for httpx's sync and async clients."""
 
     def awaitable(client: httpx.Client) -> Get:
         async def get(target: str) -> httpx.Response:
@@ -126,7 +127,7 @@ async def costs(consul: Consul, token: str, url: str, chosen: argparse.Namespace
 
 @contextlib.asynccontextmanager
 async def load(url: str, clients: int) -> AsyncIterator[Counter[str]]:
-    """Counts the statuses and errors of requests while the block runs."""
+    """Send requests while the block runs, and count their statuses and errors."""
     outcomes: Counter[str] = Counter()
     ended = asyncio.Event()
 
@@ -150,21 +151,23 @@ async def load(url: str, clients: int) -> AsyncIterator[Counter[str]]:
 
 
 async def lose_quorum(agents: Fleet, servers: list[Server], outage_s: float) -> None:
-    """Kill the first two, and bring them back."""
+    """Kill the first two servers, and restart them after `outage_s` seconds."""
     await asyncio.sleep(CALM_S)
     for server in servers[:2]:
         agents.stop(server)
     await asyncio.sleep(outage_s)
     if await asyncio.to_thread(leader_of, servers[2]):
-        raise RuntimeError("the outage is too short: the last server still names a leader")
+        raise RuntimeError("the outage is too short: the last server still reports a leader")
     for server in servers[:2]:
         agents.again(server)
-    await asyncio.to_thread(until, lambda: leader_of(servers[2]) != "", START_TIMEOUT_S, "no leader came back")
+    await asyncio.to_thread(
+        until, lambda: leader_of(servers[2]) != "", START_TIMEOUT_S, "no leader was elected after the outage"
+    )
     await asyncio.sleep(CALM_S)
 
 
 async def measure(agents: Fleet, servers: list[Server], agent: Server, chosen: argparse.Namespace) -> dict[str, str]:
-    """A row of the table."""
+    """Run the measurements and return a table row."""
     async with Consul(agent.url, token=MANAGEMENT) as admin:
         await admin.acl.create_policy("shop", RULES)
         token = (await admin.acl.create_token(policies=["shop"])).secret
@@ -173,7 +176,7 @@ async def measure(agents: Fleet, servers: list[Server], agent: Server, chosen: a
         consul = await stack.enter_async_context(Consul(agent.url, token=token))
         listener = await stack.enter_async_context(await asyncio.start_server(relay.serve, "127.0.0.1", 0))
         url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-        stack.push_async_callback(asyncio.sleep, 0.2)  # the relay passes on the end of the programs
+        stack.push_async_callback(asyncio.sleep, 0.2)  # let the relay forward the programs' disconnects
         stock, front = [
             await stack.enter_async_context(program(role, consul, url, token)) for role in ("stock", "front")
         ]
@@ -184,7 +187,7 @@ async def measure(agents: Fleet, servers: list[Server], agent: Server, chosen: a
         asked = relay.requests
     total = outcomes.total()
     goals = {f"{name} under {RATIO_MAX:g}": median(found) < RATIO_MAX for name, found in cost.items()}
-    goals[f"no failure, but {dict(outcomes)}"] = outcomes["200"] == total
+    goals[f"no failed requests (got {dict(outcomes)})"] = outcomes["200"] == total
     goals[f"under {PER_THOUSAND_MAX:g} for 1,000"] = 1000 * asked < PER_THOUSAND_MAX * total
     return {
         "agents": agent.make.label, **{f"{name}, by name / by address": spread(found) for name, found in cost.items()},
@@ -194,7 +197,7 @@ async def measure(agents: Fleet, servers: list[Server], agent: Server, chosen: a
 
 
 def row_of(make: Make, chosen: argparse.Namespace) -> dict[str, str]:
-    """With agents of one make."""
+    """Start one implementation's agents and return their table row."""
     with fleet(chosen) as agents:
         servers = agents.cluster(make, 3, [ACLS])
         until(lambda: _has_acls(servers[0]), START_TIMEOUT_S, "ACLs are not ready")
@@ -206,7 +209,7 @@ def _has_acls(server: Server) -> bool:
 
 
 def main(arguments: list[str]) -> int:
-    """One row for each make of agents."""
+    """Print one row for each implementation."""
     options = parser(__doc__, rounds=9, seconds=1)
     options.add_argument("--clients", type=count, default=200)
     options.add_argument("--outage", type=float, default=60, help="seconds without a quorum (60)")

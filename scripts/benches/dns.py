@@ -1,14 +1,16 @@
-"""DNS queries over UDP at leader, follower and client agent: queries per second and p99, beside Consul and nsd.
+"""Measure the UDP DNS query rate and p99 latency of a leader, follower and client agent, against Consul and nsd.
 
     scripts/bench dns [CASE...] [--rounds 5] [--seconds 0.4] [--sockets 20] [--against REV] [--profile FILE]
 
-dnsperf with 100 queries under way; three servers, and a client agent that is made to ask the leader. At the leader: a
-node's address (node), addresses and SRV of a service of 3 instances (a, srv) and of 100 (a-100, srv-100). A round of
-cold asks for 2,000 nodes that were never asked for, once each. In changing, an instance of the service gets another
-address 20 times a second. follower and client are case a there, and have the forms -cold and -changing too.
+dnsperf keeps 100 queries in flight. There are three servers, and a client agent that is steered to the leader. These
+cases query the leader: `node` looks up a node's address, `a` and `srv` look up a service with 3 instances, and `a-100`
+and `srv-100` look up a service with 100. Each round of `cold` looks up 2,000 new node names, once each. In `changing`,
+one service instance changes its address 20 times per second. `follower` and `client` run case `a` on those agents, and
+also have `-cold` and `-changing` variants.
 
-nsd (Debian's package; one process, a fixed zone) shows what machine and load generator allow. But for cold names,
-latencies are of runs of their own: telling each costs the generator time. The exit code is 1 when a goal is missed.
+nsd (Debian's package, with one process and a static zone) shows the limit of the machine and the load generator. Except
+for cold names, latencies are measured in separate runs, because reporting them slows the generator down. The exit code
+is 1 if a goal is missed.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ WEB, COLD = "web.service.consul A", "cold{}.node.consul A"
 
 @dataclass(frozen=True)
 class Case:
-    """What is asked where. `goal` is the least rate, as a multiple of Consul's."""
+    """A query and the agent to send it to. `goal` is the minimum rate, as a multiple of Consul's."""
 
     way: str
     question: str
@@ -78,7 +80,7 @@ LATENCY = re.compile(r"^> NOERROR \S+ \S+ ([\d.]+)", re.MULTILINE)
 
 
 def fill(agent: Server, cold: int = 0) -> None:
-    """The catalog that the cases ask for, with `cold` nodes more."""
+    """Register the catalog entries that the cases query, plus `cold` extra nodes."""
 
     def operation(kind: str, row: dict[str, object], **more: str) -> dict[str, object]:
         return {kind: {"Verb": "set", kind: row, **more}}
@@ -100,7 +102,7 @@ def fill(agent: Server, cold: int = 0) -> None:
 
 @contextlib.contextmanager
 def changes(leader: Server) -> Iterator[None]:
-    """Meanwhile an instance of the service keeps changing its address."""
+    """Keep changing the address of one service instance while the block runs."""
     over = threading.Event()
 
     def change() -> None:
@@ -118,7 +120,7 @@ def changes(leader: Server) -> Iterator[None]:
 
 
 class Nsd(AgentProcess):
-    """It answers from a process that it has forked."""
+    """An nsd server, which answers queries from a forked process."""
 
     def cpu_s(self) -> float:
         family = [self.pid]
@@ -129,9 +131,12 @@ class Nsd(AgentProcess):
 
 @contextlib.contextmanager
 def nsd(address: str, folder: Path, cold: int) -> Iterator[Nsd | None]:
-    """An nsd with the same records; None where there is none."""
+    """Run nsd with the same records. The result is None if nsd is not installed."""
     path = shutil.which("nsd", path=f"{os.environ['PATH']}:/usr/sbin")
-    print(f"nsd: {first_line(path, '-v')}" if path else "without nsd (Debian package nsd)", flush=True)
+    print(
+        f"nsd: {first_line(path, '-v')}" if path else "skipping nsd, which is not installed (Debian package nsd)",
+        flush=True,
+    )
     if path is None:
         yield None
         return
@@ -168,7 +173,7 @@ def nsd(address: str, folder: Path, cold: int) -> Iterator[Nsd | None]:
 
 
 def dnsperf(agents: Sequence[AgentProcess], questions: Sequence[str], sockets: int, *options: str) -> Load:
-    """Ask the first of `agents`. Latencies are known with the option `-v` only."""
+    """Run dnsperf against the first of `agents`. Latencies are only available with the `-v` option."""
     with tempfile.NamedTemporaryFile("w", suffix=".queries") as file, tempfile.TemporaryFile("w+") as output:
         print(*questions, sep="\n", file=file, flush=True)
         meter = Meter(agents)
@@ -189,7 +194,7 @@ def dnsperf(agents: Sequence[AgentProcess], questions: Sequence[str], sockets: i
 
 
 def rate(agent: Server, question: str, sockets: int, seconds: float) -> float:
-    """Queries answered per second."""
+    """Return the number of queries answered per second."""
     load = dnsperf([agent], [question], sockets, "-l", f"{seconds:g}")
     if load.errors:
         sys.exit(f"bench: {agent.name} did not answer {load.errors} queries for {question}")
@@ -197,14 +202,14 @@ def rate(agent: Server, question: str, sockets: int, seconds: float) -> float:
 
 
 class Comparison:
-    """The servers, and how many of the cold names each has been asked."""
+    """The servers being compared, and the number of cold names already used on each."""
 
     def __init__(self, clusters: dict[str, Datacenter], anchor: Nsd | None, options: argparse.Namespace) -> None:
         self._clusters, self._anchor, self._options = clusters, anchor, options
         self._unasked: dict[tuple[str, str], Iterator[int]] = defaultdict(itertools.count)
 
     def run(self, name: str, sockets: int) -> Rounds:
-        """The rounds of one case."""
+        """Run all rounds of one case."""
         case = CASES[name]
 
         def measure(label: str, seconds: float) -> Load:
@@ -227,7 +232,7 @@ class Comparison:
 
 
 def profiled(make: Make, file: str) -> Make:
-    """Our agent under cProfile, which writes what it found to `file` once it is interrupted."""
+    """Wrap the pyconsul agent in cProfile, which writes its profile to `file` when interrupted."""
     python, *words = make.command
     return replace(make, command=(python, "-m", "cProfile", "-o", str(Path(file).resolve()), *words))
 
@@ -237,11 +242,15 @@ def main(arguments: list[str]) -> int:
     wanted = parser(__doc__, rounds=5, seconds=0.4)
     wanted.add_argument("cases", nargs="*", metavar="CASE", help=f"of: {', '.join(CASES)}")
     wanted.add_argument("--sockets", type=count, nargs="+", default=[20])
-    wanted.add_argument("--profile", metavar="FILE", help="cProfile's output for our agent that the last case asks")
-    wanted.add_argument("--config", metavar="JSON", type=json.loads, default={}, help="more for all agents")
+    wanted.add_argument(
+        "--profile", metavar="FILE", help="write a cProfile profile of the agent that the last case queries"
+    )
+    wanted.add_argument(
+        "--config", metavar="JSON", type=json.loads, default={}, help="extra configuration for all agents"
+    )
     options = wanted.parse_args(arguments)
     if unknown := [case for case in options.cases if case not in CASES]:
-        wanted.error(f"no case {', '.join(unknown)}; there are: {', '.join(CASES)}")
+        wanted.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(CASES)}")
     if shutil.which("dnsperf") is None:
         sys.exit("bench: no `dnsperf` on this machine (Debian package dnsperf)")
     names = list(dict.fromkeys(options.cases or CASES))

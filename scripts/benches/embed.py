@@ -1,9 +1,9 @@
-"""Agents inside a program: how long they take to be ready, and what each costs in memory; and the blocking client.
+"""Measure the startup time and memory use of embedded agents, and the speed of the blocking client.
 
     scripts/bench embed [--rounds 5]
 
-Each round is a process of its own, Python's byte code compiled before. A ready agent leads and stands in its catalog.
-On a busy machine the processor's time is what counts: the agent waits for nothing else.
+Each round runs in its own process, with precompiled bytecode. An agent is ready once it is the leader and appears in
+its own catalog. On a busy machine, go by the CPU time, since the agent does not wait for anything else.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ from pyconsul_agent.sync import Agent, Cluster
 note("first agent, ms", lambda: started(Agent()))
 before = resident_mib()
 agents = [started(Agent()) for _ in range(20)]
-found["memory of one agent more, MiB"] = [(resident_mib() - before) / 20]
+found["memory per extra agent, MiB"] = [(resident_mib() - before) / 20]
 for agent in agents:
     agent.stop()
 note("next agent, ms", lambda: started(Agent()), 20)
@@ -94,12 +94,12 @@ with sync.Agent() as agent, sync.Consul(agent.url) as ours:
 """
 GOALS = {
     "import of pyconsul_agent": 50, "first agent": 100, "next agent": 30, "cluster of three": 300,
-    "memory of one agent more": 15, "pytest with 200 fresh agents": 20,
+    "memory per extra agent": 15, "pytest with 200 fresh agents": 20,
 }  # fmt: skip
 
 
 def pytest_run() -> list[float]:
-    """Seconds of a whole run, with Python's start and all imports: by the clock, and of processor."""
+    """Return the wall-clock and CPU seconds of a whole pytest run, including Python's startup and imports."""
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "pytest", "-q", "-p", "pyconsul_agent.pytest_plugin"]
     with tempfile.TemporaryDirectory() as folder:
@@ -111,7 +111,7 @@ def pytest_run() -> list[float]:
 
 
 def compare_clients() -> None:
-    """Print the requests a second of `sync.Consul` and py-consul, in turns against one agent of their process."""
+    """Print the request rates of `sync.Consul` and py-consul, which take turns against one in-process agent."""
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--target", folder, "py-consul"], check=True)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("CONSUL_")}
@@ -119,7 +119,7 @@ def compare_clients() -> None:
 
 
 def main(arguments: list[str]) -> int:
-    """Measure, and print medians."""
+    """Run the benchmark and print the medians."""
     chosen = parser(__doc__, rounds=5, seconds=0).parse_args(arguments)
     compile_python(sys.executable, ROOT)
     rounds: list[dict[str, list[float]]] = []
@@ -130,7 +130,7 @@ def main(arguments: list[str]) -> int:
     for name in rounds[0]:
         wall, *processor = (statistics.median(values) for values in zip(*(one[name] for one in rounds), strict=True))
         what, _, unit = name.rpartition(", ")
-        of_processor = f", {processor[0]:.1f} of them of processor" if processor else ""
+        of_processor = f", {processor[0]:.1f} of it CPU time" if processor else ""
         goal = f" (goal: at most {GOALS[what]})" if what in GOALS else ""
         print(f"embed, {what}: {wall:.1f} {unit}{of_processor}{goal}", flush=True)
     compare_clients()

@@ -1,8 +1,8 @@
-"""Kill -9 of the leader of three servers: seconds until a write through one of the others succeeds.
+"""Kill the leader of three servers with SIGKILL, and measure the time until a write to another server succeeds.
 
     scripts/bench failover [--rounds 10] [--multipliers 5 1] [--consul]
 
-The killed server is started again and has caught up before the next round.
+The killed server is restarted and catches up before the next round.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ LIMIT = Limit(1.0, 2.0)
 
 
 def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Figure]:
-    """The outages."""
+    """Measure the length of the outage in each round."""
     figure = Figure("kill -9 of the leader until the next write", LIMIT)
     with three(options, make, multiplier) as (agents, servers):
         for _ in range(options.rounds):
@@ -31,5 +31,5 @@ def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Fi
 
 
 def main(arguments: list[str]) -> int:
-    """Measure."""
+    """Run the benchmark and return the exit code."""
     return run(options_of(__doc__).parse_args(arguments), measure)

@@ -1,10 +1,10 @@
-"""Resident memory of idle agents, and what 10,000 blocked reads add to it.
+"""Measure the resident memory of idle agents, and how much 10,000 blocking reads add to it.
 
     scripts/bench footprint [--against REV] [--reads 10000] [--seconds 3] [--no-consul]
 
-Three servers and a client agent rest for SECONDS. The reads, of 100 keys, wait at a fresh single server; then 4,000 at
-the client agent, which asks the leader. Needs no quiet machine. The exit code is 1 when a figure is more than 2 % above
-that of REV.
+Three servers and a client agent idle for SECONDS. The reads, spread over 100 keys, block on a fresh single server. Then
+4,000 reads block on the client agent, which forwards them to the leader. Other load on the machine does not affect the
+results. The exit code is 1 if a figure is more than 2 % higher than REV's.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from scripts.benches.ways import CLIENT, FOLLOWER, LEADER, datacenters
 
 KEYS = [f"watch/{number}" for number in range(100)]
 FORWARDED_MAX = 4000
-"""A server takes 4,096 calls of one agent at a time."""
+"""The maximum number of forwarded reads. A server accepts 4,096 concurrent calls per agent."""
 TOLERANCE = 1.02
 REST_S, REST_CPU_S, REST_TIMEOUT_S = 0.5, 0.025, 60.0
-"""Agents have taken in all reads when they use so little processor time in so long."""
+"""All reads are assumed to be blocked once the agents use less than REST_CPU_S of CPU time in REST_S seconds."""
 
 
 def fill(server: Server) -> None:
-    """The keys that are waited for."""
+    """Create the keys that the reads block on."""
     server.transact([{"KV": {"Verb": "set", "Key": key, "Value": "eA=="}} for key in KEYS])
 
 
 async def growth_kib(agents: Sequence[Server], reads: int) -> list[int]:
-    """By how much each agent grows while `reads` wait at the first."""
+    """Return each agent's memory growth in KiB while `reads` reads block on the first agent."""
     index = int(agents[0].call("GET", f"/v1/kv/{KEYS[-1]}").headers["x-consul-index"])
     before = [agent.memory_kib() for agent in agents]
     waiting = await dial(agents[0], [(KEYS[number % len(KEYS)], index) for number in range(reads)])
@@ -43,7 +43,7 @@ async def growth_kib(agents: Sequence[Server], reads: int) -> list[int]:
                 used = now
                 await asyncio.sleep(REST_S)
         if ended := sum(not read.is_waiting for read in waiting):
-            print(f"{agents[0].name} did not let {ended:,} of the {reads:,} reads wait", flush=True)
+            print(f"{agents[0].name} ended {ended:,} of the {reads:,} blocking reads early", flush=True)
         return [agent.memory_kib() - old for agent, old in zip(agents, before, strict=True)]
     finally:
         for read in waiting:
@@ -51,7 +51,7 @@ async def growth_kib(agents: Sequence[Server], reads: int) -> list[int]:
 
 
 def main(arguments: list[str]) -> int:
-    """Measure each make."""
+    """Measure each implementation."""
     options = parser(__doc__, rounds=1, seconds=3)
     options.add_argument("--reads", type=count, default=10_000)
     chosen = options.parse_args(arguments)

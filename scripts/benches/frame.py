@@ -1,9 +1,10 @@
-"""What every subject needs: agents of several makes side by side, their CPU time, load by wrk.
+"""Shared benchmark code: runs agents side by side, measures their CPU time and generates load with wrk.
 
-A *make* is a program that can be an agent: this tree, a commit of it (`--against`), a real Consul. A subject starts the
-same cluster of each make, warms them up, and measures them in turn, round after round; what is printed is the median
-over the rounds of (ours / theirs), with the smallest and largest. Two processors shared with others make absolute
-figures worthless and even a ratio noisy, so CPU time per request is given too, and how busy others kept the machine.
+A `Make` is an agent implementation: this checkout, another commit (`--against`) or Consul. A benchmark starts the same
+cluster for each implementation, warms them up and measures them in turn for several rounds. It prints the median,
+minimum and maximum of the per-round ratio of this checkout to the other implementation. On two shared CPUs, absolute
+figures are meaningless and even ratios are noisy, so the output also shows CPU time per request and the load from other
+processes.
 """
 
 from __future__ import annotations
@@ -34,31 +35,33 @@ FIRST_ADDRESS = 11
 START_TIMEOUT_S = 30.0
 OURS, CONSUL = "ours", "consul"
 PER_TXN = 64
-"""Operations in a transaction, the most there may be."""
+"""The maximum number of operations in a transaction."""
 
 T = TypeVar("T")
 
 
 def count(text: str) -> int:
-    """An option's value that counts something."""
+    """Parse an option value as a positive integer."""
     if int(text) < 1:
         raise argparse.ArgumentTypeError("must be 1 or more")
     return int(text)
 
 
 def parser(doc: str | None, *, rounds: int, seconds: float) -> argparse.ArgumentParser:
-    """The options that all subjects have."""
+    """Return a parser with the options that all benchmarks share."""
     made = argparse.ArgumentParser(
         prog="scripts/bench", description=doc, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    made.add_argument("--rounds", type=count, default=rounds, help=f"how often each is measured ({rounds})")
-    made.add_argument("--seconds", type=float, default=seconds, help=f"length of one measurement ({seconds:g})")
+    made.add_argument("--rounds", type=count, default=rounds, help=f"number of rounds ({rounds})")
+    made.add_argument("--seconds", type=float, default=seconds, help=f"seconds per measurement ({seconds:g})")
     made.add_argument("--against", metavar="REV", help="also measure this commit of the project")
-    made.add_argument("--general", action="store_true", help="also measure this tree without its shortcuts")
-    made.add_argument("--no-consul", action="store_true", help="without a real Consul")
-    made.add_argument("--net", default="127.0.60", help="agents live on NET.11 and up, on Consul's ports (127.0.60)")
-    made.add_argument("--data", default="/var/tmp", help="folder on a real disk for the data directories (/var/tmp)")
-    made.add_argument("--python", default=sys.executable, help="interpreter of our agents")
+    made.add_argument("--general", action="store_true", help="also measure this checkout without its fast paths")
+    made.add_argument("--no-consul", action="store_true", help="do not measure Consul")
+    made.add_argument("--net", default="127.0.60", help="agents listen on NET.11 and up, on Consul's ports (127.0.60)")
+    made.add_argument(
+        "--data", default="/var/tmp", help="where to put the data directories; use a real disk (/var/tmp)"
+    )
+    made.add_argument("--python", default=sys.executable, help="Python interpreter for the pyconsul agents")
     return made
 
 
@@ -67,7 +70,7 @@ def parser(doc: str | None, *, rounds: int, seconds: float) -> argparse.Argument
 
 @dataclass(frozen=True)
 class Make:
-    """A program that can be an agent, and the folder to start it in."""
+    """An agent implementation: its command and the directory to run it in."""
 
     label: str
     command: tuple[str, ...]
@@ -76,7 +79,7 @@ class Make:
 
 @contextlib.contextmanager
 def makes(options: argparse.Namespace) -> Iterator[list[Make]]:
-    """Ours first, then what the options ask for; Python code is compiled before."""
+    """Provide the implementations to measure: this checkout, then any that the options add. Precompiles Python code."""
     with tempfile.TemporaryDirectory(prefix="bench-", dir=options.data) as scratch:
         found = [Make(OURS, (options.python, "-m", "pyconsul_agent"), ROOT)]
         tree = Path(scratch) / "tree"
@@ -94,7 +97,7 @@ def makes(options: argparse.Namespace) -> Iterator[list[Make]]:
                     found.append(Make(CONSUL, (real_consul(),), Path(scratch)))
                     print(f"{CONSUL}: {first_line(*found[-1].command, 'version')}", flush=True)
                 except Missing as error:
-                    print(f"without a real Consul: {error}", flush=True)
+                    print(f"skipping Consul: {error}", flush=True)
             yield found
         finally:
             if tree.exists():
@@ -109,19 +112,19 @@ print(json.dumps([platform.python_version(), os.path.realpath(sys.executable), "
 
 
 def interpreter(python: str) -> str:
-    """Version and path of a Python, and whether it was built with profile-guided optimization."""
+    """Describe an interpreter: its version, its path and whether it was built with profile-guided optimization."""
     version, path, flags = json.loads(first_line(python, "-c", _BUILD))
     if "--enable-optimizations" in flags or "-fprofile-use" in flags:
         build = "PGO (by its build flags)"
     elif Path(path).parent == Path("/usr/bin") and Path("/etc/debian_version").exists():
-        build = "PGO (as Debian's package)"  # its sysconfig describes another build, that of the shared library
+        build = "PGO (as Debian's package)"  # its sysconfig describes the shared library's build instead
     else:
         build = "NO PGO in its build flags"
     return f"Python {version}, {path}, {build}"
 
 
 def first_line(*command: str) -> str:
-    """Of what a program prints."""
+    """Run a program and return the first line of its output."""
     try:
         done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=True)
     except (OSError, subprocess.CalledProcessError) as error:
@@ -130,13 +133,13 @@ def first_line(*command: str) -> str:
 
 
 def side_by_side(found: Sequence[Make], prepare: Callable[[Make], T]) -> dict[str, T]:
-    """What `prepare` gives for each make, by label; all run at the same time."""
+    """Run `prepare` for all implementations concurrently, and return the results by label."""
     with ThreadPoolExecutor(len(found)) as threads:
         return dict(zip((make.label for make in found), threads.map(prepare, found), strict=True))
 
 
 def git(*arguments: str) -> str:
-    """What a git command in this repository prints."""
+    """Run a git command in this repository and return its output."""
     done = subprocess.run(["git", "-C", str(ROOT), *arguments], capture_output=True, text=True, check=False)
     if done.returncode:
         sys.exit(f"bench: git {' '.join(arguments)}: {done.stderr.strip()}")
@@ -144,17 +147,17 @@ def git(*arguments: str) -> str:
 
 
 def compile_python(python: str, folder: Path) -> None:
-    """Byte code beside the sources, so that no start measures the compiler."""
+    """Precompile the sources to bytecode, so that startup times do not include compilation."""
     subprocess.run([python, "-m", "compileall", "-q", "pyconsul_agent"], cwd=folder, check=True)
 
 
 class Server(AgentProcess):
-    """A running agent, mostly in server mode."""
+    """A running agent, usually a server."""
 
     def __init__(
         self, make: Make, name: str, address: str, folder: Path, flags: Sequence[str], fixed: Sequence[str]
     ) -> None:
-        """`fixed` are words that are no flags of this one alone."""
+        """Set up the agent. `fixed` contains the arguments that are not specific to this agent."""
         self.make, self.name, self.flags = make, name, tuple(flags)
         super().__init__(
             words_of(make.command, name, address, folder / name, *fixed, *flags),
@@ -163,27 +166,27 @@ class Server(AgentProcess):
 
     @property
     def url(self) -> str:
-        """Where its HTTP API is."""
+        """The base URL of the agent's HTTP API."""
         return f"http://{self.address}:{HTTP_PORT}"
 
     def request(self, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
-        """Status and body. Raises OSError when there is no answer."""
+        """Send a request and return the status and body. Raises OSError if there is no response."""
         reply = self.call(method, path, body, timeout_s=10)
         return reply.status, reply.body
 
     def put(self, path: str, body: bytes) -> None:
-        """A PUT that must succeed. Raises RuntimeError."""
+        """Send a PUT. Raises RuntimeError if it fails."""
         status, answer = self.request("PUT", path, body)
         if status != 200:
             raise RuntimeError(f"{self.name} refused {path}: {status} {answer[:300]!r}")
 
     def transact(self, operations: Sequence[object]) -> None:
-        """Apply operations in as few transactions as may be."""
+        """Apply operations in as few transactions as possible."""
         for begin in range(0, len(operations), PER_TXN):
             self.put("/v1/txn", json.dumps(operations[begin : begin + PER_TXN]).encode())
 
     def tried(self, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
-        """The same; (0, b"") when there is no answer."""
+        """Send a request and return the status and body, or (0, b"") if there is no response."""
         try:
             return self.request(method, path, body)
         except OSError:
@@ -191,16 +194,16 @@ class Server(AgentProcess):
 
 
 class Fleet:
-    """Servers of all makes, started here and gone at the end."""
+    """Starts the agents of all implementations, and stops them when closed."""
 
     def __init__(self, net: str, folder: Path, multiplier: int = 1) -> None:
-        """`multiplier` is the servers' `raft_multiplier`."""
+        """Create an empty fleet whose servers use `multiplier` as their `raft_multiplier`."""
         self._net, self._folder, self._multiplier = net, folder, multiplier
         self._hosts = itertools.count(FIRST_ADDRESS)
         self._servers: list[Server] = []
 
     def cluster(self, make: Make, count: int = 1, extra: Sequence[str] = ()) -> list[Server]:
-        """`count` servers that know each other, the leader first. Each has a data directory on disk."""
+        """Start a cluster of `count` servers with on-disk data directories. Return them with the leader first."""
         servers: list[Server] = []
         for number in range(count):
             expect = ["-bootstrap"] if count == 1 else [f"-bootstrap-expect={count}"]
@@ -208,34 +211,38 @@ class Fleet:
             servers.append(self.start(make, [*expect, *join, *extra]))
         for server in servers:
             until(lambda at=server: leader_of(at) != "", START_TIMEOUT_S, f"{make.label} has no leader")
-        if count > 1:  # a leader right after its election is busy with its followers
-            until(lambda: peers_of(servers[0]) == count, START_TIMEOUT_S, f"{make.label}: not all are peers")
+        if count > 1:  # a newly elected leader is still busy with its followers
+            until(
+                lambda: peers_of(servers[0]) == count,
+                START_TIMEOUT_S,
+                f"{make.label}: some servers did not become Raft peers",
+            )
         leader = leader_of(servers[0]).partition(":")[0]
         return sorted(servers, key=lambda server: server.address != leader)
 
     def start(self, make: Make, flags: Sequence[str]) -> Server:
-        """Start a server on an address of its own and do not wait for it."""
+        """Start a server on its own address, without waiting for it to be ready."""
         address = self._address()
         return self._launch(make, f"{make.label}-{address.rpartition('.')[2]}", address, flags)
 
     def again(self, server: Server, *, moved: bool = False) -> Server:
-        """Start a stopped server again as it was, on its data; `moved`: on an address that nobody had before."""
+        """Restart a stopped server with the same flags and data. If `moved` is true, give it a new address."""
         return self._launch(server.make, server.name, self._address() if moved else server.address, server.flags)
 
     def _address(self) -> str:
         return f"{self._net}.{next(self._hosts)}"
 
     def client(self, make: Make, servers: Sequence[Server], extra: Sequence[str] = ()) -> Server:
-        """A client agent of these servers, once it knows their leader."""
+        """Start a client agent for these servers, and wait until it knows the leader."""
         joins = [f"-retry-join={server.address}" for server in servers]
         address = self._address()
         name = f"{make.label}-{address.rpartition('.')[2]}"
         made = self._launch(make, name, address, [*joins, "-retry-interval=1s", *extra], server=False)
-        until(lambda: leader_of(made) != "", START_TIMEOUT_S, f"{make.label}: no leader at the client")
+        until(lambda: leader_of(made) != "", START_TIMEOUT_S, f"{make.label}: the client agent sees no leader")
         return made
 
     def restart(self, server: Server) -> Server:
-        """Start a stopped single server again, on its data."""
+        """Restart a stopped single server with its existing data."""
         return self._launch(server.make, server.name, server.address, ["-bootstrap"])
 
     def _launch(self, make: Make, name: str, address: str, flags: Sequence[str], *, server: bool = True) -> Server:
@@ -246,18 +253,18 @@ class Fleet:
         return made
 
     def stop(self, server: Server) -> None:
-        """End one at once."""
+        """Stop one agent immediately."""
         server.kill()
 
     def close(self) -> None:
-        """End all."""
+        """Stop all agents."""
         for server in self._servers:
             self.stop(server)
 
 
 @contextlib.contextmanager
 def fleet(options: argparse.Namespace, *, multiplier: int = 1) -> Iterator[Fleet]:
-    """A Fleet; when something fails the ends of its logs are shown."""
+    """Yield a Fleet. On failure, print the end of each agent's log."""
     with tempfile.TemporaryDirectory(prefix="bench-", dir=options.data) as scratch:
         made = Fleet(options.net, Path(scratch), multiplier)
         try:
@@ -271,7 +278,7 @@ def fleet(options: argparse.Namespace, *, multiplier: int = 1) -> Iterator[Fleet
 
 
 def leader_of(server: Server) -> str:
-    """`ip:port` of the leader, "" while there is none."""
+    """Return the leader's `ip:port`, or "" if there is no leader."""
     if not server.runs:
         raise RuntimeError(f"{server.log_path.name} has ended")
     status, body = server.tried("GET", "/v1/status/leader")
@@ -279,13 +286,13 @@ def leader_of(server: Server) -> str:
 
 
 def peers_of(server: Server) -> int:
-    """How many raft peers a server knows."""
+    """Return the number of Raft peers that a server reports."""
     status, body = server.request("GET", "/v1/status/peers")
     return body.count(b":") if status == 200 else 0
 
 
 def until(look: Callable[[], bool], timeout_s: float, what: str) -> None:
-    """Wait until `look` says so. Raises TimeoutError with `what`."""
+    """Poll `look` until it returns true. Raises TimeoutError with the message `what`."""
     end = time.monotonic() + timeout_s
     while not look():
         if time.monotonic() > end:
@@ -306,8 +313,10 @@ end
 
 @dataclass(frozen=True)
 class Load:
-    """One measurement. Times in seconds; `cpu_s` is of the servers measured, `others` the share of the machine's
-    processors that neither they nor the load generator used.
+    """The result of one measurement, with times in seconds.
+
+    `cpu_s` is the CPU time of the measured servers. `others` is the share of the machine's CPUs used by processes other
+    than the servers and the load generator.
     """
 
     requests: int
@@ -320,11 +329,11 @@ class Load:
     generator_s: float = 0.0
     """Processor time of the load generator."""
     cpu_by_process_s: tuple[float, ...] = ()
-    """The parts of `cpu_s`, in the order of the agents."""
+    """`cpu_s` broken down by agent, in the order of the agents."""
     way: str = ""
-    """The agents that the requests went to, where that was looked at."""
+    """The agents that the requests passed through, if this was checked."""
     astray: bool = False
-    """Whether that is another way than the case asks for."""
+    """Whether the requests took a different route than the case requires."""
 
     @property
     def rate(self) -> float:
@@ -333,16 +342,16 @@ class Load:
 
     @property
     def cpu_us(self) -> float:
-        """Microseconds of processor per request."""
+        """CPU time per request, in microseconds."""
         return self.cpu_s / max(self.requests, 1) * 1e6
 
 
 def wrk(
     servers: Sequence[Server], path: str, seconds: float, *, connections: int = 32, script: str = "", base: str = ""
 ) -> Load:
-    """Load the first of `servers` by `wrk -t1`; the CPU time of all of them counts.
+    """Run `wrk -t1` against the first of `servers`, and measure the CPU time of all of them.
 
-    `script` is Lua to add, `base` another address than that of its HTTP API.
+    `script` is extra Lua code. `base` overrides the URL of the server's HTTP API.
     """
     with tempfile.NamedTemporaryFile("w", suffix=".lua") as file:
         file.write(script + _DONE)
@@ -359,11 +368,11 @@ def wrk(
 
 
 def _interrupted(command: Sequence[str], seconds: float) -> str:
-    """What wrk prints when SIGINT ends it after `seconds` of load: its own `-d` knows only whole ones."""
+    """Interrupt wrk after `seconds` of load and return its output. Its own `-d` accepts only whole seconds."""
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, stdin=subprocess.DEVNULL) as process:
         while process.poll() is None and len(os.listdir(f"/proc/{process.pid}/task")) < 2:
-            time.sleep(0.002)  # the load begins with its second thread
-        time.sleep(max(0.05, seconds - 0.05))  # which looks for the end every 0.1 s
+            time.sleep(0.002)  # the load begins when wrk starts its second thread
+        time.sleep(max(0.05, seconds - 0.05))  # that thread checks for the stop signal every 0.1 s
         process.send_signal(signal.SIGINT)
         output, _ = process.communicate()
     if process.returncode:
@@ -372,7 +381,7 @@ def _interrupted(command: Sequence[str], seconds: float) -> str:
 
 
 class Meter:
-    """Processor time since this was made. The load generator is a child process that ends meanwhile."""
+    """Measures CPU time since its creation. The load generator must be a child process that exits in that period."""
 
     def __init__(self, servers: Sequence[AgentProcess]) -> None:
         self._servers = servers
@@ -389,13 +398,13 @@ class Meter:
 
 
 class Busy:
-    """How much of the machine's processors was used since this was made."""
+    """Measures the machine's CPU utilization since this object was created."""
 
     def __init__(self) -> None:
         self._used, self._total = _processors()
 
     def others(self, own_s: float) -> float:
-        """Share (0..1) used by others than those who used `own_s`."""
+        """Return the share of CPU capacity (0 to 1) used by other processes, given our own CPU time `own_s`."""
         used, total = _processors()
         if total <= self._total:
             return 0.0
@@ -403,19 +412,19 @@ class Busy:
 
 
 def _processors() -> tuple[float, float]:
-    """(busy, all) processor seconds since boot."""
+    """Return the busy and total CPU seconds since boot."""
     ticks = [int(word) for word in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]]
     return (sum(ticks) - ticks[3] - ticks[4]) / TICKS, sum(ticks) / TICKS
 
 
 def spread(values: Sequence[float]) -> str:
-    """Median (least-most)."""
+    """Format values as `median (min-max)`."""
     if not values:
         return "-"
     return f"{statistics.median(values):.2f} ({min(values):.2f}-{max(values):.2f})"
 
 
 def need_wrk() -> None:
-    """End the program in one line when there is no wrk."""
+    """Exit with a one-line error if wrk is not installed."""
     if shutil.which("wrk") is None:
         sys.exit("bench: no `wrk` on this machine (Debian package wrk)")

@@ -1,9 +1,10 @@
-"""Print figures of gossip between running agents on loopback; exit code 1 when one is outside of what is wanted.
+"""Measure gossip timings between agents on loopback. The exit code is 1 if a result is outside its limits.
 
     scripts/bench gossip [failure] [move] [leave] [--rounds 10] [--net 127.0.50]
 
-failure: a killed agent is failed for its peers. move: an agent with the same ID at another address is alive for all.
-leave: how long a leave takes with one other member, ours and a real Consul's (where there is one). All without a name.
+`failure` is the time until peers mark a killed agent as failed. `move` is the time until all members see an agent as
+alive after it changes its address. `leave` is the time to leave a two-member pool, for pyconsul and, if available,
+Consul. By default, all three are measured.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def main(arguments: list[str]) -> int:
         "leave": leave_jobs(net, rounds),
     }
     if unknown := [name for name in options.names if name not in jobs]:
-        parser.error(f"no figure {', '.join(unknown)}; there are {', '.join(jobs)}")
+        parser.error(f"unknown figure {', '.join(unknown)}; choose from: {', '.join(jobs)}")
     chosen = [job for name, listed in jobs.items() if not options.names or name in options.names for job in listed]
     return 0 if all(figure.holds for figure in figures.run(chosen)) else 1
 
@@ -39,7 +40,7 @@ def leave_jobs(net: str, rounds: int) -> list:
     try:
         makes.append(((real_consul(),), "real 1.8.7"))
     except Missing as reason:
-        print(f"no real Consul: {reason}", file=sys.stderr)
+        print(f"skipping Consul: {reason}", file=sys.stderr)
     return [
         lambda measure=measure, program=program, make=make: measure(net, rounds, program, make)
         for measure in (figures.leave, figures.leave_together)

@@ -1,4 +1,4 @@
-"""Figures of gossip, measured on running processes: failure, moves, leaves. `scripts/bench gossip` prints them."""
+"""Measures failure detection, address changes and leaves on real processes, for `scripts/bench gossip`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RETRY = ("-retry-interval=1s", FAST)
 
 @dataclass(frozen=True)
 class Figure:
-    """Times of one thing, in seconds, and the most that it may take (the least too, where there is one)."""
+    """The measured times of one operation in seconds, with an upper and an optional lower limit."""
 
     name: str
     times: tuple[float, ...]
@@ -37,7 +37,7 @@ class Figure:
         return all(self.least_s <= each <= self.most_s for each in self.times)
 
     def line(self) -> str:
-        """For people."""
+        """Format the result as one line of output."""
         bound = f"{self.least_s:g}-{self.most_s:g}" if self.least_s else f"<= {self.most_s:g}"
         return (
             f"{self.name:<76} median {statistics.median(self.times):5.2f} s  min {min(self.times):5.2f}  "
@@ -47,7 +47,7 @@ class Figure:
 
 @contextmanager
 def agents_at(net: str) -> Iterator[Callable[..., Agent]]:
-    """Starts an agent: (program, name, last part of its address, options)."""
+    """Provide a function that starts an agent, given a program, a name, the last octet of its address and options."""
     with cluster() as start:
 
         def one(program: Program, name: str, number: int, *options: str) -> Agent:
@@ -57,21 +57,21 @@ def agents_at(net: str) -> Iterator[Callable[..., Agent]]:
 
 
 def seconds_until(look: Callable[[], object], since: float) -> float:
-    """How long after `since` it came true. Raises TimeoutError."""
+    """Wait until `look` returns true, and return the seconds elapsed since `since`. Raises TimeoutError."""
     while not look():
         if time.monotonic() - since > LIMIT_S:
-            raise TimeoutError(f"not within {LIMIT_S:.0f} s")
+            raise TimeoutError(f"timed out after {LIMIT_S:.0f} s")
         time.sleep(POLL_S)
     return time.monotonic() - since
 
 
 def wait(look: Callable[[], object]) -> None:
-    """Until it is true."""
+    """Wait until `look` returns true."""
     seconds_until(look, time.monotonic())
 
 
 def four(start: Callable[..., Agent], net: str) -> list[Agent]:
-    """A server and three clients that know each other."""
+    """Start a server and three clients, and join them."""
     joins = [f"-retry-join={net}.1", *RETRY]
     agents = [start(OURS, "m1", 1, "-server", "-bootstrap-expect=1", FAST)]
     agents += [start(OURS, f"m{n}", n, *joins) for n in (2, 3, 4)]
@@ -81,7 +81,7 @@ def four(start: Callable[..., Agent], net: str) -> list[Agent]:
 
 
 def failure(net: str, rounds: int) -> list[Figure]:
-    """Kill -9 of one of four until all others take it for failed."""
+    """Kill one of four agents, and measure the time until all the others mark it as failed."""
     times = []
     with agents_at(net) as start:
         *others, victim = four(start, net)
@@ -92,11 +92,11 @@ def failure(net: str, rounds: int) -> list[Figure]:
             victim = start(OURS, "m4", 4, f"-retry-join={net}.1", *RETRY)
             wait(lambda: all(member_status(agent, "m4") == "alive" for agent in others))
             time.sleep(SETTLE_S)
-    return [Figure("killed agent is failed for its peers, 4 members", tuple(times), 8.0, 4.0)]
+    return [Figure("peers mark a killed agent as failed, 4 members", tuple(times), 8.0, 4.0)]
 
 
 def move(net: str, rounds: int) -> list[Figure]:
-    """A killed client comes back with its data at another address: from its start until it is alive there for all."""
+    """Restart a killed client with its data at a new address, and measure the time until all members see it there."""
     whole, heard = [], []
     with agents_at(net) as start:
         *others, mover = four(start, net)
@@ -116,12 +116,12 @@ def move(net: str, rounds: int) -> list[Figure]:
             time.sleep(SETTLE_S)
     return [
         Figure("moved agent is alive everywhere, from the start of its process", tuple(whole), 3.0),
-        Figure("moved agent is alive everywhere, from its first HTTP answer", tuple(heard), 3.0),
+        Figure("moved agent is alive everywhere, from its first HTTP response", tuple(heard), 3.0),
     ]
 
 
 def move_from_silence(net: str, rounds: int) -> list[Figure]:
-    """The same when the old address refuses nothing, as if its host were gone: the old process is only stopped."""
+    """Measure a move where the old address is silent, as if its host were gone. The old process is only suspended."""
     times = []
     with agents_at(net) as start:
         *others, old = four(start, net)
@@ -141,11 +141,11 @@ def move_from_silence(net: str, rounds: int) -> list[Figure]:
             old.kill()
             old = mover
             time.sleep(SETTLE_S)
-    return [Figure("the same, the old address is silent, from its first HTTP answer", tuple(times), 3.0)]
+    return [Figure("same with a silent old address, from its first HTTP response", tuple(times), 3.0)]
 
 
 def leave(net: str, rounds: int, program: Program, make: str) -> list[Figure]:
-    """`leave` with one other member of the same make: a client of a server, and one of two servers."""
+    """Time `leave` in a two-member pool of one implementation, for a client and for a server."""
     client_times: list[float] = []
     server_times: list[float] = []
     with agents_at(net) as start:
@@ -173,7 +173,7 @@ def _leave(start: Callable[..., Agent], program: Program, first: Agent, name: st
 
 
 def leave_together(net: str, rounds: int, program: Program, make: str) -> list[Figure]:
-    """Two clients, with no other member, are told to leave at the same time; the slower one counts."""
+    """Make the only two members, both clients, leave simultaneously, and time the slower one."""
     times = []
     for number in range(rounds):
         with agents_at(net) as start:
@@ -188,11 +188,11 @@ def leave_together(net: str, rounds: int, program: Program, make: str) -> list[F
             for thread in threads:
                 thread.join()
             times.append(time.monotonic() - began)
-    return [Figure(f"leave of both of two clients at once, {make}", tuple(times), LIMIT_S)]
+    return [Figure(f"two clients leave simultaneously, {make}", tuple(times), LIMIT_S)]
 
 
 def run(jobs: Sequence[Callable[[], list[Figure]]]) -> list[Figure]:
-    """One after the other, each printed when it is known."""
+    """Run the jobs sequentially, printing each result as it becomes available."""
     figures = []
     for job in jobs:
         for figure in job():

@@ -1,16 +1,17 @@
-"""HTTP reads: requests per second, p99 and CPU per request.
+"""Measure HTTP reads: requests per second, p99 latency and CPU time per request.
 
     scripts/bench http [CASE...] [--rounds 5] [--seconds 0.6] [--against REV]
 
-wrk -t1 -c32. At a single server: kv, health, nodes, leader, recurse and stale ask for one thing again and again, many
-and many-stale for 10,000 keys in turn; mixed is health with every tenth request a write of a key, and churn with every
-tenth a registration, so that no answer can be given twice for long.
+The load comes from `wrk -t1 -c32`. On a single server, `kv`, `health`, `nodes`, `leader`, `recurse` and `stale` repeat
+one request, while `many` and `many-stale` cycle through 10,000 keys. `mixed` is like `health`, but every tenth request
+writes a key. In `churn`, every tenth request is a registration, so responses cannot be reused for long.
 
-With three servers and a client agent: follower and client ask for one key, follower-many and client-many for 10,000;
-each has a form that ends in -stale (client-stale asks for the health of a service). The client agent is made to ask the
-leader; in relayed-many a follower, which asks on. client-traced has a bearer token and another traceparent each time.
-client-cached, client-consistent and client-closing (a connection for each request) show the general path, and have no
-goal. CPU is that of all agents. The exit code is 1 when a goal is missed.
+The other cases use three servers and a client agent. `follower` and `client` read one key, and `follower-many` and
+`client-many` read 10,000. Each has a `-stale` variant (`client-stale` reads a service's health). The client agent is
+steered to the leader, except in `relayed-many`, where a follower forwards its requests. `client-traced` sends a bearer
+token and a new traceparent with each request. `client-cached`, `client-consistent` and `client-closing` (one connection
+per request) exercise the general code path and have no goal. CPU time is the total for all agents. The exit code is 1
+if a goal is missed.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ end
 
 @dataclass(frozen=True)
 class Case:
-    """What is asked where. `goal` is the least rate, as a multiple of Consul's."""
+    """A request and the agent to send it to. `goal` is the minimum rate, as a multiple of Consul's."""
 
     way: str
     path: str
@@ -108,7 +109,7 @@ CASES = {
 
 
 def fill(server: Server) -> None:
-    """What the cases read."""
+    """Write the data that the cases read."""
     server.put(KEY, b"x" * 64)
     keys = [*(f"tree/{number:03}" for number in range(TREE)), *(f"many/{number}" for number in range(MANY))]
     server.transact([{"KV": {"Verb": "set", "Key": key, "Value": "dmFsdWU="}} for key in keys])
@@ -124,11 +125,11 @@ def fill(server: Server) -> None:
 
 
 def compare(name: str, clusters: dict[str, Datacenter], options: argparse.Namespace) -> Rounds:
-    """The rounds of one case."""
+    """Run all rounds of one case."""
     case = CASES[name]
 
     def measure(label: str, seconds: float) -> Load:
-        # A short round does not reach all keys, and must not be given the same ones each time.
+        # A short round does not reach all keys, so each round must start at a different one.
         script = f"local first = {random.randrange(MANY)}\n{SCRIPTS.get(case.script, '')}"
         return clusters[label].measure(case.way, lambda asked: wrk(asked, case.path, seconds, script=script))
 
@@ -142,7 +143,7 @@ def main(arguments: list[str]) -> int:
     options.add_argument("cases", nargs="*", metavar="CASE")
     chosen = options.parse_args(arguments)
     if unknown := [case for case in chosen.cases if case not in CASES]:
-        options.error(f"no case {', '.join(unknown)}; there are {', '.join(CASES)}")
+        options.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(CASES)}")
     need_wrk()
     results = []
     with makes(chosen) as found:

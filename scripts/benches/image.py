@@ -1,9 +1,9 @@
-"""Figures of the image: its size, the time from a container's start to its first HTTP answer, memory of a cluster.
+"""Measure the image's size, a container's time to its first HTTP response, and a cluster's memory use.
 
     scripts/bench image [--image pyconsul] [--runs 7]
 
-The time begins with the engine's own StartedAt. Memory is that of compose.yml's four containers as processes see it:
-VmRSS of the agent and of its init. Needs a Docker engine on this machine, on which nothing else should be busy.
+The time is measured from Docker's StartedAt. Memory is the VmRSS of the agent and init processes in the four containers
+from compose.yml. This needs a local Docker engine and an otherwise idle machine.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ PATIENCE_S = 60.0
 
 
 def processor_s(identity: str) -> float:
-    """Processor time that a container has used, 0 where its control group cannot be read."""
+    """Return the CPU time that a container has used, or 0 if its cgroup cannot be read."""
     for path, unit in (
         (f"/sys/fs/cgroup/cpuacct/docker/{identity}/cpuacct.usage", 1e9),
         (f"/sys/fs/cgroup/system.slice/docker-{identity}.scope/cpu.stat", 1e6),
@@ -33,7 +33,7 @@ def processor_s(identity: str) -> float:
 
 
 def first_answer_s(at: Containers, node: Node) -> tuple[float, float]:
-    """Start a container anew; seconds from its start to the first answer, and processor time until then."""
+    """Start a container afresh, and return the wall-clock and CPU seconds until its first response."""
     at.remove_container(node)
     at.create(node)
     deadline = time.monotonic() + PATIENCE_S
@@ -51,11 +51,11 @@ def first_answer_s(at: Containers, node: Node) -> tuple[float, float]:
         found = at.inspect(node)
         began = datetime.datetime.fromisoformat(found["State"]["StartedAt"][:26].rstrip("Z") + "+00:00")
         return (now - began).total_seconds(), processor_s(found["Id"])
-    raise TimeoutError(f"{node.name} does not answer")
+    raise TimeoutError(f"{node.name} is not responding")
 
 
 def memory_mib(node: Node) -> float:
-    """VmRSS of all processes of a container."""
+    """Return the total VmRSS of a container's processes, in MiB."""
     total = 0
     for pid in docker("top", node.name, "-o", "pid").split()[1:]:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
@@ -74,7 +74,7 @@ def main(arguments: list[str]) -> int:
     try:
         one = at.servers[0]
         times, used = zip(*(first_answer_s(at, one) for _ in range(options.runs)), strict=True)
-        print(f"start to first HTTP answer: median {statistics.median(times):.2f} s, most {max(times):.2f} s")
+        print(f"start to first HTTP response: median {statistics.median(times):.2f} s, max {max(times):.2f} s")
         print(f"processor time until then: median {statistics.median(used):.2f} s")
         for node in at.nodes.values():
             if node.state == "absent":

@@ -1,9 +1,9 @@
-"""Writes: PUTs of 64-byte values by 32 concurrent writers, on a single server and on three.
+"""Measure PUTs of 64-byte values from 32 concurrent writers, on one server and on three.
 
     scripts/bench kv [--servers 1 3] [--rounds 5] [--seconds 1] [--against REV]
 
-wrk -t1 -c32, each request another of 10,000 keys, all to the leader; data directories on disk. CPU is that of all
-servers of a cluster.
+`wrk -t1 -c32` cycles through 10,000 keys and sends all requests to the leader. The data directories are on disk. CPU
+time is the total for all servers in the cluster.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ KEYS = 10_000
 VALUE_BYTES = 64
 SCRIPT = f"""
 local body = string.rep("v", {VALUE_BYTES - 6})
-local count = os.time() * 7919 % 1000000 -- other values than in the last round: an equal one changes no row
+local count = os.time() * 7919 % 1000000 -- vary values between rounds: rewriting a value changes no row
 function request()
   count = count + 1
   return wrk.format("PUT", "/v1/kv/bench/" .. (count % {KEYS}), nil, body .. string.format("%06d", count % 1000000))
@@ -25,7 +25,7 @@ end
 
 
 def main(arguments: list[str]) -> int:
-    """Run both clusters."""
+    """Run the benchmark for each cluster size."""
     options = parser(__doc__, rounds=5, seconds=1)
     options.add_argument("--servers", type=int, nargs="*", default=[1, 3])
     chosen = options.parse_args(arguments)

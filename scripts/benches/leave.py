@@ -1,9 +1,9 @@
-"""The leader of three servers leaves: the longest time without an acknowledged write, and how long the call takes.
+"""Make the leader of three servers leave, and measure the longest gap in writes and the duration of the call.
 
     scripts/bench leave [--rounds 10] [--multipliers 5 1] [--consul]
 
-The leave is `PUT /v1/agent/leave`; writes go through the other two, and through a client agent. The leaver is started
-again and votes before the next round.
+The call is `PUT /v1/agent/leave`. Writes go through the other two servers and a client agent. The server that left is
+restarted and becomes a voter again before the next round.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ AFTERWARDS_S = 0.5
 
 
 def leave(server: Server) -> None:
-    """Tell it to leave; returns with the answer."""
+    """Ask the server to leave, and wait for the response."""
     connection = http.client.HTTPConnection(server.address, HTTP_PORT, timeout=60)
     try:
         connection.request("PUT", "/v1/agent/leave")
@@ -34,7 +34,7 @@ def leave(server: Server) -> None:
 
 
 def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Figure]:
-    """The gaps and the calls."""
+    """Measure the gaps in writes and the duration of each leave call."""
     gaps, calls = Figure("leave of the leader, longest time without a write", GAP), Figure("leave of the leader", CALL)
     at_client = Figure("the same gap through a client agent", GAP)
     with three(options, make, multiplier) as (agents, servers):
@@ -56,5 +56,5 @@ def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Fi
 
 
 def main(arguments: list[str]) -> int:
-    """Measure."""
+    """Run the benchmark and return the exit code."""
     return run(options_of(__doc__).parse_args(arguments), measure)

@@ -1,4 +1,4 @@
-"""Resident memory of a single server: idle, with keys, and after a restart with them.
+"""Measure a single server's resident memory when idle, after writing keys, and after a restart.
 
 scripts/bench memory [--keys 100000] [--bytes 100] [--against REV]
 """
@@ -13,7 +13,7 @@ import time
 from scripts.benches.frame import HTTP_PORT, OURS, Make, Server, fleet, leader_of, makes, parser, until
 
 PER_TXN = 64
-"""Operations in a transaction, the most there may be."""
+"""The maximum number of operations in a transaction."""
 
 
 def fill(server: Server, keys: int, size: int) -> None:
@@ -33,7 +33,7 @@ def fill(server: Server, keys: int, size: int) -> None:
 
 
 def main(arguments: list[str]) -> int:
-    """Measure each make."""
+    """Measure each implementation."""
     options = parser(__doc__, rounds=1, seconds=0)
     options.add_argument("--keys", type=int, default=100_000)
     options.add_argument("--bytes", type=int, default=100)
@@ -53,7 +53,7 @@ def main(arguments: list[str]) -> int:
             again = agents.restart(server)
             until(lambda: leader_of(again) != "", 60, "no leader after the restart")
             until(lambda: again.request("GET", "/v1/kv/bench/00/00000000")[0] == 200, 60, "the keys are gone")
-            rows.append(("restart until it has them s", time.perf_counter() - began))
+            rows.append(("restart until keys load s", time.perf_counter() - began))
             rows.append(("after the restart MiB", again.memory_kib() / 1024))
             agents.stop(again)
             return rows

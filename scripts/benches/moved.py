@@ -1,9 +1,9 @@
-"""One, two or three of three servers are killed and come back with their data at addresses that nobody had before.
+"""Kill one, two or all three servers, and restart them with their data at new addresses.
 
     scripts/bench moved [--rounds 10] [--multipliers 5 1] [--count 1 2 3] [--consul]
 
-Until every server knows a leader and a write through each succeeds; from the start of the new processes, and from the
-first HTTP answer of the last of them. A real Consul takes up to 90 s for two.
+The result is the time until every server knows a leader and accepts a write. It is measured both from the start of the
+new processes and from the first HTTP response of the slowest one. Consul takes up to 90 s when two servers move.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ POLL_S = 0.02
 
 
 def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Figure]:
-    """The times for each count."""
+    """Measure the recovery time for each number of moved servers."""
     return [figure for count in options.count for figure in _moved(options, make, multiplier, count)]
 
 
 def _moved(options: argparse.Namespace, make: Make, multiplier: int, count: int) -> list[Figure]:
     text = f"{count} of {SERVERS} servers moved, leader and writes"
-    whole, after = Figure(f"{text}, from their start", LIMIT), Figure(f"{text}, from their answers", LIMIT)
+    whole, after = Figure(f"{text}, from their start", LIMIT), Figure(f"{text}, from first response", LIMIT)
     with fleet(options, multiplier=multiplier) as agents:
         addresses = SERVERS + count * options.rounds
         servers = start_together(agents, make, options.net, addresses)
@@ -73,7 +73,9 @@ def _writes(server: Server, number: int) -> bool:
 
 
 def main(arguments: list[str]) -> int:
-    """Measure."""
+    """Run the benchmark and return the exit code."""
     options = options_of(__doc__)
-    options.add_argument("--count", type=int, nargs="*", default=[1, 2, 3], help="how many move at once (1 2 3)")
+    options.add_argument(
+        "--count", type=int, nargs="*", default=[1, 2, 3], help="number of servers that move together (1 2 3)"
+    )
     return run(options.parse_args(arguments), measure)

@@ -1,7 +1,7 @@
-"""What the subjects about interruptions share: three servers, writes that never stop, figures with limits.
+"""Shared code for the outage benchmarks: three servers, continuous writes and results with limits.
 
-An interruption is measured as a user has it: a write leaves every few milliseconds through each of the servers that
-stay, none waits for those before it, and the first one that left after the fault and was acknowledged ends the outage.
+An outage is measured as a user experiences it. A write is sent every few milliseconds through each remaining server,
+without waiting for earlier writes. The outage ends when a write that was sent after the fault is acknowledged.
 """
 
 from __future__ import annotations
@@ -34,21 +34,23 @@ from scripts.benches.frame import (
 SERVERS = 3
 SETTLE_TIMEOUT_S = 120.0
 SETTLED_FOR_S = 1.5
-"""Between two faults, so that nothing of the first is left."""
+"""The pause between faults, which lets the effects of the previous fault wear off."""
 OUTAGE_MAX_S = 60.0
 HINT_S = 2.0
 """Long enough for a client agent to find the leader, which is its worst case here."""
 GIVE_UP_S = 1.0
-"""A writer does not wait longer: one that hangs at a stopped leader would keep its connection, of which a server takes
-200 from one address, so that later ones could not come in.
+"""The timeout for one write.
+
+A write that hangs on a stopped leader keeps its connection open. A server accepts only 200 connections per address, so
+hung writes would lock out later ones.
 """
 FLAGS = ("-retry-interval=1s", '-hcl=autopilot{server_stabilization_time="200ms"}')
-"""The stabilization only shortens the pauses between faults: a server that was removed votes again sooner."""
+"""Server flags. The stabilization time only shortens the pauses between faults, as removed servers vote sooner."""
 
 
 @dataclass(frozen=True)
 class Limit:
-    """What ours is measured by, in seconds."""
+    """The limits that pyconsul must meet, in seconds."""
 
     median_s: float
     most_s: float
@@ -56,7 +58,7 @@ class Limit:
 
 @dataclass
 class Figure:
-    """Times of one thing."""
+    """The measured times of one operation."""
 
     title: str
     limit: Limit | None = None
@@ -66,13 +68,13 @@ class Figure:
 
     @property
     def holds(self) -> bool:
-        """Whether they are within the limit, if there is one."""
+        """Whether the times are within the limit, if there is one."""
         if self.limit is None:
             return True
         return statistics.median(self.times) <= self.limit.median_s and max(self.times) <= self.limit.most_s
 
     def line(self) -> str:
-        """For people."""
+        """Format the result as one line of output."""
         bound = ""
         if self.limit is not None:
             bound = f"  (limits {self.limit.median_s:g}, {self.limit.most_s:g}{'' if self.holds else '; EXCEEDED'})"
@@ -83,11 +85,11 @@ class Figure:
 
 
 Measure = Callable[[argparse.Namespace, Make, int], Sequence[Figure]]
-"""(options, make, raft_multiplier) to figures with `options.rounds` times each."""
+"""A function that takes (options, make, raft_multiplier) and returns figures with `options.rounds` times each."""
 
 
 def options_of(doc: str | None) -> argparse.ArgumentParser:
-    """The options that all of these subjects have."""
+    """Return a parser with the options that the outage benchmarks share."""
     options = parser(doc, rounds=10, seconds=0)
     options.add_argument("--multipliers", type=int, nargs="*", default=[5, 1], help="values of raft_multiplier (5 1)")
     options.add_argument("--consul", action="store_true", help="also measure a real Consul")
@@ -95,7 +97,7 @@ def options_of(doc: str | None) -> argparse.ArgumentParser:
 
 
 def run(chosen: argparse.Namespace, measure: Measure) -> int:
-    """Measure ours, and with `--consul` a real one, at each multiplier; 1 when ours exceeds a limit."""
+    """Measure pyconsul, and Consul if requested, at each multiplier. Return 1 if pyconsul exceeds a limit."""
     chosen.no_consul = not chosen.consul
     good = True
     with makes(chosen) as found:
@@ -118,7 +120,7 @@ def run(chosen: argparse.Namespace, measure: Measure) -> int:
 
 @contextlib.contextmanager
 def three(options: argparse.Namespace, make: Make, multiplier: int):
-    """(fleet, three servers that have settled)."""
+    """Yield a fleet and a stable cluster of three servers."""
     with fleet(options, multiplier=multiplier) as agents:
         servers = start_together(agents, make, options.net)
         settle(servers)
@@ -126,19 +128,19 @@ def three(options: argparse.Namespace, make: Make, multiplier: int):
 
 
 def start_together(agents: Fleet, make: Make, net: str, addresses: int = SERVERS) -> list[Server]:
-    """Three servers, started at once; each tries to join the first `addresses` addresses of the net."""
+    """Start three servers together. Each tries to join the first `addresses` addresses in the network."""
     joins = [f"-retry-join={net}.{FIRST_ADDRESS + number}" for number in range(addresses)]
     return [agents.start(make, [f"-bootstrap-expect={SERVERS}", *FLAGS, *joins]) for _ in range(SERVERS)]
 
 
 def leader_address(server: Server) -> str:
-    """The leader's address as this server knows it, "" when it knows none or does not answer."""
+    """Return the leader address that this server reports, or "" if it has none or does not respond."""
     status, body = server.tried("GET", "/v1/status/leader")
     return body.decode().strip().strip('"').partition(":")[0] if status == 200 else ""
 
 
 def leader_among(servers: Sequence[Server]) -> Server:
-    """The server that leads, once all agree who that is."""
+    """Wait until all servers agree on the leader, and return it."""
     found: list[Server] = []
 
     def agree() -> bool:
@@ -146,17 +148,17 @@ def leader_among(servers: Sequence[Server]) -> Server:
         found[:] = [server for server in servers if known == {server.address}]
         return bool(found)
 
-    until(agree, SETTLE_TIMEOUT_S, "the servers do not agree who leads")
+    until(agree, SETTLE_TIMEOUT_S, "the servers do not agree on a leader")
     return found[0]
 
 
 def settle(servers: Sequence[Server]) -> Server:
-    """Wait until all vote and have the same state; the leader."""
-    until(lambda: all(_votes(server) == SERVERS for server in servers), SETTLE_TIMEOUT_S, "not all vote")
+    """Wait until all servers are voters and have the same state. Return the leader."""
+    until(lambda: all(_votes(server) == SERVERS for server in servers), SETTLE_TIMEOUT_S, "not all servers are voters")
     leader = leader_among(servers)
     value = str(time.monotonic_ns()).encode()
     until(lambda: _put(leader, value), SETTLE_TIMEOUT_S, "no write")
-    until(lambda: all(_has(server, value) for server in servers), SETTLE_TIMEOUT_S, "not all have caught up")
+    until(lambda: all(_has(server, value) for server in servers), SETTLE_TIMEOUT_S, "not all servers have caught up")
     time.sleep(SETTLED_FOR_S)
     return leader_among(servers)
 
@@ -175,7 +177,7 @@ def _has(server: Server, value: bytes) -> bool:
 
 
 class Writers:
-    """While the block runs, a write leaves every `every_s` through each server in turn."""
+    """Sends a write every `every_s` seconds while the block runs, rotating through the servers."""
 
     def __init__(self, servers: Sequence[Server], *, every_s: float = 0.01) -> None:
         self._servers = list(servers)
@@ -183,11 +185,11 @@ class Writers:
         self._over = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._write()))
         self.acknowledged: list[tuple[float, float]] = []
-        """(when it left, when its answer came) of every write that succeeded."""
+        """The send and response times of every successful write."""
 
     def __enter__(self) -> Writers:
         self._thread.start()
-        until(lambda: len(self.acknowledged) > 10, SETTLE_TIMEOUT_S, "no write before the fault")
+        until(lambda: len(self.acknowledged) > 10, SETTLE_TIMEOUT_S, "no write succeeded before the fault")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -195,9 +197,9 @@ class Writers:
         self._thread.join()
 
     def outage(self, since: float, fault: float | None = None) -> float:
-        """Wait for the first acknowledged write that left after `fault` (default: now). Return the time from `since`.
+        """Wait until a write sent after `fault` (default: now) succeeds, and return the time elapsed since `since`.
 
-        The fault must have happened by then, since a write that left earlier may have had the leader's response.
+        The fault must be in effect by that time, because the old leader may have acknowledged an earlier write.
         """
         fault = fault or time.monotonic()
         end = time.monotonic() + OUTAGE_MAX_S
@@ -206,11 +208,11 @@ class Writers:
             if answers:
                 return min(answers) - since
             if time.monotonic() > end:
-                raise TimeoutError(f"no write for {OUTAGE_MAX_S:.0f} s")
+                raise TimeoutError(f"no write succeeded for {OUTAGE_MAX_S:.0f} s")
             time.sleep(0.005)
 
     def longest_gap(self, since: float, until_: float) -> float:
-        """The longest time without an answer between the two."""
+        """Return the longest interval without an acknowledged write between `since` and `until_`."""
         times = [since, *sorted(answered for _, answered in self.acknowledged if since < answered < until_), until_]
         return max(later - earlier for earlier, later in itertools.pairwise(times))
 

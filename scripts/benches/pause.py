@@ -1,8 +1,8 @@
-"""SIGSTOP of the leader of three servers: seconds until a write succeeds, at a server and at a client agent.
+"""Suspend the leader of three servers with SIGSTOP, and measure the time until a write succeeds.
 
     scripts/bench pause [--rounds 10] [--multipliers 5 1] [--consul]
 
-The stopped process goes on before the next round.
+Writes go through a server and through a client agent. The suspended process is resumed before the next round.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from scripts.benches.outage import HINT_S, Figure, Limit, Writers, options_of, r
 from tests.support.processes import STOP_TIMEOUT_S
 
 LIMITS = {1: Limit(2.0, 4.0), 5: Limit(8.0, 12.0)}
-"""By multiplier: nobody can tell a stopped process from a slow one before the heartbeat time-out."""
+"""Limits by Raft multiplier. A stopped process looks the same as a slow one until the heartbeat timeout."""
 
 
 def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Figure]:
-    """The outages."""
+    """Measure the length of the outage in each round."""
     figure = Figure("SIGSTOP of the leader until the next write", LIMITS.get(multiplier))
     at_client = Figure("the same through a client agent", LIMITS.get(multiplier))
     with three(options, make, multiplier) as (agents, servers):
@@ -34,7 +34,7 @@ def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Fi
                 time.sleep(HINT_S)
                 since = time.monotonic()
                 leader.signal(signal.SIGSTOP)
-                until(partial(_stopped, leader), STOP_TIMEOUT_S, "it does not stop")
+                until(partial(_stopped, leader), STOP_TIMEOUT_S, "the leader did not stop")
                 try:
                     stopped_at = time.monotonic()
                     figure.times.append(writers.outage(since))
@@ -49,5 +49,5 @@ def _stopped(server: Server) -> bool:
 
 
 def main(arguments: list[str]) -> int:
-    """Measure."""
+    """Run the benchmark and return the exit code."""
     return run(options_of(__doc__).parse_args(arguments), measure)

@@ -1,15 +1,15 @@
-"""Two peered clusters: how fast their exports arrive, and how fast a change reaches the peer's DNS.
+"""Measure how fast two peered clusters exchange their exports, and how fast a change reaches the peer's DNS.
 
     CONSUL_116=PATH scripts/bench peering [--services 2000] [--timeout 120] [--changes 40] [--rounds 3]
 
-Each cluster is one server. In each round, each make gets two new pairs of them:
+Each cluster is one server. In each round, each implementation gets two new pairs of clusters:
 
-* The first pair exports one service. Its address is changed, and the peer's DNS is asked every millisecond.
+* The first pair exports one service. Its address is changed, and the peer's DNS is queried every millisecond.
 * The second pair exports `--services` in each direction. The time runs from `establish` until the last has arrived.
   The same changes follow. A pair that is not done within `--timeout` is reported with the states that it shows.
 
-The exit code is 1 if our services do not arrive, if a turn of our event loop takes more than 100 ms of processor time,
-or if our median latency with one service is higher than Consul's.
+The exit code is 1 if pyconsul's services do not arrive, if one iteration of its event loop takes more than 100 ms of
+CPU time, or if its median latency with one service is higher than Consul's.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ READY_S = 30.0
 
 @dataclass
 class Figures:
-    """The results of one make, in seconds. A round in which the services did not arrive has no `arrivals`."""
+    """One implementation's results, in seconds. A round that timed out has no entry in `arrivals`."""
 
     arrivals: list[float] = field(default_factory=list)
     stalls: int = 0
@@ -97,7 +97,7 @@ def establish(acceptor: Server, dialer: Server) -> float:
     """Peer two clusters. Return the time at which the dialer was given the token."""
     body = {"PeerName": PEER}
     request = ("POST", "/v1/peering/token", json.dumps(body).encode())
-    until(lambda: acceptor.tried(*request)[0] == 200, READY_S, f"{acceptor.name} generates no token")
+    until(lambda: acceptor.tried(*request)[0] == 200, READY_S, f"{acceptor.name} did not generate a peering token")
     token = call(acceptor, "POST /v1/peering/token", body)["PeeringToken"]
     time.sleep(1)  # Consul's server may still be waiting for its certificate
     began = time.monotonic()
@@ -106,7 +106,7 @@ def establish(acceptor: Server, dialer: Server) -> float:
 
 
 class Imports:
-    """Finds out when a server had all imports: when its raft index reached that of the last one."""
+    """Determines when a server had received all imports, that is, when it applied the last import's Raft index."""
 
     def __init__(self, server: Server, services: int) -> None:
         self.missing = [f"service-{number}" for number in range(services)]
@@ -115,7 +115,7 @@ class Imports:
         self._last_index = 0
 
     def sample(self) -> None:
-        """Note the raft index that has been applied by now."""
+        """Record the currently applied Raft index."""
         index = int(call(self._server, "GET /v1/agent/self")["Stats"]["raft"]["applied_index"])
         self._samples.append((time.monotonic(), index))
 
@@ -129,7 +129,7 @@ class Imports:
             self.missing.pop()
 
     def count_missing(self) -> int:
-        """Return how many have not arrived."""
+        """Return the number of services that have not arrived."""
         return sum(not self._has_arrived(name) for name in self.missing)
 
     def completed_at(self) -> float:
@@ -163,7 +163,7 @@ def arrival_s(pair: list[Server], services: int, timeout_s: float) -> float:
 
 
 def describe_stall(pair: list[Server], sides: list[Imports], services: int) -> str:
-    """Say how far a pair has come, and whether it is still moving."""
+    """Describe a pair's progress, and whether it has stalled."""
     arrived = " and ".join(str(services - side.count_missing()) for side in sides)
     states = " and ".join(call(server, f"GET /v1/peering/{PEER}")["State"] for server in pair)
     verdict = "deadlock, nothing arrives any more" if all(side.is_quiet() for side in sides) else "still importing"
@@ -200,14 +200,14 @@ def resolved(sock: socket.socket) -> list[str]:
 
 
 def turns_s(folder: Path, server: Server) -> list[float]:
-    """Return the long turns of a server's event loop so far. Only our make notes them."""
+    """Return the durations of a server's slow event loop iterations so far. Only pyconsul records them."""
     if server.make.label != OURS:
         return []
     return [float(line) for line in (folder / f"{server.pid}.turns").read_text().split()]
 
 
 def measure(agents: Fleet, make: Make, options: argparse.Namespace, folder: Path, figures: Figures) -> None:
-    """Run one round of one make, and add its results to `figures`."""
+    """Run one round of one implementation, and add its results to `figures`."""
     with exporting_pair(agents, make, 1) as pair:
         arrival_s(pair, 1, options.timeout)
         figures.latencies += latencies_s(*pair, options.changes)
@@ -224,7 +224,7 @@ def measure(agents: Fleet, make: Make, options: argparse.Namespace, folder: Path
 
 
 def report(results: dict[str, Figures], options: argparse.Namespace) -> bool:
-    """Print the figures. Return whether ours keep the limits."""
+    """Print the results, and return whether pyconsul is within the limits."""
     for label, figures in results.items():
         head = f"peering {label:<8}"
         print(
@@ -244,11 +244,11 @@ def report(results: dict[str, Figures], options: argparse.Namespace) -> bool:
 
 
 def main(arguments: list[str]) -> int:
-    """Measure each make in turn."""
+    """Measure each implementation in turn."""
     flags = parser(__doc__, rounds=3, seconds=0)
-    flags.add_argument("--services", type=count, default=2000, help="exported in each direction (2000)")
-    flags.add_argument("--timeout", type=float, default=120, help="seconds to wait for them (120)")
-    flags.add_argument("--changes", type=count, default=40, help="single changes in each measurement (40)")
+    flags.add_argument("--services", type=count, default=2000, help="services exported in each direction (2000)")
+    flags.add_argument("--timeout", type=float, default=120, help="seconds to wait for the imports (120)")
+    flags.add_argument("--changes", type=count, default=40, help="address changes per measurement (40)")
     options = flags.parse_args(arguments)
     if not options.no_consul:
         if not os.environ.get("CONSUL_116"):

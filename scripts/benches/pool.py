@@ -1,4 +1,4 @@
-"""What a member of a simulated gossip pool of 1,000 costs: processor time at rest, memory, and a full packet."""
+"""Measure a member's idle CPU use, memory and time per full packet in a simulated gossip pool of 1,000."""
 
 from __future__ import annotations
 

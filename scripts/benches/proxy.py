@@ -1,8 +1,8 @@
-"""Throughput and memory of the built-in proxy against their goals: `scripts/bench proxy`. Linux, about 15 s.
+"""Measure the built-in proxy's throughput and memory: `scripts/bench proxy`. Needs Linux and takes about 15 s.
 
-The measured process has a public listener and a plain TCP relay of asyncio's protocols, on one event loop. Caller,
-application and agent are in this one. Throughput is judged by the measured process's processor time, which is its speed
-with a core of its own; the figure by the clock includes the caller's TLS, and whatever else runs on the machine.
+The measured process runs a public listener and a plain asyncio TCP relay on one event loop. The caller, the application
+and the agent run in this process. Throughput is calculated from the measured process's CPU time, which gives its speed
+on a dedicated core. The wall-clock figure also includes the caller's TLS and any other load on the machine.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class PlainEnd(asyncio.Protocol):
 
 
 async def measured(url: str) -> None:
-    """Answers each line with its processor time."""
+    """Run the measured process, which replies to each input line with its CPU time."""
     from pyconsul_agent import Consul
     from pyconsul_agent.api.caller import Caller
     from pyconsul_agent.api.connect.routes import LocalService
@@ -82,7 +82,7 @@ def resident_mib(child) -> float:
 
 @contextlib.contextmanager
 def ends(application, context):
-    """The caller's and the application's socket; without a context through the plain relay."""
+    """Connect and yield the caller's and application's sockets. Without a TLS context, use the plain relay."""
     sock = socket.create_connection(PUBLIC if context else PLAIN)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     with context.wrap_socket(sock) if context else sock as caller, application.accept()[0] as served:
@@ -100,7 +100,7 @@ def receive(sock, count: int) -> None:
 
 
 def transfer(child, sender, receiver) -> tuple[float, float]:
-    """MiB for a second of processor time, and of the clock."""
+    """Transfer data and return the throughput in MiB per CPU second and per wall-clock second."""
     block = bytes(MIB)
     thread = threading.Thread(target=lambda: [sender.sendall(block) for _ in range(ROUND_MIB)])
     used, began = processor_s(child), time.perf_counter()
@@ -116,7 +116,7 @@ def throughput(child, application, context, name: str, order: int) -> bool:
     ours, ours_clock, theirs, theirs_clock = map(statistics.median, zip(*rounds, strict=True))
     print(
         f"{name}: {ours:.0f} MiB/s, plain relay {theirs:.0f}: {ours / theirs:.0%} (goal {SHARE_MIN:.0%}); "
-        f"by the clock {ours_clock:.0f} and {theirs_clock:.0f}: {ours_clock / theirs_clock:.0%}"
+        f"wall clock {ours_clock:.0f} and {theirs_clock:.0f}: {ours_clock / theirs_clock:.0%}"
     )
     return ours / theirs >= SHARE_MIN
 

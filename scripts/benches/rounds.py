@@ -1,4 +1,4 @@
-"""Rounds of one case, their ratios and goals, and the closing table of a subject."""
+"""Runs the rounds of a benchmark case, compares their ratios with the goals and prints the summary table."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from scripts.benches.frame import CONSUL, OURS, Load, spread
 
 WARM_S = 0.2
 AGAINST_GOAL = 0.97
-"""The least rate, as a multiple of an earlier commit's."""
+"""The minimum rate, as a multiple of an earlier commit's."""
 NO_GOAL = 0.0
-"""Of a case that is only shown beside Consul."""
+"""The goal value for a case that is compared with Consul for information only."""
 NSD = "nsd"
-"""Shows what the machine and the load generator allow; no goal refers to it."""
+"""The label for nsd, which shows the limit of the machine and the load generator. No goal refers to it."""
 
 
 @dataclass
 class Rounds:
-    """Measurements by label, one list entry a round. `goal` is the least rate, as a multiple of Consul's."""
+    """Measurements by label, with one list entry per round. `goal` is the minimum rate, as a multiple of Consul's."""
 
     title: str
     goal: float = 1.0
     loads: dict[str, list[Load]] = field(default_factory=dict)
 
     def ratios(self, label: str, figure: str) -> list[float]:
-        """Ours / theirs, for each round."""
+        """Return the ratio of pyconsul's figure to that of `label` for each round."""
         pairs = zip(self.loads[OURS], self.loads[label], strict=True)
         return [getattr(a, figure) / getattr(b, figure) if getattr(b, figure) else float("inf") for a, b in pairs]
 
     def faults(self) -> Iterator[str]:
-        """Why the figures cannot be compared, and the goals that they miss."""
+        """List the missed goals, and any reasons why the figures are not comparable."""
         for label, loads in self.loads.items():
             if any(load.astray for load in loads):
                 yield f"UNEQUAL WAY of {label}"
@@ -45,7 +45,7 @@ class Rounds:
                 yield f"p99 above {label}'s"
 
     def lines(self) -> Iterator[str]:
-        """All that is known."""
+        """Format the full results as lines of output."""
         yield f"{self.title}:"
         for label, loads in self.loads.items():
             yield f"    {label} {_line(loads)}"
@@ -55,7 +55,7 @@ class Rounds:
                 yield f"        ours/{label}: requests/s {rate}, p99 {p99}, cpu/request {cpu}"
 
     def cells(self) -> dict[str, str]:
-        """Its row of the closing table, by heading."""
+        """Return this case's row in the summary table, keyed by heading."""
         cells = {"case": self.title, "per second": f"{median(load.rate for load in self.loads[OURS]):,.0f}"}
         cells |= {f"of {label}": f"{median(self.ratios(label, 'rate')):.2f}" for label in self.loads if label != OURS}
         for label in (OURS, CONSUL):
@@ -92,12 +92,12 @@ def alternate(
     goal: float = 1.0,
     warm_s: float = WARM_S,
 ) -> Rounds:
-    """`measure(label, seconds)` for each in turn, after a round that does not count; prints and returns the result."""
+    """Call `measure(label, seconds)` for each label in turn, after a warm-up round. Print and return the results."""
     result = Rounds(title, goal, {label: [] for label in labels})
     for label in labels if warm_s else ():
         measure(label, min(warm_s, 2 * options.seconds))
     for number in range(options.rounds):
-        # Every other round backwards: who comes second is not always the same.
+        # Reverse the order in every other round, so that the same program does not always run second.
         for label in reversed(labels) if number % 2 else labels:
             result.loads[label].append(measure(label, options.seconds))
     print(*result.lines(), sep="\n", flush=True)
@@ -105,14 +105,14 @@ def alternate(
 
 
 def table(rows: Sequence[dict[str, str]]) -> str:
-    """Markdown of rows that are cells by heading."""
+    """Format rows as a Markdown table. Each row maps headings to cells."""
     headings = list(dict.fromkeys(heading for row in rows for heading in row))
     lines = [headings, ["---"] * len(headings), *([row.get(heading, "") for heading in headings] for row in rows)]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 
 def conclude(results: Sequence[Rounds]) -> int:
-    """Print the closing table and line; the exit code."""
+    """Print the summary table and verdict, and return the exit code."""
     failed = sum(any(result.faults()) for result in results)
     print(f"\n{table([result.cells() for result in results])}\n\n{len(results) - failed} passed, {failed} failed")
     return 1 if failed else 0

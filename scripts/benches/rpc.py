@@ -1,11 +1,11 @@
-"""A call's round trip on loopback: asked of a server over its port, and through a client agent.
+"""Measure RPC round-trip times on loopback, both directly on the server port and through a client agent.
 
     scripts/bench rpc [--rounds 5] [--calls 2000] [--against REV]
 
-One load generator speaks yamux and msgpack to the server port of each make, one call after the other on one stream:
-Status.Ping and KVS.Get. Through a client agent: GET of a key over one connection, which is HTTP, the client's part and
-the call to the server of the same make. Times are medians of a round; ratios are ours / theirs, round by round, and
-must stay below 1.5. Beside them stands what the agents used of a processor for each, which others disturb less.
+The load generator speaks yamux and msgpack to each implementation's server port, and calls Status.Ping and KVS.Get
+sequentially on one stream. It also GETs a key from a client agent over one connection, which covers HTTP, the client's
+own work and its RPC to the server. Times are per-round medians. The per-round ratio of pyconsul to Consul must stay
+below 1.5. The agents' CPU time per call is also shown, since other load affects it less.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ FRAME = struct.Struct(">BBHLL")
 DATA, WINDOW, PING = 0, 1, 2
 SYN, ACK, GONE = 1, 2, 4 | 8
 WINDOW_BYTES = 64 * 1024
-"""So often the peer is told what was read; it may send four times as much."""
+"""A window update is sent after this many bytes. The peer may send four times as much."""
 KEY = b"bench/rpc"
 
 
 class Calls:
-    """One yamux stream to a server port, used by one caller. Not more of yamux than that needs."""
+    """A minimal yamux client with one stream to a server port, for a single caller."""
 
     def __init__(self, address: str, tls: ssl.SSLContext | None = None) -> None:
         self._socket = socket.create_connection((address, RPC_PORT), 10)
@@ -52,7 +52,7 @@ class Calls:
         self._seq = 0
 
     def call(self, method: str, body: bytes) -> bytes:
-        """The reply to one call. Raises RuntimeError with the server's error."""
+        """Make one call and return the reply. Raises RuntimeError with the server's error."""
         self._seq += 1
         request = netrpc.encode_request(self._seq, method, body)
         self._socket.sendall(FRAME.pack(0, DATA, 0, 1, len(request)) + request)
@@ -66,7 +66,7 @@ class Calls:
     def _take(self) -> None:
         data = self._socket.recv(65536)
         if not data:
-            raise ConnectionError("the server has closed")
+            raise ConnectionError("the server closed the connection")
         self._buffer += data
         while len(self._buffer) >= FRAME.size:
             _, kind, flags, number, length = FRAME.unpack_from(self._buffer)
@@ -79,31 +79,31 @@ class Calls:
             elif kind == PING and flags & SYN:
                 self._socket.sendall(FRAME.pack(0, PING, ACK, 0, length))
             if flags & GONE and number:
-                raise ConnectionError("the server has ended the stream")
+                raise ConnectionError("the server closed the stream")
             del self._buffer[: FRAME.size]
         if self._unread >= WINDOW_BYTES:
             self._socket.sendall(FRAME.pack(0, WINDOW, 0, 1, self._unread))
             self._unread = 0
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         self._socket.close()
 
 
 @dataclass(frozen=True)
 class Times:
-    """Seconds of each call, sorted, and processor seconds of the agents for one."""
+    """The sorted call durations and the agents' CPU time per call, in seconds."""
 
     each: list[float]
     cpu_s: float
 
     def part(self, hundredth: int) -> float:
-        """A percentile."""
+        """Return a percentile of the durations."""
         return self.each[len(self.each) * hundredth // 100]
 
 
 def times(once: Callable[[], object], count: int, agents: Sequence[Server]) -> Times:
-    """Of `count` calls, one after the other; a tenth more come before and do not count."""
+    """Time `count` sequential calls, after a warm-up with a tenth as many."""
     for _ in range(count // 10):
         once()
     taken: list[float] = []
@@ -116,7 +116,7 @@ def times(once: Callable[[], object], count: int, agents: Sequence[Server]) -> T
 
 
 def measure(server: Server, client: Server, count: int) -> dict[str, Times]:
-    """Times by subject."""
+    """Return the times for each kind of call."""
     get = msgpack.encode(KeyRequest(datacenter="dc1", key=KEY, max_query_time=Duration(0)))
     calls = Calls(server.address)
     try:
@@ -142,7 +142,7 @@ def measure(server: Server, client: Server, count: int) -> dict[str, Times]:
 
 
 def main(arguments: list[str]) -> int:
-    """Measure each make in turn; the exit code is 1 when a call takes more than LIMIT times as long as Consul's."""
+    """Measure each implementation in turn. Return 1 if a call takes more than LIMIT times as long as Consul's."""
     options = parser(__doc__, rounds=5, seconds=0)
     options.add_argument("--calls", type=int, default=2000)
     chosen = options.parse_args(arguments)

@@ -1,8 +1,8 @@
-"""Costs at a size and at ten times it, and how soon 5,000 simulated agents see a change.
+"""Measure how costs grow at ten times the size, and how soon 5,000 simulated agents see a change.
 
 See docs/reference/performance.md.
 
-Counts and virtual time are judged; processor time is only shown.
+The limits apply to counts and virtual time. CPU time is shown for information only.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ def main(arguments: list[str]) -> int:
     from scripts.scaling.work import FACTOR, Growth
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--divide", type=int, default=1, choices=(1, 5, 10, 50), help="all sizes by this")
+    parser.add_argument("--divide", type=int, default=1, choices=(1, 5, 10, 50), help="divide all sizes by this number")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--only", choices=("state", "subscriptions", "queries"), help="this part")
+    parser.add_argument("--only", choices=("state", "subscriptions", "queries"), help="run only this part")
     options = parser.parse_args(arguments)
     causes = CAUSES if options.only in (None, "state") else {}
     costs = [each for cause, (_, size) in causes.items() for each in growths(cause, size // options.divide)]
@@ -31,12 +31,12 @@ def main(arguments: list[str]) -> int:
         if options.only and options.only not in way:
             continue
         small, large = (fan_out(count, streaming=streaming, seed=options.seed) for count in (few, many))
-        costs.append(Growth(f"agents with {way}: lines to tell each", few, small.lines / few, large.lines / many))
+        costs.append(Growth(f"agents with {way}: lines to notify each", few, small.lines / few, large.lines / many))
         verdicts.append(large.virtual_s <= SEEN_WITHIN_S)
         for count, took in ((few, small), (many, large)):
             print(
                 f"{count:,} agents with {way}: all see the change after {took.virtual_s:.3f} s of virtual time; "
-                f"processor time: busiest server {max(took.processor_s):.3f} s, of all {sum(took.processor_s):.3f} s",
+                f"processor time: busiest server {max(took.processor_s):.3f} s, total {sum(took.processor_s):.3f} s",
                 flush=True,
             )
     rows = [

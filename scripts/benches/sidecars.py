@@ -1,10 +1,10 @@
-"""Sidecars: how soon a change of an endpoint reaches all of them over xDS, and the memory of their agent.
+"""Measure how fast an endpoint change reaches all sidecars over xDS, and their agent's memory use.
 
 scripts/bench sidecars [--sidecars 100] [--changes 20] [--against REV]
 
-A client agent serves sidecars of as many services, each with the upstream `db`; they are streams of this one process,
-which subscribe and acknowledge as Envoy does. A change is counted from before its write at the server to when the
-last stream has it. A real Consul must be 1.10 or later (`CONSUL=PATH`).
+A client agent serves one sidecar per service, each with the upstream `db`. The sidecars are xDS streams in this
+process, which subscribe and acknowledge as Envoy does. A change is timed from just before it is written to the server
+until the last stream receives it. Consul must be 1.10 or later (`CONSUL=PATH`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ RESPONSE = Message(dict, Subs(2, "resources", RESOURCE), Text(4, "kind"), Text(5
 
 
 class Sidecar(asyncio.Protocol):
-    """One stream. `endpoints` is the latest resource of `db` as text, and `changed_at` when it came."""
+    """A simulated sidecar. `endpoints` is the latest `db` resource as text, and `changed_at` is its arrival time."""
 
     def __init__(self, proxy_id: str) -> None:
         self._node = bytes_field(1, bytes_field(1, proxy_id.encode()) + ENVOY)
@@ -74,7 +74,7 @@ class Sidecar(asyncio.Protocol):
 
 
 async def change(server: Server, sidecars: list[Sidecar], number: int) -> float:
-    """Give `db` another address; the seconds until the last sidecar has it."""
+    """Change the address of `db`, and return the seconds until the last sidecar receives it."""
     address = f"10.{100 + number // 100}.0.{100 + number % 100}"
     service = {"Service": "db", "Address": address, "Port": 5432, "Connect": {"Native": True}}
     body = json.dumps({"Node": "db", "Address": "10.0.0.1", "Service": service}).encode()
@@ -88,7 +88,7 @@ async def change(server: Server, sidecars: list[Sidecar], number: int) -> float:
 
 
 async def follow(server: Server, client: Server, number: int, changes: int) -> list[tuple[str, float]]:
-    """The figures of one make."""
+    """Connect the sidecars, apply the changes and return one implementation's results."""
     sidecars = []
     for name in (f"app-{each}" for each in range(number)):
         proxy = {"Upstreams": [{"DestinationName": "db", "LocalBindPort": 5432}]}
@@ -104,8 +104,8 @@ async def follow(server: Server, client: Server, number: int, changes: int) -> l
         await asyncio.sleep(PAUSE_S)
         delays.append(await change(server, sidecars, each))
     rows = [
-        ("last has it, p50 ms", statistics.median(delays) * 1000),
-        ("last has it, max ms", max(delays) * 1000),
+        ("last notified, p50 ms", statistics.median(delays) * 1000),
+        ("last notified, max ms", max(delays) * 1000),
         ("agent CPU ms each", (client.cpu_s() - used_s) / changes * 1000),
         ("agent MiB", client.memory_kib() / 1024),
     ]
@@ -115,7 +115,7 @@ async def follow(server: Server, client: Server, number: int, changes: int) -> l
 
 
 def main(arguments: list[str]) -> int:
-    """Measure each make."""
+    """Measure each implementation."""
     options = parser(__doc__, rounds=1, seconds=0)
     options.add_argument("--sidecars", type=count, default=100)
     options.add_argument("--changes", type=count, default=20)

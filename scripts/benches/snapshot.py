@@ -1,11 +1,11 @@
-"""Snapshots of a large state: save, restore, restart, memory, and how long the loop stood still meanwhile.
+"""Measure snapshots of a large state: save, restore and restart times, memory use and event loop stalls.
 
     scripts/bench snapshot [--keys 100000] [--value-bytes 100] [--rounds 3] [--check]
     python -m scripts.benches.snapshot ...
 
-One server of ours on loopback, its data directory on disk. The state comes in as an archive made here, so loading is
-the restore. While something runs, a client asks `/v1/status/leader` all the time: its longest wait is the stall. With
-`--check` the bounds of docs/internals/reliability.md decide the exit code.
+One pyconsul server runs on loopback, with its data directory on disk. The state is loaded by restoring a generated
+archive. During each operation, a client polls `/v1/status/leader` continuously, and its longest wait is reported as the
+stall. With `--check`, the limits in docs/internals/reliability.md determine the exit code.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ BOUNDS = {
 
 
 def archive_of(keys: int, value_bytes: int) -> bytes:
-    """An archive with so many keys."""
+    """Build a snapshot archive with the given number of keys."""
     value = b"v" * value_bytes
     parts = [pack({"LastIndex": keys + 10})]
     for number in range(keys):
@@ -55,7 +55,7 @@ def archive_of(keys: int, value_bytes: int) -> bytes:
 
 
 class Agent(AgentProcess):
-    """One server."""
+    """The server being measured."""
 
     def __init__(self, address: str, folder: str, python: str) -> None:
         words = words_of(
@@ -65,7 +65,7 @@ class Agent(AgentProcess):
         super().__init__(words, address, Path(folder) / "log")
 
     def until(self, method: str, path: str, body: bytes = b"", *, any_status: bool = False) -> None:
-        """Ask until it is 200, or until there is an answer at all."""
+        """Retry a request until it returns 200 or, with `any_status`, until there is any response."""
 
         def answered() -> bool:
             status = self.call(method, path, body).status
@@ -74,13 +74,13 @@ class Agent(AgentProcess):
         wait_for(answered, timeout_s=START_TIMEOUT_S, every_s=0.005, what=path)
 
     def memory_mib(self, name: str = "VmRSS") -> float:
-        """Resident memory."""
+        """Return the server's resident memory in MiB."""
         return self.memory_kib(name) / 1024
 
 
 @contextmanager
 def stalls(agent: Agent) -> Iterator[list[float]]:
-    """Milliseconds of the requests made while the block runs, by a process of its own."""
+    """Poll the agent from a separate process while the block runs, and collect the latencies in milliseconds."""
     waits: list[float] = []
     code = (
         "import http.client,sys,time,select\n"
@@ -103,7 +103,7 @@ def stalls(agent: Agent) -> Iterator[list[float]]:
 
 
 def measured(agent: Agent, archive: bytes) -> dict[str, float]:
-    """One round on a running server."""
+    """Run one round on a running server."""
     found: dict[str, float] = {}
     with stalls(agent) as waits:
         began, cpu = time.monotonic(), agent.cpu_s()
@@ -140,7 +140,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--value-bytes", type=int, default=100)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--address", default="127.0.78.11")
-    parser.add_argument("--data", default="/var/tmp", help="folder on a real disk for the data directory")
+    parser.add_argument("--data", default="/var/tmp", help="where to put the data directory; use a real disk")
     parser.add_argument("--python", default=sys.executable)
     parser.add_argument("--check", action="store_true", help="fail when a bound is exceeded")
     chosen = parser.parse_args(arguments)

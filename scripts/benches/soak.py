@@ -1,10 +1,10 @@
-"""Mixed use of three servers and a client agent for a long time: is their memory flat in the second half?
+"""Run a long mixed workload on three servers and a client agent, and check that memory use levels off.
 
     scripts/bench soak [--minutes 30] [--rate 5]
 
-A round writes, reads, locks, registers, watches and asks DNS, under names that never come again, so a table that
-forgets nothing shows. The state itself stays of one size. Fails when an agent's last sixth of the time needs more than
-3 % and 2 MiB above the sixth that begins at half time.
+Each round writes, reads, locks, registers, watches and queries DNS. Names are never reused, which exposes any table
+that never drops entries. The size of the state stays constant. The run fails if an agent's memory in the last sixth of
+the run is more than 3 % and 2 MiB higher than in the fourth sixth.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from tests.support.processes import ROOT
 
 DNS_PORT = 8600
 KEPT = 50
-"""Rounds for which a key and a service stay."""
+"""The number of rounds before a key or service is deleted."""
 SAMPLE_S = 2.0
 GROWTH_MAX, GROWTH_FREE_MIB = 0.03, 2.0
 SHORT_MEMORIES = ("-hcl=raft_snapshot_threshold=2048", "-hcl=raft_trailing_logs=1024")
-"""So that the bounded parts of raft are full long before half time."""
+"""Flags that make Raft's bounded structures fill up long before the halfway point."""
 
 
 def ask(agent: Server, method: str, path: str, body: object = None) -> bytes:
-    """The body of an answer that must be a success."""
+    """Send a request that must succeed, and return the response body."""
     status, answer = agent.request(method, path, None if body is None else json.dumps(body).encode())
     if status != 200:
         raise RuntimeError(f"{method} {path} at {agent.name}: {status} {answer[:300]!r}")
@@ -38,7 +38,7 @@ def ask(agent: Server, method: str, path: str, body: object = None) -> bytes:
 
 
 def one_round(agent: Server, client: Server, number: int, threads: ThreadPoolExecutor) -> None:
-    """Requests of all usual kinds at `agent`; services live at the client."""
+    """Send all the common kinds of request to `agent`. Services are registered on the client agent."""
     key = f"/v1/kv/soak/{number}"
     ask(agent, "PUT", key, "x" * 200)
     index = json.loads(ask(agent, "GET", key))[0]["ModifyIndex"]
@@ -65,7 +65,7 @@ def one_round(agent: Server, client: Server, number: int, threads: ThreadPoolExe
 
 
 def is_flat(name: str, samples: list[float]) -> bool:
-    """Print an agent's MiB in each sixth of the time, and the verdict."""
+    """Print an agent's memory use in each sixth of the run, and return whether it leveled off."""
     sixths = [statistics.median(samples[len(samples) * at // 6 : len(samples) * (at + 1) // 6]) for at in range(6)]
     flat = sixths[5] - sixths[3] <= max(GROWTH_FREE_MIB, sixths[3] * GROWTH_MAX)
     print(f"{name:<10}{''.join(f'{each:8.1f}' for each in sixths)}  MiB  {'flat' if flat else 'GROWS'}")
@@ -73,10 +73,10 @@ def is_flat(name: str, samples: list[float]) -> bool:
 
 
 def main(arguments: list[str]) -> int:
-    """Measure."""
+    """Run the benchmark and return the exit code."""
     made = parser(__doc__, rounds=1, seconds=0)
     made.add_argument("--minutes", type=float, default=30.0, help="at least 1 (30)")
-    made.add_argument("--rate", type=float, default=5.0, help="rounds of 17 requests in a second (5)")
+    made.add_argument("--rate", type=float, default=5.0, help="rounds per second, each with 17 requests (5)")
     options = made.parse_args(arguments)
     make = Make(OURS, (options.python, "-m", "pyconsul_agent"), ROOT)
     with fleet(options, multiplier=5) as agents, ThreadPoolExecutor(1) as threads:

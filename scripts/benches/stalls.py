@@ -1,9 +1,10 @@
-"""The longest turn of the event loop, in processor time, while one large request is answered.
+"""Measure the longest event loop iteration, in CPU time, while an agent handles one large request.
 
     scripts/bench stalls [--scale 1] [--only keys services watchers policies]
 
-A server and a client agent; reads are asked at both, with a token that may not read everything. Fails when a turn takes
-more than 100 ms. Also shows the server's memory before the keys are written and after they are deleted.
+Reads go to both a server and a client agent, using a token with limited read access. The benchmark fails if an
+iteration takes more than 100 ms. It also shows the server's memory before the keys are written and after they are
+deleted.
 """
 
 from __future__ import annotations
@@ -46,14 +47,14 @@ class Table:
         self.reader = self.token([READER], "reader")
 
     def ask(self, agent: Server, method: str, path: str, body: object = None, status: int = 200) -> bytes:
-        """The body of an answer that must have this status."""
+        """Send a request that must return `status`, and return the response body."""
         reply = agent.call(method, path, None if body is None else json.dumps(body).encode(), timeout_s=300)
         if reply.status != status:
             raise RuntimeError(f"{method} {path}: {reply.status} {reply.body[:300]!r}")
         return reply.body
 
     def token(self, rules: Sequence[str], name: str) -> str:
-        """The secret of a new token with a policy for each text."""
+        """Create a token with one policy per entry in `rules`, and return its secret."""
         made = [
             self.ask(self.server, "PUT", "/v1/acl/policy", {"Name": f"{name}-{number}", "Rules": text})
             for number, text in enumerate(rules)
@@ -62,12 +63,12 @@ class Table:
         return json.loads(self.ask(self.server, "PUT", "/v1/acl/token", {"Policies": links}))["SecretID"]
 
     def transact(self, operations: Sequence[object]) -> None:
-        """Apply them at the server."""
+        """Apply transaction operations on the server."""
         for begin in range(0, len(operations), PER_TXN):
             self.ask(self.server, "PUT", "/v1/txn", operations[begin : begin + PER_TXN])
 
     def measure(self, name: str, work: Callable[[], object]) -> None:
-        """Print a row."""
+        """Measure `work` and print a result row."""
         before = [len(self._turns(agent)) for agent in (self.server, self.client)]
         work()
         time.sleep(0.1)
@@ -79,7 +80,7 @@ class Table:
         print(f"{name:<72}{server_s * 1e3:>8.0f}{client_s * 1e3:>8.0f}", flush=True)
 
     def read(self, path: str, token: str = "") -> None:
-        """Print the rows of a read, at the server and at the client agent."""
+        """Measure a read on the server and on the client agent, and print the results."""
         target = f"{path}{'&' if '?' in path else '?'}token={token or self.reader}"
         for where, agent in (("server", self.server), ("client", self.client)):
             self.measure(f"{path} at the {where}", lambda agent=agent: self.ask(agent, "GET", target))
@@ -89,7 +90,7 @@ class Table:
 
 
 def keys(table: Table, scale: float) -> None:
-    """Listing and deleting keys, and the memory that comes back."""
+    """Measure listing and deleting keys, and how much memory is released."""
     before = table.server.memory_kib()
     _write_keys(table, "k/", scale)
     table.read("/v1/kv/k/?recurse")
@@ -115,7 +116,7 @@ def _write_keys(table: Table, prefix: str, scale: float) -> None:
 
 
 def services(table: Table, scale: float) -> None:
-    """The catalog, whole and filtered, and the lists of the web interface."""
+    """Measure full and filtered catalog reads, and the web UI's lists."""
     count = int(SERVICES * scale)
     table.transact(
         [
@@ -144,7 +145,7 @@ def services(table: Table, scale: float) -> None:
 
 
 def watchers(table: Table, scale: float) -> None:
-    """Waking the watchers of one key."""
+    """Measure waking all watchers of one key."""
     count = int(WATCHERS * scale)
     for where, agent, most in (("server", table.server, count), ("client", table.client, WATCHERS_AT_A_CLIENT_MAX)):
         table.ask(table.server, "PUT", "/v1/kv/watched", where)
@@ -153,7 +154,7 @@ def watchers(table: Table, scale: float) -> None:
         try:
             for link in links:
                 link.sendall(b"GET /v1/kv/watched?index=%d HTTP/1.1\r\nHost: a\r\n\r\n" % index)
-            until(lambda: _is_idle(table.server) and _is_idle(table.client), 120, "the watchers do not come to rest")
+            until(lambda: _is_idle(table.server) and _is_idle(table.client), 120, "the watchers did not settle")
             table.measure(f"{len(links)} watchers woken at the {where}", lambda links=links: _wake(table, links))
         finally:
             for link in links:
@@ -173,7 +174,7 @@ def _wake(table: Table, links: Sequence[socket.socket]) -> None:
 
 
 def policies(table: Table, scale: float) -> None:
-    """The first use of a token with many policies."""
+    """Measure the first use of a token with many policies."""
     rules = [f'key_prefix "p{n}/" {{ policy = "read" }}' for n in range(int(POLICIES * scale))]
     token = table.token(rules, "many")
     table.read("/v1/catalog/nodes", token)
@@ -184,9 +185,9 @@ PARTS = {part.__name__: part for part in (keys, watchers, policies, services)}
 
 
 def main(arguments: list[str]) -> int:
-    """Measure."""
+    """Run the benchmark and return the exit code."""
     made = parser(__doc__, rounds=1, seconds=0)
-    made.add_argument("--scale", type=float, default=1.0, help="of all sizes (1)")
+    made.add_argument("--scale", type=float, default=1.0, help="multiplier for all sizes (1)")
     made.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
     options = made.parse_args(arguments)
     raise_limit()

@@ -1,9 +1,9 @@
-"""Starts: of an agent until its first HTTP answer and its first leader, and of short commands.
+"""Measure an agent's time to its first HTTP response and first leader, and the run time of short commands.
 
     scripts/bench start [--rounds 5] [--against REV]
 
-Each agent is a single server with an empty data directory. Times are wall clock from the start of the process, Python's
-byte code compiled before; short commands talk to a running agent of their own make.
+Each agent is a single server with an empty data directory. Times are wall-clock times from the start of the process,
+with precompiled bytecode. Short commands talk to a running agent of the same implementation.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ POLL_S = 0.002
 
 
 def answers(server: Server) -> bool:
-    """Whether HTTP is up."""
+    """Return whether the HTTP API is up."""
     try:
         return server.request("GET", "/v1/status/leader")[0] == 200
     except OSError:
@@ -27,15 +27,15 @@ def answers(server: Server) -> bool:
 
 
 def first(look, began: float) -> float:
-    """Seconds from `began` until `look` is true."""
+    """Return the seconds from `began` until `look` returns true."""
     while not look():
-        assert time.perf_counter() - began < 60, "it does not come up"
+        assert time.perf_counter() - began < 60, "the agent did not start"
         time.sleep(POLL_S)
     return time.perf_counter() - began
 
 
 def start(agents: Fleet, make: Make) -> tuple[float, float]:
-    """Seconds to the first answer and to the first leader."""
+    """Start an agent, and return the seconds to its first response and its first leader."""
     began = time.perf_counter()
     server = agents.start(make, ["-bootstrap"])
     http_s = first(lambda: answers(server), began)
@@ -45,7 +45,7 @@ def start(agents: Fleet, make: Make) -> tuple[float, float]:
 
 
 def command_s(make: Make, server: Server, arguments: tuple[str, ...]) -> float:
-    """Seconds that a command takes."""
+    """Run a command and return its duration in seconds."""
     began = time.perf_counter()
     command = [*make.command, *arguments]
     if len(arguments) > 0 and arguments[0] != "version":
@@ -56,12 +56,12 @@ def command_s(make: Make, server: Server, arguments: tuple[str, ...]) -> float:
 
 
 def split(last: str, url: str) -> list[str]:
-    """The last word of a command with the agent's address before it, where flags may stand."""
+    """Return a command's last argument together with the agent's address flag, placed where flags are allowed."""
     return [last, f"-http-addr={url}"] if last == "members" else [f"-http-addr={url}", last]
 
 
 def main(arguments: list[str]) -> int:
-    """Measure in turn."""
+    """Measure each implementation in turn."""
     chosen = parser(__doc__, rounds=5, seconds=0).parse_args(arguments)
     times: dict[str, dict[str, list[float]]] = {}
     with makes(chosen) as found, fleet(chosen) as agents:
@@ -72,12 +72,12 @@ def main(arguments: list[str]) -> int:
             for make in found:
                 http_s, leader_s = start(agents, make)
                 row = times.setdefault(make.label, {})
-                row.setdefault("agent to first answer", []).append(http_s)
+                row.setdefault("agent to first response", []).append(http_s)
                 row.setdefault("agent to first leader", []).append(leader_s)
                 for name, words in COMMANDS.items():
                     row.setdefault(f"consul {name}", []).append(command_s(make, servers[make.label], words))
     for name, ours in times[OURS].items():
-        print(f"start, {name}: ours {statistics.median(ours) * 1e3:.0f} ms (least {min(ours) * 1e3:.0f})", flush=True)
+        print(f"start, {name}: ours {statistics.median(ours) * 1e3:.0f} ms (min {min(ours) * 1e3:.0f})", flush=True)
         for label, rows in times.items():
             if label != OURS:
                 ratio = spread([a / b for a, b in zip(ours, rows[name], strict=True)])

@@ -1,12 +1,13 @@
-"""What TLS costs: calls, reads, writes, handshakes and memory, each beside the same without TLS.
+"""Measure the overhead of TLS on RPC calls, reads, writes, handshakes and memory.
 
     scripts/bench tls [--rounds 5] [--seconds 3] [--calls 2000] [--against REV]
 
-Of each make two clusters run side by side, one in clear, one with certificates, where servers verify each other. Calls
-go to the server port one after the other; reads and writes are wrk's, the writes to the leader of three over plain
-HTTP, so that their TLS is raft's. Ratios are with / without TLS, round by round. The bounds: a call may take 1.3 times
-as long, reads must keep 0.8 of their rate and writes 0.85, an idle connection may take 24 KiB more, and a handshake no
-more processor time than the real agent's.
+Each implementation runs two clusters: one unencrypted, and one whose servers verify each other's certificates. RPC
+calls go to the server port sequentially. wrk generates the reads and writes. Writes go to the leader of three servers
+over plain HTTP, so they measure only Raft's TLS. Ratios are with / without TLS, per round.
+
+Limits: a call may take 1.3 times as long, reads must keep 0.8 of their rate and writes 0.85, an idle connection may use
+24 KiB more, and a handshake may use no more CPU time than Consul's.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ from tests.support.certificates import ServerFiles
 
 HTTP_PORT, HTTPS_PORT = 8500, 8501
 IDLE_CONNECTIONS, FIRST_CONNECTIONS = 170, 20
-"""Consul takes 200 of one address. The first ones make a process grow once and for all, and do not count."""
+"""Consul accepts 200 connections per address. The first few cause one-time memory growth and are not counted."""
 CALL_MAX, READ_MIN, WRITE_MIN, IDLE_KIB_MAX = 1.3, 0.8, 0.85, 24.0
 REQUEST = b"GET /v1/kv/bench?raw HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
 def context_of(files: ServerFiles) -> ssl.SSLContext:
-    """Of a client that shows the servers' certificate."""
+    """Return a client TLS context that presents the servers' certificate."""
     made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     made.load_verify_locations(files.ca)
     made.load_cert_chain(files.certificate, files.key)
@@ -44,7 +45,7 @@ def context_of(files: ServerFiles) -> ssl.SSLContext:
 
 @dataclass(frozen=True)
 class Pair:
-    """The same servers without and with TLS; the first of each is asked."""
+    """Two equivalent clusters, without and with TLS. Requests go to the first server in each."""
 
     make: Make
     plain: list[Server]
@@ -52,7 +53,7 @@ class Pair:
 
 
 def start(agents: Fleet, make: Make, files: ServerFiles, count: int) -> Pair:
-    """Clusters of a make, with a key to read."""
+    """Start both clusters for an implementation, and write a key to read."""
     pair = Pair(make, agents.cluster(make, count), agents.cluster(make, count, files.flags))
     for servers in (pair.plain, pair.secured):
         status, _ = servers[0].request("PUT", "/v1/kv/bench", b"value")
@@ -61,13 +62,13 @@ def start(agents: Fleet, make: Make, files: ServerFiles, count: int) -> Pair:
 
 
 def cpu_s(server: Server) -> float:
-    """Processor seconds of all threads of an agent, to the nanosecond."""
+    """Return the CPU seconds of all of an agent's threads, with nanosecond resolution."""
     tasks = Path(f"/proc/{server.pid}/task").glob("*/schedstat")
     return sum(int(task.read_text().split()[0]) for task in tasks) / 1e9
 
 
 def asked(server: Server, context: ssl.SSLContext | None, session: ssl.SSLSession | None = None) -> socket.socket:
-    """A connection to an agent's API on which a key was read."""
+    """Connect to an agent's API, read a key and return the open connection."""
     connection = socket.create_connection((server.address, HTTPS_PORT if context else HTTP_PORT), 10)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if context is not None:
@@ -78,7 +79,7 @@ def asked(server: Server, context: ssl.SSLContext | None, session: ssl.SSLSessio
 
 
 def handshake_us(server: Server, context: ssl.SSLContext, count: int, *, resume: bool) -> float:
-    """Processor time of the agent for a connection with one request."""
+    """Return the agent's CPU time for a connection with one request, in microseconds."""
     session, before = None, cpu_s(server)
     for _ in range(count):
         with asked(server, context, session) as connection:
@@ -89,7 +90,7 @@ def handshake_us(server: Server, context: ssl.SSLContext, count: int, *, resume:
 
 
 def idle_kib(server: Server, context: ssl.SSLContext | None) -> float:
-    """Memory of the agent for a connection that has asked once and stays."""
+    """Return the agent's memory use per connection that is idle after one request, in KiB."""
     opened = [asked(server, context) for _ in range(FIRST_CONNECTIONS)]
     before = server.memory_kib()
     opened += [asked(server, context) for _ in range(IDLE_CONNECTIONS)]
@@ -100,7 +101,7 @@ def idle_kib(server: Server, context: ssl.SSLContext | None) -> float:
 
 
 def call_s(server: Server, context: ssl.SSLContext | None, count: int) -> float:
-    """The median time of a call on the server port."""
+    """Return the median duration of a call on the server port."""
     calls, body = Calls(server.address, context), msgpack.encode(Empty())
     try:
         return times(lambda: calls.call(STATUS_PING.name, body), count, [server]).part(50)
@@ -109,7 +110,7 @@ def call_s(server: Server, context: ssl.SSLContext | None, count: int) -> float:
 
 
 def compare(subject: str, pairs: Sequence[Pair], rounds: int, measure: Callable[[list[Server], bool], float]) -> float:
-    """Measure each pair, `rounds` times after one that does not count; print the ratios and return ours."""
+    """Measure each pair `rounds` times after a warm-up. Print the ratios and return pyconsul's."""
     ratios: dict[str, list[float]] = {}
     for number in range(rounds + 1):
         for pair in pairs if number % 2 else pairs[::-1]:
@@ -122,7 +123,7 @@ def compare(subject: str, pairs: Sequence[Pair], rounds: int, measure: Callable[
 
 
 def main(arguments: list[str]) -> int:
-    """Measure each make in turn; the exit code is 1 when ours misses a bound."""
+    """Measure each implementation in turn. Return 1 if pyconsul misses a limit."""
     options = parser(__doc__, rounds=5, seconds=3)
     options.add_argument("--calls", type=int, default=2000)
     chosen = options.parse_args(arguments)
@@ -138,7 +139,7 @@ def main(arguments: list[str]) -> int:
         context = context_of(files)
         with fleet(chosen) as agents:
             pairs = [start(agents, make, files, 1) for make in found]
-            for pair in pairs:  # first: memory that was used once is not given back
+            for pair in pairs:  # measure memory first, because a process does not release it after use
                 plain, secured = idle_kib(pair.plain[0], None), idle_kib(pair.secured[0], context)
                 print(f"tls {'idle connection':<24} {pair.make.label:<8} {plain:.0f} KiB, with TLS {secured:.0f} KiB")
                 demand("idle connection", pair.make.label != OURS or secured - plain <= IDLE_KIB_MAX)
@@ -160,13 +161,13 @@ def main(arguments: list[str]) -> int:
                 base = f"https://{servers[0].address}:{HTTPS_PORT}" if secured else ""
                 return wrk(servers, "/v1/kv/bench", chosen.seconds, base=base).rate
 
-            demand("reads", compare("reads a second", pairs, chosen.rounds, reads) >= READ_MIN)
+            demand("reads", compare("reads per second", pairs, chosen.rounds, reads) >= READ_MIN)
         with fleet(chosen) as agents:
             pairs = [start(agents, make, files, 3) for make in found]
             ratio = compare(
-                "writes a second", pairs, chosen.rounds,
+                "writes per second", pairs, chosen.rounds,
                 lambda servers, secured: wrk(servers, "/", chosen.seconds, script=WRITES).rate,
             )  # fmt: skip
             demand("writes", ratio >= WRITE_MIN)
-    print(f"missed: {', '.join(missed)}" if missed else "all bounds are kept", flush=True)
+    print(f"missed: {', '.join(missed)}" if missed else "all limits met", flush=True)
     return int(bool(missed))

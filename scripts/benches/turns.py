@@ -1,6 +1,6 @@
-"""An agent that notes the long turns of its event loop: `python -m scripts.benches.turns FOLDER agent ...`.
+"""Run an agent that records slow event loop iterations: `python -m scripts.benches.turns FOLDER agent ...`.
 
-Each is a line of `FOLDER/PID.turns`, in seconds of the processor time of the loop's thread.
+Each line of `FOLDER/PID.turns` is the CPU time, in seconds, that the loop's thread spent on one slow iteration.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ NOTED_S = 0.005
 
 
 def main() -> None:
-    """Run the agent with a timer that is due in every turn."""
-    file = Path(sys.argv.pop(1), f"{os.getpid()}.turns").open("a", buffering=1)  # noqa: SIM115 - for the process's life
+    """Run the agent with a timer that fires in every event loop iteration."""
+    file = Path(sys.argv.pop(1), f"{os.getpid()}.turns").open("a", buffering=1)  # noqa: SIM115 - open until exit
     run = asyncio.Runner.run
 
     def tick(loop: asyncio.AbstractEventLoop, before_s: float) -> None:

@@ -1,10 +1,11 @@
-"""From a registration at one client agent until DNS at another knows of it.
+"""Measure the time from registering a service on one client agent until it resolves in DNS on another.
 
     scripts/bench visibility [--rounds 3] [--services 40] [--against REV]
 
-A server and two client agents of each make. A service with a new name is registered at the first client's
-/v1/agent/service/register; DNS at the second is asked for it every millisecond. Counted is from before the request is
-sent to the first answer that has it, which includes a commit on the server's disk. The median must be 20 ms at most.
+Each implementation runs a server and two client agents. A new service is registered through /v1/agent/service/register
+on the first client, while the second client's DNS is queried every millisecond. The time runs from just before the
+request until the first DNS answer with the service, so it includes a commit to the server's disk. The median must not
+exceed 20 ms.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ REPLY_S = 0.5
 
 
 def question(number: int, name: str) -> bytes:
-    """A query for the addresses of a service."""
+    """Build a DNS query for a service's addresses."""
     labels = b"".join(bytes([len(label)]) + label.encode() for label in f"{name}.service.consul".split("."))
     return struct.pack(">HHHHHH", number, 0x0100, 1, 0, 0, 0) + labels + b"\0" + struct.pack(">HH", 1, 1)
 
 
 def visible_after(register: http.client.HTTPConnection, sock: socket.socket, name: str) -> float:
-    """Register a service; seconds until DNS has it. Raises TimeoutError."""
+    """Register a service and return the seconds until it resolves in DNS. Raises TimeoutError."""
     body = json.dumps({"Name": name, "Port": 80})
     began = time.perf_counter()
     register.request("PUT", "/v1/agent/service/register", body)
@@ -54,7 +55,7 @@ def visible_after(register: http.client.HTTPConnection, sock: socket.socket, nam
 
 
 def main(arguments: list[str]) -> int:
-    """Measure each make in turn; the exit code is 1 when our median is over the limit."""
+    """Measure each implementation in turn. Return 1 if pyconsul's median exceeds the limit."""
     options = parser(__doc__, rounds=3, seconds=0)
     options.add_argument("--services", type=int, default=40)
     chosen = options.parse_args(arguments)
@@ -77,7 +78,7 @@ def main(arguments: list[str]) -> int:
                 seen.setdefault(make.label, []).append(sorted(times))
 
         busy, own = Busy(), sum(each.cpu_s() for _, members in sets for each in members) + time.process_time()
-        for number in range(chosen.rounds + 1):  # the first round does not count
+        for number in range(chosen.rounds + 1):  # the first round is a warm-up
             for make, members in sets if number % 2 else sets[::-1]:
                 measure(make, members, number)
         used = sum(each.cpu_s() for _, members in sets for each in members) + time.process_time() - own

@@ -1,10 +1,11 @@
-"""Blocking queries: many wait at one server over HTTP; what each costs, how soon a write wakes its watchers.
+"""Measure the cost of many blocking HTTP queries on one server, and how fast a write wakes them.
 
 scripts/bench watches [--watches 10000] [--keys 100] [--writes 50] [--against REV]
 
-Watches are spread over the keys, so one write wakes WATCHES / KEYS of them and nobody else. Bytes each are the growth
-of the server's resident memory; the wake-up is counted from before the write is sent to when its watcher has the
-answer, in this one process on the same processors. At the end all connections are cut at once.
+Watches are spread over the keys, so one write wakes exactly WATCHES / KEYS of them. The bytes per watch are derived
+from the growth in the server's resident memory. Wake-up time runs from just before the write until the watcher receives
+its response. The watchers run in this process and share the server's CPUs. At the end, all connections are closed
+simultaneously.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ SETTLE_S = 3.0
 GONE_TIMEOUT_S = 30.0
 DIALS_AT_ONCE = 100
 SPARE_FILES = 2
-"""A server may open files of its own meanwhile."""
+"""An allowance for other files that the server opens during the run."""
 
 
 class Watch(asyncio.Protocol):
-    """One blocking query; it asks again with the new index when it was answered."""
+    """A blocking query that is repeated with the new index after each response."""
 
     def __init__(self, host: str, key: str, index: int) -> None:
         self._ask = f"GET /v1/kv/{key}?index=%d&wait=600s HTTP/1.1\r\nHost: {host}\r\n\r\n"
@@ -41,11 +42,11 @@ class Watch(asyncio.Protocol):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether it is connected and has never been answered."""
+        """Whether the watch is connected and has not received a response yet."""
         return not (self._seen or self.woken_at or self.transport is None or self.transport.is_closing())
 
     def ask(self) -> None:
-        """Wait for what is newer than what was seen last."""
+        """Send a query that blocks until there is a change after the last index seen."""
         assert self.transport is not None
         self._seen = b""
         self.transport.write((self._ask % self.index).encode())
@@ -62,7 +63,7 @@ class Watch(asyncio.Protocol):
 
 
 async def watch(server: Server, watches: int, keys: int, writes: int) -> list[tuple[str, float]]:
-    """The figures of one server."""
+    """Run the benchmark on one server and return the results."""
     names = [f"watch/{number}" for number in range(keys)]
     indexes = {}
     for name in names:
@@ -92,7 +93,7 @@ async def watch(server: Server, watches: int, keys: int, writes: int) -> list[tu
 
 
 async def dial(server: Server, wanted: list[tuple[str, int]]) -> list[Watch]:
-    """A connection for each (key, index), which waits."""
+    """Open a connection with a blocking query for each (key, index)."""
     loop = asyncio.get_running_loop()
     made: list[Watch] = []
     for begin in range(0, len(wanted), DIALS_AT_ONCE):
@@ -105,7 +106,7 @@ async def dial(server: Server, wanted: list[tuple[str, int]]) -> list[Watch]:
 
 
 async def wakes(server: Server, names: list[str], made: list[Watch], writes: int) -> tuple[list[float], int]:
-    """Sorted delays of those concerned by each write, and how many others were answered."""
+    """Return the sorted wake-up delays of the affected watchers, and the number of other watchers that woke."""
     delays: list[float] = []
     others = 0
     for number in range(writes):
@@ -119,7 +120,7 @@ async def wakes(server: Server, names: list[str], made: list[Watch], writes: int
 
 
 def allow_connections(count: int) -> None:
-    """Let this process and its agents open so many, or end the program."""
+    """Raise the open file limit so that this process and its agents can open `count` connections, or exit."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = count + 2000
     if hard != resource.RLIM_INFINITY and hard < needed:
@@ -128,7 +129,7 @@ def allow_connections(count: int) -> None:
 
 
 def main(arguments: list[str]) -> int:
-    """Measure each make."""
+    """Measure each implementation."""
     options = parser(__doc__, rounds=1, seconds=0)
     options.add_argument("--watches", type=int, default=10_000)
     options.add_argument("--keys", type=int, default=100)

@@ -1,8 +1,8 @@
-"""The way of a read: made the same for all makes before each measurement, and looked at again after it.
+"""Makes reads take the same route in all implementations, and verifies the route after each measurement.
 
-A client agent asks a server of its own choice, and a follower that asks on costs a third more. Which one it asks is
-read from the kernel's byte counts of its connections, so every make is judged alike and none has to tell.
-A client agent that follows the leader cannot be made to ask a follower, and is measured as it is.
+A client agent chooses its own server, and going through a follower costs a third more. The chosen server is identified
+from the kernel's per-connection byte counts, which works the same for every implementation. A client agent that follows
+the leader cannot be steered to a follower, and is measured as it is.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from tests.support.waiting import wait_for
 
 LEADER, FOLLOWER, CLIENT, RELAYED = "leader", "follower", "client > leader", "client > follower"
 CACHE = "client"
-"""The client agent answers from its cache, so it does not matter which server keeps that current."""
+"""The route for cached reads. It does not matter which server keeps the client agent's cache up to date."""
 STEER_TRIES = 12
 FOLLOW_S = 3.0
-"""A client agent that follows the leader has found it by then."""
+"""The time that a leader-following client agent needs to find the leader."""
 STRAY_SHARE = 0.05
-"""A server that got less of a client's bytes was only pinged, or told a coordinate."""
+"""A server that received less than this share of a client's bytes got only pings or coordinate updates."""
 FILLED = "/v1/kv/bench-filled"
 SENT = re.compile(rf"([\d.]+):{SERVER_PORT}\s.*\bpid=(\d+),.*\bbytes_acked:(\d+)")
 
 
 def sent_by(agent: Server) -> Counter[str]:
-    """Bytes that an agent has sent to the server port of each address, on connections that are open."""
+    """Return the bytes that an agent has sent to each address's server port, on connections that are still open."""
     command = ["ss", "-HOtinp", "state", "established", "dport", "=", f":{SERVER_PORT}"]
     sent: Counter[str] = Counter()
     for address, pid, count in SENT.findall(subprocess.check_output(command, text=True)):
@@ -45,23 +45,23 @@ def sent_by(agent: Server) -> Counter[str]:
 
 @dataclass
 class Datacenter:
-    """The agents of one make."""
+    """The agents of one implementation."""
 
     servers: list[Server]
     client: Server | None = None
 
     @property
     def agents(self) -> list[Server]:
-        """All of them."""
+        """All agents in the datacenter."""
         return [*self.servers, *([self.client] if self.client else [])]
 
     def leader(self) -> Server:
-        """Who leads now; waits for an election to end."""
+        """Return the current leader, waiting for any election to finish."""
         by_address = {f"{server.address}:{SERVER_PORT}": server for server in self.servers}
         return wait_for(lambda: by_address[leader_of(self.servers[0])], what="a leader", error=TimeoutError)
 
     def entry(self, way: str) -> Server:
-        """The agent to ask, so that requests go this way."""
+        """Return the agent to send requests to so that they take the given route."""
         leader = self.leader()
         if way in (LEADER, FOLLOWER):
             return next(server for server in self.servers if (server is leader) == (way == LEADER))
@@ -70,7 +70,7 @@ class Datacenter:
             follows_leader = self.follows_leader
             self._steer(way)
             if follows_leader and not self._reaches_leader():
-                raise TimeoutError("the client agent does not find the leader")
+                raise TimeoutError("the client agent did not find the leader")
         return self.client
 
     @cached_property
@@ -79,7 +79,7 @@ class Datacenter:
         return len(self.servers) > 1 and self._steer(RELAYED) and self._reaches_leader()
 
     def _steer(self, way: str) -> bool:
-        """Rotate the client agent's list of servers until its first one gives this way."""
+        """Rotate the client agent's server list until requests take the given route."""
         assert self.client is not None
         for _ in range(STEER_TRIES):
             if self._way_of("/v1/status/peers") == way:
@@ -102,13 +102,13 @@ class Datacenter:
         return roles([self.client, *self._asked(before)], leader, self.client)
 
     def _asked(self, before: Counter[str]) -> list[Server]:
-        """The servers that the client has asked since."""
+        """Return the servers that the client has sent requests to since the `before` sample."""
         assert self.client is not None
         sent = sent_by(self.client) - before
         return [server for server in self.servers if sent[server.address] > STRAY_SHARE * sent.total()]
 
     def measure(self, way: str, generate: Callable[[list[Server]], Load]) -> Load:
-        """The load that `generate` puts on the first of the agents it is given, with the way that it took."""
+        """Run `generate`, which loads the first agent passed to it. Return the result with the route that was taken."""
         leader, first = self.leader(), self.entry(way)
         before = sent_by(first) if first is self.client and way != CACHE else None
         load = generate(sorted(self.agents, key=lambda agent: agent is not first))
@@ -123,7 +123,7 @@ class Datacenter:
 
 
 def roles(agents: Sequence[Server], leader: Server, client: Server | None) -> str:
-    """The way through these agents."""
+    """Describe the route through these agents by their roles."""
     return " > ".join("client" if agent is client else LEADER if agent is leader else FOLLOWER for agent in agents)
 
 
@@ -136,7 +136,7 @@ def datacenters(
     fill: Callable[[Server], None] = lambda leader: None,
     extra: Sequence[str] = (),
 ) -> dict[str, Datacenter]:
-    """One of each make by label, started side by side; all its servers have what `fill` wrote."""
+    """Start one datacenter per implementation and return them by label, once the data from `fill` has replicated."""
     if client and shutil.which("ss") is None:
         sys.exit("bench: no `ss` on this machine (Debian package iproute2)")
 

@@ -1,12 +1,13 @@
-"""What programs ask of a production cluster: `scripts/bench workload [OPTIONS] [CASE...]`.
+"""Measure typical application requests on a production setup: `scripts/bench workload [OPTIONS] [CASE...]`.
 
-Of each make three servers and a client agent run, with ACLs that deny by default, verified TLS between them and a
-gossip key. All requests go to the client agent, with an application's token. It is made to ask the leader, or with
-`--via follower` a follower, unless it follows the leader automatically. Each write changes its value. The processor
-time of a request is given for the client agent, the leader and the two followers, in this order.
-`*-alone` has one connection, and the others have 32. `watch-*` is 1000 blocked reads,
-counted from the change until the last has the first bytes of its answer. The goal is 1.5 times Consul's rate.
-With `--enrolled`, ours is founded by `-init` and compared with ours as it is set up by hand too.
+Each implementation runs three servers and a client agent, with default-deny ACLs, verified TLS and gossip encryption.
+All requests go to the client agent with an application token. Unless that agent follows the leader automatically, it is
+steered to the leader, or to a follower with `--via follower`. Each write has a new value. CPU time per request is shown
+for the client agent, the leader and the two followers, in that order.
+
+The `*-alone` cases use one connection, and the others use 32. The `watch-*` cases run 1000 blocking reads, timed from
+the change until the last reader starts receiving its response. The goal is 1.5 times Consul's rate. With `--enrolled`,
+the pyconsul cluster is created with `-init`, and is also compared with a manually configured one.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ RULES = "".join(
 
 
 def write_settings(folder: Path, role: str) -> None:
-    """The configuration of a server, a client, or any enrolled agent."""
+    """Write the configuration for a server, a client or an enrolled agent."""
     config = {"log_level": "warn", "limits": {"http_max_conns_per_client": 5000}}
     config |= {"acl": {"tokens": {"master": ROOT, "default": ROOT}}} if role == "enrolled" else {
         "encrypt": "cg8StVXbQJ0gPvMd9o7yrg==",
@@ -74,23 +75,27 @@ def write_settings(folder: Path, role: str) -> None:
 
 
 def by_hand(agents: Fleet, folder: Path, make: Make) -> tuple[list[Server], Server]:
-    """Servers and client with the certificates in `folder`."""
+    """Start manually configured servers and a client, using the certificates in `folder`."""
     servers = agents.cluster(make, 3, [f"-config-file={folder}/server.json"])
     return servers, agents.client(make, servers, [f"-config-file={folder}/client.json"])
 
 
 def enrolled(agents: Fleet, folder: Path, make: Make) -> tuple[list[Server], Server]:
-    """Servers and client that enroll with the files of `cluster prepare` in `folder`."""
+    """Start servers and a client that enroll using the files that `cluster prepare` wrote to `folder`."""
     shared = [f"-config-file={folder}/enrolled.json", "-retry-interval=1s"]
     first = agents.start(make, ["-init", f"-init-file={folder}/init.secret", *shared])
     joining = [f"-join-token-file={folder}/server.token", f"-retry-join={first.address}", *shared]
     servers = [first, agents.start(make, joining), agents.start(make, joining)]
-    until(lambda: leader_of(first) != "" and peers_of(first) == len(servers), START_TIMEOUT_S, "not all have enrolled")
+    until(
+        lambda: leader_of(first) != "" and peers_of(first) == len(servers),
+        START_TIMEOUT_S,
+        "not all agents have enrolled",
+    )
     return servers, agents.client(make, servers, [f"-join-token-file={folder}/client.token", shared[0]])
 
 
 class Site:
-    """The cluster of one make, filled. `agents` begins with the client."""
+    """One implementation's cluster, loaded with test data. The first of `agents` is the client."""
 
     def __init__(self, servers: list[Server], client: Server) -> None:
         self.client = client
@@ -105,7 +110,7 @@ class Site:
         self.session = ask(client, "PUT /v1/session/create", {"TTL": "1h", "LockDelay": "0s"})["ID"]
 
     def register(self, number: int, port: int) -> None:
-        """An instance of `web` on a node of its own."""
+        """Register an instance of `web` on its own node."""
         service = {"Service": "web", "Port": port, "Tags": ["prod"], "Meta": {"v": str(number % 2)}}
         row = {"Node": f"host{number}", "Address": f"127.1.0.{number + 1}", "Service": service}
         row["Check"] = {"Name": "up", "Status": "passing", "ServiceID": "web"}
@@ -115,7 +120,11 @@ class Site:
 def http(
     method: str, path: str, body: str, site: Site, seconds: float, *, closes: bool = False, alone: bool = False
 ) -> Load:
-    """`path` and `body` are Lua, in which `n` counts, `run` differs between runs, and `session` is the site's."""
+    """Measure one kind of HTTP request.
+
+    `path` and `body` are Lua expressions. They can use the request counter `n`, the per-run value `run` and the site's
+    `session`.
+    """
     headers = f'["X-Consul-Token"]="{site.token}"' + (', ["Connection"]="close"' if closes else "")
     script = f'n = 0; run = "{time.monotonic_ns()}"; session = "{site.session}"\n'
     script += f'function request() n = n + 1; return wrk.format("{method}", {path}, {{{headers}}}, {body}) end\n'
@@ -125,7 +134,8 @@ def http(
 def dns(mode: str, site: Site, seconds: float) -> Load:
     questions = ["web.service.consul SRV", "web.service.consul A", "host3.node.consul A"]
     load = dnsperf(site.agents, questions, 4, "-m", mode, "-l", str(seconds), "-v", "-t", "1")
-    return replace(load, errors=0) if mode == "tcp" else load  # both makes close after 128 queries, whatever waits
+    # Both implementations close the connection after 128 queries, even if more are pending.
+    return replace(load, errors=0) if mode == "tcp" else load
 
 
 def watch(path: str, change: Callable[[Site], object], site: Site, _: float) -> Load:
@@ -194,11 +204,13 @@ def main(arguments: list[str]) -> int:
     """Run the cases."""
     options = parser(__doc__, rounds=5, seconds=2)
     options.add_argument("cases", nargs="*", metavar="CASE")
-    options.add_argument("--enrolled", action="store_true", help="ours is an enrolled cluster")
-    options.add_argument("--via", choices=("leader", "follower"), default="leader", help="whom the client agent asks")
+    options.add_argument("--enrolled", action="store_true", help="run pyconsul as an enrolled cluster")
+    options.add_argument(
+        "--via", choices=("leader", "follower"), default="leader", help="the server that the client agent uses"
+    )
     chosen = options.parse_args(arguments)
     if unknown := [case for case in chosen.cases if case not in CASES]:
-        options.error(f"no case {', '.join(unknown)}; there are {', '.join(CASES)}")
+        options.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(CASES)}")
     need_wrk()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with makes(chosen) as found, tempfile.TemporaryDirectory() as folder, fleet(chosen, multiplier=5) as agents:

@@ -1,1 +1,1 @@
-"""The parts of `scripts/reference` that need descriptions, and those descriptions."""
+"""Helper modules for `scripts/reference`, and the descriptions that it puts in the reference pages."""

@@ -1,4 +1,4 @@
-"""The reference of the Python interface, from signatures and docstrings."""
+"""Generates the Python API reference from signatures and docstrings."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ import pyconsul_agent
 from pyconsul_agent import sync
 
 HEAD = """
-Every name that `pyconsul_agent` and `pyconsul_agent.sync` export. Guides: [agents in a
+This page lists every name that `pyconsul_agent` and `pyconsul_agent.sync` export. Guides: [agents in a
 program](../guides/embedded-agents.md), the [client](../guides/python-client.md), [pytest](../guides/pytest.md). In
 `pyconsul_agent`, await the calls that reach Consul; in `pyconsul_agent.sync` they block. `**options` are
-[Options](#options), for reads [ReadOptions](#readoptions).
+[Options](#options), or [ReadOptions](#readoptions) for reads.
 """
 
 
 def page() -> str:
-    """The page below its title. Raises KeyError for a public name without a docstring."""
+    """Render the page without its title. Raises KeyError if a public name has no docstring."""
     parts = [HEAD]
     for module, prefix in ((pyconsul_agent, ""), (sync, "sync.")):
         for name in sorted(module.__all__, key=str.lower):
@@ -32,7 +32,7 @@ def page() -> str:
 
 
 def section(title: str, thing: Any) -> Iterator[str]:
-    """One exported name, with its members."""
+    """Render the section for one exported name, including its members."""
     yield f"\n## {title.replace('__', '')}\n\n"
     if title == "__version__":
         yield "`__version__` is the version of this package, as a string.\n"
@@ -46,7 +46,7 @@ def section(title: str, thing: Any) -> Iterator[str]:
 
 
 def class_section(title: str, kind: type) -> Iterator[str]:
-    """A class. Members that it inherits from another exported class stand there."""
+    """Render a class. Members inherited from another exported class are listed under that class instead."""
     parents = [base for base in kind.__mro__[1:] if base in exported()]
     inherited = set(parents[0].__mro__) if parents else set()
     own = [base for base in kind.__mro__ if base.__module__.startswith("pyconsul_agent") and base not in inherited]
@@ -69,14 +69,14 @@ def class_section(title: str, kind: type) -> Iterator[str]:
 
 
 CONSTRUCTED = ("Agent", "Cluster", "Consul", "Txn", "Check", "WebService", "ServiceResolver")
-"""Classes that users instantiate; the others come from calls."""
+"""Classes that users instantiate directly. Instances of the other classes are returned by calls."""
 
 
 def member(title: str, kind: type, name: str) -> str:
-    """The list item of a method, property or group of calls; empty for a field or constant."""
+    """Render the list item for a method, property or group of calls. Fields and constants produce an empty string."""
     found = inspect.getattr_static(kind, name)
     found = getattr(found, "__func__", found)
-    if type(found).__name__ == "_Forwarded":  # a blocking class shows this attribute of its async twin
+    if type(found).__name__ == "_Forwarded":  # a blocking class forwards this attribute to its async counterpart
         found = inspect.getattr_static(getattr(pyconsul_agent, kind.__name__), name, None)
         if found is None:
             return f"* `{name}`: As in [{kind.__name__}](#{kind.__name__.lower()}).\n"
@@ -85,7 +85,7 @@ def member(title: str, kind: type, name: str) -> str:
     elif isinstance(found, property | functools.cached_property):
         shown, text = name, found.__doc__
     elif type(found) in exported():
-        return f"* `{name}`: The calls of [{type(found).__name__}](#{type(found).__name__.lower()}).\n"
+        return f"* `{name}`: Provides the methods of [{type(found).__name__}](#{type(found).__name__.lower()}).\n"
     else:
         return ""
     return f"* `{shown}`: {' '.join(prose(f'{title}.{name}', text).split())}\n"
@@ -93,12 +93,12 @@ def member(title: str, kind: type, name: str) -> str:
 
 @functools.cache
 def exported() -> list[type]:
-    """The classes of `pyconsul_agent.__all__`."""
+    """Return the classes in `pyconsul_agent.__all__`."""
     return [each for name in pyconsul_agent.__all__ if inspect.isclass(each := getattr(pyconsul_agent, name))]
 
 
 def signature(function: Any) -> str:
-    """Parameters and result as the source spells them, without `self` and the wrapper `Call`."""
+    """Format a signature as it is written in the source, without `self` and the `Call` wrapper."""
     whole = inspect.signature(inspect.unwrap(function))
     plain = [
         each.replace(annotation=Source(each.annotation) if isinstance(each.annotation, str) else each.annotation)
@@ -119,7 +119,7 @@ class Source(str):
 
 
 def alias(name: str) -> tuple[str, str | None]:
-    """The value of a type alias, and the docstring below it."""
+    """Look up a type alias's value and the docstring that follows it."""
     body = ast.parse(inspect.getsource(sys.modules[f"pyconsul_agent.{pyconsul_agent._HOMES[name]}"])).body
     for statement, following in zip(body, [*body[1:], None], strict=True):
         if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == name:
@@ -128,7 +128,7 @@ def alias(name: str) -> tuple[str, str | None]:
 
 
 def prose(name: str, docstring: str | None) -> str:
-    """A docstring as Markdown. Raises KeyError if there is none."""
+    """Convert a docstring to Markdown. Raises KeyError if it is missing."""
     if not docstring:
         raise KeyError(f"the public name {name} has no docstring")
     return re.sub(r"^::\n\n|(?<=:):$", "", inspect.cleandoc(docstring), flags=re.MULTILINE)

@@ -1,4 +1,4 @@
-"""Type stubs that spell out each operation of the client in its awaited and in its blocking form.
+"""Generates type stubs that declare each client operation in both its async and its blocking form.
 
 mypy and pyright could derive both from `api/operations.py`. jedi, which many editors and IPython use, cannot.
 """
@@ -26,7 +26,7 @@ WATCHES = ("watching", "following")
 
 
 def stub(form: str) -> str:
-    """The stub for `Awaited` or `Blocking`. Raises KeyError if one name would stand for two things."""
+    """Return the stub for `Awaited` or `Blocking`. Raises KeyError if two imported names collide."""
     homes = {form: operations.__name__, "AsyncGenerator" if form == "Awaited" else "Generator": "collections.abc"}
     lines = []
     for kind in (*GROUPS.values(), client.Calls):
@@ -37,7 +37,7 @@ def stub(form: str) -> str:
         for method in declared(kind):
             for name, home in names_in(method, kind.__module__):
                 if homes.setdefault(name, home) != home:
-                    raise KeyError(f"{name} is a name of {home} and of {homes[name]}")
+                    raise KeyError(f"{name} is defined in both {home} and {homes[name]}")
             lines.append(textwrap.indent(spelled(method, form), "    "))
     imports = [
         f"from {home} import {', '.join(sorted(name for name in homes if homes[name] == home))}"
@@ -47,17 +47,18 @@ def stub(form: str) -> str:
 
 
 def declared(kind: type) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
-    """The operations of a group, each with its plain result and with no body but the docstring."""
+    """Collect a group's operations, with unwrapped return types and only their docstrings as bodies."""
     for method in ast.parse(inspect.getsource(kind)).body[0].body:
         if hasattr(getattr(kind, getattr(method, "name", ""), None), "_blocking"):
             method.body = method.body[:1]
-            if isinstance(method, ast.FunctionDef):  # `Call[T]` or `Series[T]`; a procedure names its result itself
+            # Unwrap `Call[T]` or `Series[T]`; a procedure declares its result directly.
+            if isinstance(method, ast.FunctionDef):
                 method.returns = method.returns.slice
             yield method
 
 
 def spelled(method: ast.FunctionDef | ast.AsyncFunctionDef, form: str) -> str:
-    """One operation as a plain method."""
+    """Render one operation as a plain method."""
     keyword, result = "async def" if form == "Awaited" else "def", ast.unparse(method.returns)
     if ast.unparse(method.decorator_list[0]) in WATCHES:
         keyword = "def"
@@ -67,7 +68,7 @@ def spelled(method: ast.FunctionDef | ast.AsyncFunctionDef, form: str) -> str:
 
 
 def names_in(method: ast.FunctionDef | ast.AsyncFunctionDef, module: str) -> Iterator[tuple[str, str]]:
-    """The names in a signature, each with the module that it is imported from."""
+    """Find the names used in a signature, and the module that each is imported from."""
     body = ast.parse(inspect.getsource(sys.modules[module])).body
     imported = {alias.name: line.module for line in body if isinstance(line, ast.ImportFrom) for alias in line.names}
     for node in (*ast.walk(method.args), *ast.walk(method.returns)):
@@ -76,5 +77,5 @@ def names_in(method: ast.FunctionDef | ast.AsyncFunctionDef, module: str) -> Ite
 
 
 def files() -> dict[str, str]:
-    """The stubs by their path in the repository."""
+    """Return the stubs, keyed by their path in the repository."""
     return {f"{FOLDER}/{form.lower()}.pyi": stub(form) for form in ("Awaited", "Blocking")}

@@ -1,4 +1,4 @@
-"""Many agents wait for one service at three whole servers, in the simulator (docs/reference/performance.md#scale)."""
+"""Simulates many agents watching one service on three full servers (docs/reference/performance.md#scale)."""
 
 from __future__ import annotations
 
@@ -36,19 +36,19 @@ QUESTION = ServiceSpecificRequest(datacenter="dc1", service_name="web", allow_st
 
 @dataclass(frozen=True)
 class FanOut:
-    """What one change took."""
+    """The cost of propagating one change."""
 
     virtual_s: float
-    """From the call that writes until the last agent's watcher has the new answer."""
+    """Virtual time from the write until the last agent's watcher receives the new result."""
     processor_s: list[float]
-    """Real, of each server."""
+    """The real CPU time used by each server."""
     lines: int
-    """Of all servers, counted during a second change."""
+    """Lines of Python executed by all servers, counted during a second change."""
 
 
 @contextlib.contextmanager
 def servers_metered(around: contextlib.AbstractContextManager[object]) -> Iterator[Counter[str]]:
-    """Processor seconds of the callbacks of each server; they run inside `around`."""
+    """Measure the CPU seconds spent in each server's callbacks, running them inside `around`."""
     used: Counter[str] = Counter()
     run = asyncio.Handle._run
 
@@ -67,12 +67,12 @@ def servers_metered(around: contextlib.AbstractContextManager[object]) -> Iterat
 
 
 class Agents:
-    """Of each: its address, connection, router and cache, and one watcher that asks the cache as HTTP does."""
+    """Minimal agents, each with an address, connection, router, cache and a watcher that reads the cache like HTTP."""
 
     def __init__(self, cluster: Cluster, count: int, streaming: bool) -> None:
         self._cluster, self._count, self._streaming = cluster, count, streaming
         self._seen: dict[int, dict[int, float]] = {}
-        """By port of the first instance: when each agent first saw it."""
+        """When each agent first saw a change, keyed by the first instance's port."""
 
     async def main(self, env: Env) -> None:
         complain, level = self._cluster.complaints.append, parse_level("WARN")
@@ -96,9 +96,11 @@ class Agents:
             self._seen.setdefault(reply.nodes[0].service.port, {}).setdefault(number, self._cluster.world.loop.time())
 
     async def all_see(self, port: int) -> float:
-        """When the last did. Raises Unmet."""
-        await self._cluster.until("all see it", lambda: len(self._seen.get(port, ())) == self._count, GIVE_UP_S)
-        await asyncio.sleep(0.05)  # and have asked again
+        """Wait until all agents see `port`, and return the time at which the last one did. Raises Unmet."""
+        await self._cluster.until(
+            "all agents see the change", lambda: len(self._seen.get(port, ())) == self._count, GIVE_UP_S
+        )
+        await asyncio.sleep(0.05)  # let the agents send their next queries
         return max(self._seen[port].values())
 
 
@@ -134,6 +136,6 @@ async def _scenario(world: World, count: int, streaming: bool) -> FanOut:
 
 
 def fan_out(count: int, *, streaming: bool, seed: int = 1) -> FanOut:
-    """Change a service that `count` agents follow, by subscriptions or by blocking queries."""
+    """Change a service that `count` agents are watching, through either subscriptions or blocking queries."""
     with World(seed) as world:
         return world.run(_scenario(world, count, streaming))

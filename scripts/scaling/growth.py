@@ -1,4 +1,4 @@
-"""What one operation costs a server's store, blocking queries and feeds, at a size and at ten times that size."""
+"""Measures the cost of one operation in a server's store, blocking queries and feeds, at 1x and 10x size."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Costs = dict[str, float]
 
 
 class State:
-    """The store of a server that leads for ever, and those who wait for it."""
+    """The state store of a permanent leader, with the queries and subscribers that are waiting on it."""
 
     def __init__(self) -> None:
         self.store, self._indexes = Store(), itertools.count(2)
@@ -43,14 +43,14 @@ class State:
             registration.register(txn, request)
 
     def block(self, read: Callable[..., tuple[int, object]], name: str) -> asyncio.Task[object]:
-        """A query that waits for the next change. Its reply holds only the index."""
+        """Start a query that blocks until the next change. Its reply contains only the index."""
         options = QueryOptions(min_query_index=next(self._indexes))
         return asyncio.create_task(
             self._blocking.run(options, lambda watch: IndexedHealthChecks(index=read(self.store, watch, name)[0]))
         )
 
     async def lines(self, request: RegisterRequest) -> int:
-        """Of a registration and all that it sets off."""
+        """Count the lines executed by a registration and everything that it triggers."""
         await asyncio.sleep(SETTLE_S)
         with Lines() as lines:
             self.register(request)
@@ -59,7 +59,7 @@ class State:
 
 
 def allocations() -> int:
-    """Blocks of memory in use."""
+    """Return the number of allocated memory blocks."""
     gc.collect()
     return sys.getallocatedblocks()
 
@@ -122,11 +122,11 @@ CAUSES: dict[str, tuple[Callable[[State, int], Awaitable[Costs]], int]] = {
     "subscribed services": (feeds, 1_600),
     "instances of a subscribed service": (instances, 500),
 }
-"""What grows -> how its costs are counted, and the smaller size. Ten times as many stay within a server's limits."""
+"""Maps each growing quantity to its cost function and base size. Ten times that size is within a server's limits."""
 
 
 def growths(cause: str, size: int) -> Iterator[Growth]:
-    """The costs of one cause."""
+    """Measure the costs for one entry of CAUSES at both sizes."""
 
     def costs(count: int) -> Costs:
         with World(seed=1, shuffle=False) as world:

@@ -1,4 +1,4 @@
-"""Work as a count that no other load on the machine changes, and the catalog that it is counted on."""
+"""Measures work as counts that do not depend on machine load, and builds the catalog to measure it on."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from pyconsul_agent.structs.requests import RegisterRequest
 
 FACTOR = 10
 GROWTH_MAX = 1.25
-"""Of a cost per unit, at FACTOR times the size. It leaves room for a logarithm."""
+"""The maximum growth of a per-unit cost at FACTOR times the size. It allows for logarithmic growth."""
 
 
 class Lines:
-    """Counts the lines of Python that run while it is entered. Unlike calls, they show loops too."""
+    """A context manager that counts executed lines of Python. Unlike call counts, line counts reveal loops."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -35,7 +35,7 @@ class Lines:
 
 @dataclass(frozen=True)
 class Growth:
-    """A cost at a size, and at FACTOR times that size."""
+    """A cost measured at a base size and at FACTOR times that size."""
 
     what: str
     size: int
@@ -50,7 +50,7 @@ class Growth:
 def instance(
     node: str, service: str, *, port: int = 80, status: str = "passing", proxy: bool = False
 ) -> RegisterRequest:
-    """Of a service, or of its sidecar, with one check."""
+    """Build the registration for a service instance or its sidecar, with one check."""
     row = NodeService(id=service, service=service, port=port)
     if proxy:
         name, config = f"{service}-proxy", ConnectProxyConfig(destination_service_name=service)

@@ -1,1 +1,1 @@
-"""Real servers in network namespaces, clients that write down what they see, seeded faults, and a judgment."""
+"""The torture test: servers in network namespaces, clients that record their results, faults and checkers."""

@@ -1,4 +1,4 @@
-"""One HTTP request a connection, no retries: what became of a request is part of what is recorded."""
+"""An HTTP client with one request per connection and no retries, so that each request's outcome can be recorded."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ CONNECT_S = 3.0
 
 
 class Answer:
-    """Header names are lower case."""
+    """An HTTP response, with lowercase header names."""
 
     def __init__(self, parsed: Parsed) -> None:
         self.status, self.headers, self.body = parsed.status, parsed.headers, parsed.body
 
     def json(self) -> Any:
-        """Raises ValueError."""
+        """Decode the body as JSON. Raises ValueError."""
         return json.loads(self.body)
 
     @property
     def index(self) -> int:
-        """X-Consul-Index."""
+        """The value of the X-Consul-Index header."""
         return int(self.headers.get("x-consul-index", "0"))
 
 
 async def ask(ip: str, method: str, path: str, body: bytes = b"", *, timeout_s: float = 10.0) -> Answer:
-    """Raises NoAnswer, which says whether the request may have arrived."""
+    """Send one request. Raises NoAnswer, which indicates whether the request may have reached the server."""
     sent = False
     writer: asyncio.StreamWriter | None = None
     try:

@@ -1,4 +1,4 @@
-"""Seeded clients: readers and writers, holders of locks, watchers. Each asks any server and notes what it was told."""
+"""Seeded clients that read, write, lock and watch keys. Each uses random servers and records the responses."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from scripts.torturing.record import Generation, Recorder
 from scripts.torturing.server import Server
 
 TIMEOUT_S = 12.0
-"""Longer than a server holds a request while there is no leader."""
+"""The request timeout. It is longer than a server waits for a leader before failing a request."""
 MODES = ("default", "default", "consistent", "stale")
 WATCH_S = 10
 TTL_S = 10
 DELAYS_S = (0, 1, 4, 15)
-"""The last is longer than from the earliest to the latest moment at which a session may end by its TTL."""
+"""Lock delays. The last one is longer than the window in which a session's TTL can expire."""
 
 
 @dataclass(slots=True)
 class Load:
-    """What all clients share. `current` are the generations that new operations go to."""
+    """State shared by all clients. New operations use the key generations in `current`."""
 
     servers: Sequence[Server]
     recorder: Recorder
@@ -38,7 +38,7 @@ class Load:
     workers: int = 0
 
     def number(self) -> int:
-        """Of a client nobody has been before."""
+        """Return an unused client number."""
         self.workers += 1
         return self.workers
 
@@ -49,8 +49,11 @@ class Load:
         self, generation: Generation, operation: Operation, server: Server, method: str, path: str,
         body: bytes = b"", *, timeout_s: float = TIMEOUT_S,
     ) -> Answer | None:  # fmt: skip
-        """Send it and note the outcome as far as the status tells it: None unless it was answered 200, 404 or 409,
-        when the caller reads the body and calls `done`."""
+        """Send an operation's request and record the outcome that its status implies.
+
+        Return the response if the status is 200, 404 or 409. The caller must then read the body and call `done`.
+        Otherwise return None.
+        """
         operation.node = server.name
         self.recorder.begin(generation, operation)
         try:
@@ -75,14 +78,14 @@ class Load:
         return None
 
     def done(self, generation: Generation, operation: Operation) -> None:
-        """What was answered has been noted in the operation."""
+        """Mark an operation as complete, after its response has been recorded in it."""
         operation.end = operation.end or time.monotonic()
         self.recorder.end(generation, operation)
 
     async def read(
         self, generation: Generation, number: int, server: Server, key: str, mode: str, *, index: int = 0
     ) -> Operation:
-        """One key; with an index, when it has changed since or after WATCH_S."""
+        """Read one key. With an index, block until the key changes or WATCH_S has passed."""
         operation = Operation(number=0, worker=number, node="", f="get", key=key, mode=mode)
         parts = [mode] if mode != "default" else []
         timeout_s = TIMEOUT_S
@@ -105,7 +108,7 @@ class Load:
 
 
 class Register:
-    """One client that reads and writes keys, one operation after the other."""
+    """A client that reads and writes keys, one operation at a time."""
 
     WEIGHTS = (("put", 4), ("txn", 4), ("get", 10), ("cas", 4), ("delete", 1), ("delete_cas", 1))
 
@@ -115,7 +118,7 @@ class Register:
         self._count = 0
 
     async def run(self) -> None:
-        """Until the load stops."""
+        """Read and write keys until the load stops."""
         names, weights = zip(*self.WEIGHTS, strict=True)
         while self._load.running:
             await asyncio.sleep(self._random.expovariate(1 / self._load.pause_s))
@@ -166,7 +169,7 @@ class Register:
             self._load.done(generation, operation)
 
     async def _txn(self, generation: Generation, key: str, guard: int | None = None) -> None:
-        """The same as a transaction of one: its answer tells the index."""
+        """Write a key in a single-operation transaction, whose response includes the index."""
         operation = self._operation("put" if guard is None else "cas", key, value=True, guard=guard)
         verb = {"Verb": "set"} if guard is None else {"Verb": "cas", "Index": guard}
         value = base64.b64encode(operation.value.encode()).decode()
@@ -185,7 +188,7 @@ class Register:
 
 
 class Holder:
-    """One client that holds locks: takes, renews, reads, gives back, destroys its session or forgets all about it."""
+    """A client that acquires, reads and releases locks, and renews, destroys or abandons its sessions."""
 
     def __init__(self, load: Load) -> None:
         self._load, self._number = load, load.number()
@@ -194,7 +197,7 @@ class Holder:
         self._count = 0
 
     async def run(self) -> None:
-        """Until the load stops: one session after the other."""
+        """Use one session after another until the load stops."""
         while self._load.running:
             await self._session(self._load.locks)
 
@@ -226,7 +229,7 @@ class Holder:
                     self._load.done(generation, operation)
                 return
             else:
-                return  # its TTL will end it
+                return  # leave the session to expire
 
     async def _hold(self, generation: Generation, key: str, session: str) -> None:
         for _ in range(self._random.randint(0, 6)):
@@ -275,19 +278,19 @@ class Holder:
 
 
 class Watcher:
-    """One client that follows a key after the other by blocking queries, until its generation ends."""
+    """A client that watches one key at a time with blocking queries, until the key's generation ends."""
 
     def __init__(self, load: Load, mode: str) -> None:
         self._load, self._mode = load, mode
         self._random = random.Random(load.rng.getrandbits(64))
 
     async def run(self) -> None:
-        """Until the load stops."""
+        """Watch keys until the load stops."""
         while self._load.running:
             await self._follow(self._load.registers)
 
     async def _follow(self, generation: Generation) -> None:
-        """To the last change: `last` is known once nobody writes any more."""
+        """Watch a key up to its final change. `last` is set once all writers have stopped."""
         number, key, server, index = self._load.number(), self._random.choice(generation.keys), self._load.server(), 0
         generation.watchers[number] = f"{self._mode} watcher of {key}: nothing"
         while generation.open:

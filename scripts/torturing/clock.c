@@ -1,5 +1,6 @@
-/* A wall clock that can be set for one process: LD_PRELOAD this, TORTURE_CLOCK names a file with a double, the seconds
- * to add. The file is mapped, so a change shows at once. All other clocks are left alone. (libfaketime, which does the
+/* Shifts the wall clock of one process. Load it with LD_PRELOAD, and set TORTURE_CLOCK to a file that contains the
+ * offset in seconds as a double. The file is memory-mapped, so changes take effect immediately.
+ * Other clocks are not affected. (libfaketime, which does the
  * same, also intercepts sleeping, and its clock_nanosleep fails where CPython sleeps until a monotonic time.) */
 #define _GNU_SOURCE
 #include <fcntl.h>

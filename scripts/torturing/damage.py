@@ -1,4 +1,4 @@
-"""What a failing disk does to the files of a server that is down: the tail of the log is gone, or bits have changed."""
+"""Simulates disk damage on a stopped server by truncating its log or flipping bits."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ WAYS = ("truncate_wal", "flip_wal", "truncate_log", "flip_log", "flip_snapshot",
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """What a server's disk says that it has promised."""
+    """The Raft state that a server has persisted, and so must not forget."""
 
     last_index: int
     term: int
 
 
 def known(raft: Path) -> Known | None:
-    """Read from a copy, so that looking changes nothing; None where there is nothing to read."""
+    """Return the persisted state, or None if there is none. Reads a copy, so the files are not modified."""
     with tempfile.TemporaryDirectory() as name:
         for file in raft.glob("log.sqlite*"):
             if not file.name.endswith("-shm"):
@@ -43,7 +43,7 @@ def known(raft: Path) -> Known | None:
 
 
 def damage(raft: Path, way: str, rng: random.Random) -> str:
-    """Do it to the files in `raft`; says what was done, "" where there was nothing to damage."""
+    """Damage the files in `raft`. Return a description, or "" if there was nothing to damage."""
     wal, log = raft / "log.sqlite-wal", raft / "log.sqlite"
     if way == "flip_snapshot":
         files = sorted(each for each in (raft / "snapshots").rglob("*") if each.is_file() and each.stat().st_size)
@@ -55,7 +55,7 @@ def damage(raft: Path, way: str, rng: random.Random) -> str:
         wal.unlink()
         return f"{wal.name} removed"
     if way.startswith("flip"):
-        # Half of the time in what was written last, which is what a crash of the machine would have left unfinished.
+        # Half of the time, damage the most recent data, which a machine crash would have left incomplete.
         return _flip(file, rng, tail=rng.choice((0.1, 1.0)))
     size = file.stat().st_size
     keep = size - rng.randrange(1, max(2, min(size, 64 * 1024)))
@@ -69,7 +69,7 @@ def _flip(file: Path, rng: random.Random, *, tail: float) -> str:
     places = sorted(rng.randrange(low, len(data)) for _ in range(FLIPS))
     for place in places:
         data[place] ^= 1 << rng.randrange(8)
-    # In place: another file of the same name would be another way to be damaged.
+    # Modify the file in place. Replacing it would be a different kind of damage.
     with file.open("r+b") as out:
         out.write(data)
     return f"{file.name}: bits flipped at {places} of {len(data)}"

@@ -1,9 +1,9 @@
-"""Full and damaged disks, and what an operator does about a server that its disk has ended.
+"""Full and damaged disks, and the steps that an operator takes when a disk problem stops a server.
 
-A server of ours that cannot store stops; with room again it starts as if it had been killed. One whose files are
-damaged either starts with everything that it had promised, or says that it sets its log aside and recovers from its
-peers. One that stays down with a reason is removed from raft, wiped and started as a new server. The fault that is
-looked for is a server that silently starts with less than it had.
+A pyconsul server exits if it cannot write. Once there is space again, it starts as if it had been killed. A server with
+damaged files must either start with everything that it had acknowledged, or report that it is setting its log aside and
+recover from its peers. A server that refuses to start and reports why is removed from Raft, wiped and started as a new
+server. The bug to catch is a server that silently starts with less data than it had.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from scripts.torturing.damage import Known, damage, known
 from scripts.torturing.server import Server
 
 END_S = 20.0
-"""How long a server on a full disk may go on: what is left in its write-ahead log has room."""
+"""How long a server may keep running on a full disk, using the space that remains in its write-ahead log."""
 OPEN_S = 60.0
 OPENED = re.compile(r"raft storage opened.*")
 SET_ASIDE = "the raft log is damaged: setting it aside"
@@ -29,22 +29,22 @@ REMOVE_S = 120.0
 
 
 class Disks:
-    """`event` writes into the record."""
+    """Checks how servers handle disk faults. `event` adds an event to the recorded history."""
 
     def __init__(self, servers: Sequence[Server], rng: random.Random, event: Callable[..., Any]) -> None:
         self._servers, self._random, self._event = servers, rng, event
         self._suspect: set[str] = set()
-        """Damage may lie where it is read only later."""
+        """Servers whose files were damaged. They may not read the damaged part until later."""
         self.replaced = 0
         self.rebuilt = 0
 
     @property
     def small(self) -> Server:
-        """The one whose disk can be filled."""
+        """The server whose disk can be filled."""
         return next(server for server in self._servers if server.has_small_disk)
 
     async def freed(self, server: Server) -> list[str]:
-        """After its disk was full for a time: a start that cannot work, then room. What was wrong."""
+        """Try to start the server on its full disk, then free the space. Return any violations."""
         wrong: list[str] = []
         code = await server.ended(END_S)
         self._event("server on a full disk", ended=code, lives=server.runs)
@@ -53,14 +53,14 @@ class Disks:
             again = await server.ended(10)
             self._event("start on a full disk", ended=again)
             if again == 0 or (again is not None and "raft" not in server.log_since_start()):
-                wrong.append(f"{server.name} ended with {again} on a full disk without saying why")
+                wrong.append(f"{server.name} exited with {again} on a full disk without logging why")
         server.free()
         if not server.runs:
             server.start()
         return wrong
 
     async def damaged(self, server: Server, way: str) -> list[str]:
-        """It is down; damage its files and see what it makes of that. What was wrong."""
+        """Damage a stopped server's files and check how it reacts on startup. Return any violations."""
         raft = server.data / "raft"
         before = known(raft)
         what = damage(raft, way, self._random)
@@ -71,12 +71,12 @@ class Disks:
         server.start()
         opened = await self._opened(server)
         if opened is None:
-            return await self.ended(server) if not server.runs else [f"{server.name} neither opens its log nor ends"]
+            return await self.ended(server) if not server.runs else [f"{server.name} neither opened its log nor exited"]
         if SET_ASIDE in server.log_since_start():
             self.rebuilt += 1
             for directory in raft.glob("damaged-*"):  # as the finding asks the operator to
                 shutil.rmtree(directory)
-            return [] if server.name in self._suspect else [f"{server.name} sets aside a log that nobody has damaged"]
+            return [] if server.name in self._suspect else [f"{server.name} set aside a log that was not damaged"]
         if what and before is not None and (opened.last_index < before.last_index or opened.term < before.term):
             return [f"I7 {server.name} starts with {opened} but had {before}: {what}"]
         return []
@@ -94,9 +94,9 @@ class Disks:
         return None
 
     async def ended(self, server: Server) -> list[str]:
-        """A server is down that nobody stopped. If it says that its disk is damaged, it is replaced.
+        """Handle a server that exited unexpectedly, and replace it if it reports a damaged disk.
 
-        That it may say only when its disk was damaged, at whatever time, or can be full.
+        That report is only acceptable if the disk was damaged at some point, or is the one that can be filled.
         """
         log = server.log_since_start()
         reasons = [line for line in log.splitlines() if "raft storage" in line or "raft snapshots" in line]
@@ -105,12 +105,12 @@ class Disks:
         self._event("server ended by itself", server=server.name, code=code, reasons=reasons)
         wrong = []
         if server.real or not reasons or code == 0:
-            wrong.append(f"{server.name} ended by itself with {code}:\n{log[-3000:]}")
+            wrong.append(f"{server.name} exited unexpectedly with {code}:\n{log[-3000:]}")
             server.start()
             return wrong
         print(f"         {server.name} refuses: {reasons[-1].strip()[:400]}", flush=True)
         if server.name not in self._suspect and not server.has_small_disk:
-            wrong.append(f"{server.name} refuses a disk that nobody has damaged: {reasons[-1].strip()[:400]}")
+            wrong.append(f"{server.name} rejected a disk that was not damaged: {reasons[-1].strip()[:400]}")
         self.replaced += 1
         try:
             await self._remove(server, server.node_id())
@@ -122,7 +122,7 @@ class Disks:
         return wrong
 
     async def _remove(self, server: Server, node_id: str) -> None:
-        """As `consul operator raft remove-peer`. Raises NoAnswer."""
+        """Remove a Raft peer, like `consul operator raft remove-peer`. Raises NoAnswer."""
         until = time.monotonic() + REMOVE_S
         others = [other for other in self._servers if other is not server]
         while True:
@@ -134,5 +134,5 @@ class Disks:
                 if answer.status == 200 or b"was not found" in answer.body:
                     return
             if time.monotonic() > until:
-                raise NoAnswer(f"no server removes it within {REMOVE_S:.0f} s", sent=True)
+                raise NoAnswer(f"no server removed the peer within {REMOVE_S:.0f} s", sent=True)
             await asyncio.sleep(0.5)

@@ -1,7 +1,7 @@
-"""What goes wrong and when: drawn from the seed. Each fault begins, lasts, ends, and is over when all have caught up.
+"""Generates a fault schedule from the seed and runs it. A fault is over once all servers have caught up.
 
-Kinds are dealt from a shuffled deck, so that a short run has them all. What is drawn is a function of the seed; what
-the machine makes of it is not.
+Fault kinds are dealt from a shuffled deck, so even a short run includes all of them. The schedule is deterministic for
+a given seed, but its effects are not.
 """
 
 from __future__ import annotations
@@ -27,38 +27,41 @@ DECK = (
     "disk_full", "disk_hang", "disk_hang", "damage", "damage", "clock", "kill_two", "kill_all",
 )  # fmt: skip
 MINE_ONLY = ("disk_full", "disk_hang", "damage", "clock")
-"""Not done to a real Consul: a full or hung disk, a BoltDB with flipped bits and its clock are its own affair."""
+"""Faults that are not applied to Consul. Its handling of disk and clock faults is not under test."""
 LASTS_S = (0.5, 11.0)
 GAP_S = (1.5, 5.0)
 LONG_GAP_S = 16.0
 LONG_GAP_SHARE = 0.15
 CLOCK_JUMPS_S = (-86_400.0, -3_600.0, -30.0, 30.0, 3_600.0, 86_400.0)
 RECOVER_S = 240.0
-"""Until all have caught up after a fault: safety is what is judged here, how fast it goes is measured elsewhere."""
+"""The time allowed for all servers to catch up after a fault. It is generous, as this test checks safety, not speed."""
 FIRST_WRITE_S = 120.0
 HANDOVER_S = 60.0
-"""Until writes resume while the leader's disk still hangs. The time that it took is printed."""
+"""The time allowed for writes to resume while the leader's disk hangs. The actual time is printed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """`at_leader` instead of server `number`; `jump_s` is a clock's, `way` a damage's."""
+    """One fault, which hits server `number`, or the leader if `at_leader` is set.
+
+    `jump_s` is the size of a clock jump, and `way` is the kind of disk damage.
+    """
 
     kind: str
     number: int
     at_leader: bool
     lasts_s: float
     gap_s: float
-    """Before it."""
+    """The pause before the fault."""
     slowness: Slowness
     jump_s: float
     way: str
     beside: str
-    """A clock or slow links that go on at the same time, or ""."""
+    """A clock or slow-link fault that runs at the same time, or ""."""
 
 
 def draw(rng: random.Random, kinds: Sequence[str], count: int) -> list[Fault]:
-    """The first `count` faults of this seed."""
+    """Generate the first `count` faults for this seed."""
     found: list[Fault] = []
     while len(found) < count:
         deck = list(kinds)
@@ -87,7 +90,7 @@ def _drawn(rng: random.Random, kind: str) -> Fault:
 
 
 class FaultDriver:
-    """Performs faults until time is up."""
+    """Injects faults until time is up."""
 
     def __init__(self, servers: Sequence[Server], net: Net, recorder: Recorder, rng: random.Random) -> None:
         self._servers, self._net, self._recorder, self._random = servers, net, recorder, rng
@@ -95,18 +98,18 @@ class FaultDriver:
         self.calm: Calm = []
         self.done: Counter[str] = Counter()
         self.wrong: list[str] = []
-        """Broken promises that no client sees."""
+        """Violations that are not visible to clients."""
         self.slowest_s = 0.0
         self.hung_leader_waits_s: list[float] = []
 
     @property
     def replaced(self) -> int:
-        """Servers that were thrown away because their disk was damaged and they said so."""
+        """The number of servers that were replaced after reporting a damaged disk."""
         return self._disks.replaced
 
     @property
     def rebuilt(self) -> int:
-        """Servers that set a damaged log aside."""
+        """The number of times that a server set a damaged log aside."""
         return self._disks.rebuilt
 
     def _found(self, wrong: list[str]) -> None:
@@ -116,7 +119,7 @@ class FaultDriver:
         self.wrong += wrong
 
     async def run(self, faults: Sequence[Fault], until: float) -> None:
-        """Until that monotonic time or the end of the list; every fault is over when it returns."""
+        """Inject faults until the monotonic time `until` or the end of the list. All are healed on return."""
         for fault in faults:
             calm_since = time.monotonic()
             await asyncio.sleep(min(fault.gap_s, max(0.0, until - calm_since)))
@@ -128,7 +131,7 @@ class FaultDriver:
             await self.recover(fault.kind)
 
     async def slow_disks(self, delay_s: float, until: float) -> None:
-        """Delay every sync of every server until that monotonic time, and check that no term has begun."""
+        """Delay all syncs on all servers until the monotonic time `until`, and check that no election occurs."""
         before = await self._terms()
         for server in self._servers:
             server.delay_syncs(delay_s)
@@ -173,7 +176,7 @@ class FaultDriver:
         return self._random.choice([server for server in self._servers if not server.real])
 
     async def leader(self) -> Server | None:
-        """Whom the first that answers takes for the leader."""
+        """Return the leader according to the first server that responds."""
         for server in self._servers:
             try:
                 address = await server.get("/v1/status/leader", timeout_s=2)
@@ -187,7 +190,7 @@ class FaultDriver:
     # --- their beginnings and ends ----------------------------------------------------------------------------------
 
     async def _end(self, fault: Fault, victim: Server) -> None:
-        """Nothing but what `_heal` does for all."""
+        """End a fault that needs no cleanup beyond what `_heal` does."""
 
     async def _heal(self) -> None:
         for server in self._servers:
@@ -263,13 +266,13 @@ class FaultDriver:
                 self.hung_leader_waits_s.append(time.monotonic() - began)
                 return
             await asyncio.sleep(0.05)
-        self._found([f"no write for {HANDOVER_S:.0f} s while the disk of the leader {victim.name} hangs"])
+        self._found([f"no write succeeded for {HANDOVER_S:.0f} s while the disk of the leader {victim.name} hangs"])
 
     async def _begin_damage(self, fault: Fault, victim: Server) -> None:
         victim.kill()
 
     async def _end_damage(self, fault: Fault, victim: Server) -> None:
-        await self._heal()  # an operator replaces a server when the others are well
+        await self._heal()  # an operator only replaces a server when the others are healthy
         self._found(await self._disks.damaged(victim, fault.way))
 
     def _others(self, victim: Server) -> list[int]:
@@ -278,9 +281,10 @@ class FaultDriver:
     # --- and after ----------------------------------------------------------------------------------------------------
 
     async def recover(self, after: str) -> None:
-        """Until a new write is seen at every server and all have a vote; what does not come back is wrong.
+        """Wait until all servers are voters and have seen a new write. Record a violation if that times out.
 
-        A server that was replaced gets its vote some seconds later. To lose another before would cost the quorum.
+        A replaced server becomes a voter a few seconds after it starts. Losing another server before then would break
+        the quorum.
         """
         begin = time.monotonic()
         value = str(time.monotonic_ns()).encode()

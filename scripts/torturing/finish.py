@@ -1,4 +1,4 @@
-"""Life after the faults: within fixed times a leader, writes, equal states with nothing lost, full membership."""
+"""Final checks, each with a deadline: a leader, working writes, identical and complete states, and full membership."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from scripts.torturing.server import Server
 
 LEADER_S, WRITE_S, EQUAL_S, MEMBERS_S = 60.0, 60.0, 60.0, 120.0
 SESSIONS_S = 2 * TTL_S + 40.0
-"""A session ends after at most twice its TTL, counted anew by a new leader."""
+"""The time allowed for sessions to expire. That takes up to twice the TTL, and a new leader restarts the timer."""
 
 Last = Mapping[str, tuple[str | None, int]]
-"""Key to (value, ModifyIndex) as consistent reads showed them when nobody wrote them any more."""
+"""Maps each key to the (value, ModifyIndex) that a consistent read returned after all writes had stopped."""
 View = dict[str, Any]
 
 
 async def within(what: str, seconds: float, look: Callable[[], Awaitable[str]]) -> list[str]:
-    """What is wrong: nothing once `look` finds nothing."""
+    """Poll `look` until it reports no problem. Return the problem if it persists for `seconds`."""
     until = time.monotonic() + seconds
     while True:
         try:
@@ -37,12 +37,12 @@ async def within(what: str, seconds: float, look: Callable[[], Awaitable[str]]) 
 
 
 async def check(servers: Sequence[Server], last: Last) -> list[str]:
-    """All rules; faults are healed and clients have stopped. What is wrong."""
+    """Run all final checks and return the violations. Faults must be healed and clients stopped."""
     wrong = [f"{server.name} is not running" for server in servers if not server.runs]
-    wrong += await within("one leader that all know", LEADER_S, lambda: _leader(servers))
+    wrong += await within("agreement on one leader", LEADER_S, lambda: _leader(servers))
     for server in servers:
         wrong += await within(f"a write through {server.name}", WRITE_S, lambda server=server: _write(server))
-    wrong += await within("sessions ended by their TTL", SESSIONS_S, lambda: _sessions(servers))
+    wrong += await within("expiry of all sessions", SESSIONS_S, lambda: _sessions(servers))
     wrong += await within("equal states", EQUAL_S, lambda: _equal(servers, last))
     wrong += await within("full membership", MEMBERS_S, lambda: _members(servers))
     return wrong
@@ -64,7 +64,7 @@ async def _sessions(servers: Sequence[Server]) -> str:
 
 
 async def view(server: Server) -> View:
-    """What one server holds, read from itself. Raises NoAnswer."""
+    """Read one server's local state. Raises NoAnswer."""
     found: View = {}
     for path in ("/v1/kv/?recurse&stale", "/v1/session/list?stale", "/v1/catalog/nodes?stale"):
         answer = await server.ask("GET", path, timeout_s=20)
@@ -84,14 +84,14 @@ async def _equal(servers: Sequence[Server], last: Last) -> str:
 
 
 def difference(one: Any, other: Any) -> str:
-    """Of two (index, rows)."""
+    """Describe the difference between two (index, rows) pairs."""
     rows, others = one[1], other[1]
     first, second = [row for row in rows if row not in others], [row for row in others if row not in rows]
     return f"index {one[0]} and {other[0]}, only in the first {first[:3]}, only in the second {second[:3]}"
 
 
 def missing(rows: Sequence[Mapping[str, Any]], last: Last) -> str:
-    """I10: acknowledged writes of the whole run that a state lacks, "" when none."""
+    """Describe the acknowledged writes that are missing from a state (invariant I10), or return ""."""
     held = {row["Key"]: (base64.b64decode(row["Value"] or "").decode(), row["ModifyIndex"]) for row in rows}
     wrong = [
         f"{key} is {held.get(key)}, was {(value, index)}"

@@ -1,8 +1,8 @@
-"""Namespaces of our own for the whole run, so that whatever happens to it nothing is left behind.
+"""Isolates the whole run in its own namespaces, so that it never leaves anything behind.
 
-The run starts itself again under `unshare`: with a network, mounts and processes of its own. When it ends, killed or
-not, the kernel ends all its processes and removes its networks and mounts. Nothing outside is seen or changed: names
-and addresses cannot collide with those of another run, and no firewall of the machine is in the way.
+The program re-executes itself under `unshare`, with new network, mount and PID namespaces. When it exits or is killed,
+the kernel kills all its processes and removes its networks and mounts. The host is unaffected, names and addresses
+cannot collide with another run's, and the host's firewall does not interfere.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private", "--pid", "
 
 
 def why_not() -> str:
-    """What this machine lacks, "" when nothing."""
+    """Return the reason why this machine cannot run the test, or "" if it can."""
     if os.geteuid():
         return "not root"
     missing = [name for name in PROGRAMS if shutil.which(name) is None]
@@ -28,11 +28,11 @@ def why_not() -> str:
     if not os.path.exists("/dev/net/tun"):
         return "no /dev/net/tun"
     done = subprocess.run([*UNSHARE, "true"], capture_output=True, text=True, stdin=subprocess.DEVNULL)
-    return f"no own namespaces: {done.stderr.strip()}" if done.returncode else ""
+    return f"cannot create namespaces: {done.stderr.strip()}" if done.returncode else ""
 
 
 def enter(arguments: Sequence[str]) -> None:
-    """Start this program again inside, unless it is there already. Does not return."""
+    """Re-execute this program in new namespaces, unless it is already running in them."""
     if os.environ.get(MARK):
         return
     os.environ[MARK] = "1"
@@ -40,5 +40,5 @@ def enter(arguments: Sequence[str]) -> None:
 
 
 def is_inside() -> bool:
-    """Whether `enter` has done its work."""
+    """Return whether this process is running in the namespaces that `enter` creates."""
     return bool(os.environ.get(MARK))

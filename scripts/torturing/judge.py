@@ -1,4 +1,4 @@
-"""The checkers over one generation of a recorded history. All that is judged is what clients were told."""
+"""Runs the checkers on one generation of a recorded history. They check only what the clients observed."""
 
 from __future__ import annotations
 
@@ -15,17 +15,20 @@ from tests.support.checkers import holders, real_time, register, watched
 
 @dataclass(frozen=True, slots=True)
 class Circumstances:
-    """What the checkers must know besides the answers."""
+    """Context that the checkers need in addition to the responses."""
 
     starts: Mapping[str, Sequence[float]] = field(default_factory=dict)
-    """Server to the monotonic times at which it was started."""
+    """Maps each server to the monotonic times at which it was started."""
     calm: Sequence[tuple[float, float]] = ()
     """Intervals in which no fault was going on and every server had caught up."""
     real: str = ""
-    """The server that is a real Consul, if any. As leader it answers default reads until its lease ends, so that one
-    that was paused or cut off may show an old state: default reads are then judged like stale ones. Rules of ours alone
-    are that a blocking query does not return early, that neither acquisition nor renewal slips in with the end of a
-    session, and that no leader calls a session unknown because it was just started and elected."""
+    """The server that runs Consul, if any.
+
+    A Consul leader serves default reads until its lease expires, so it may return old state after a pause or partition.
+    Default reads are then checked as stale reads. Three rules apply only to pyconsul: a blocking query does not return
+    early, no acquisition or renewal succeeds while its session is ending, and a newly started leader does not report an
+    existing session as unknown.
+    """
 
     @property
     def all_starts(self) -> list[float]:
@@ -33,7 +36,7 @@ class Circumstances:
 
 
 def judge(operations: Iterable[Operation], at: Circumstances) -> list[str]:
-    """What is wrong, one text a finding; each key and each rule gives at most one."""
+    """Return one message per violation, with at most one for each key and rule."""
     done = [_weakened(each) if at.real else each for each in operations]
     by_key: dict[str, list[Operation]] = defaultdict(list)
     for each in done:

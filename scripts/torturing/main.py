@@ -1,4 +1,4 @@
-"""The command line: enter namespaces of our own, run, print what came of it."""
+"""The command line: enters new namespaces, runs the test and prints the result."""
 
 from __future__ import annotations
 
@@ -11,18 +11,22 @@ from scripts.torturing import inside
 from scripts.torturing.faults import DECK, LASTS_S
 from scripts.torturing.plant import PLANTS
 
-DOC = "Three real servers in network namespaces, clients, seeded faults; then the history is judged."
+DOC = "Run three servers in network namespaces under load, inject seeded faults and check the history."
 
 
 def parsed(arguments: list[str]) -> argparse.Namespace:
-    """The options."""
+    """Parse the command-line options."""
     parser = argparse.ArgumentParser(prog="scripts/torture", description=DOC)
-    parser.add_argument("--seconds", type=float, default=120.0, help="of faults")
+    parser.add_argument("--seconds", type=float, default=120.0, help="how long to inject faults")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--rate", type=float, default=45.0, help="operations a second, about")
-    parser.add_argument("--consul", default="", metavar="PATH", help="a real Consul in the place of one server")
-    parser.add_argument("--tls", action="store_true", help="servers verify each other")
-    parser.add_argument("--kinds", default=",".join(DECK), help=f"faults, some {LASTS_S[0]} to {LASTS_S[1]} s long")
+    parser.add_argument("--rate", type=float, default=45.0, help="approximate operations per second")
+    parser.add_argument("--consul", default="", metavar="PATH", help="run this Consul binary as one of the servers")
+    parser.add_argument("--tls", action="store_true", help="use mutual TLS between the servers")
+    parser.add_argument(
+        "--kinds",
+        default=",".join(DECK),
+        help=f"kinds of fault to inject, each about {LASTS_S[0]} to {LASTS_S[1]} s long",
+    )
     parser.add_argument(
         "--slow-disks",
         type=float,
@@ -30,8 +34,10 @@ def parsed(arguments: list[str]) -> argparse.Namespace:
         metavar="SECONDS",
         help="instead of faults, delay every sync of every server; any election is a failure",
     )
-    parser.add_argument("--plant", choices=sorted(PLANTS), default="", help="spoil what the checkers see")
-    parser.add_argument("--folder", default="", help="keeps history.jsonl and the servers' logs there")
+    parser.add_argument(
+        "--plant", choices=sorted(PLANTS), default="", help="plant an error in the history to test the checkers"
+    )
+    parser.add_argument("--folder", default="", help="keep history.jsonl and the server logs in this directory")
     options = parser.parse_args(arguments)
     if unknown := set(options.kinds.split(",")) - set(DECK):
         parser.error(f"no such fault: {', '.join(sorted(unknown))}")
@@ -41,7 +47,7 @@ def parsed(arguments: list[str]) -> argparse.Namespace:
 
 
 def main(words: list[str]) -> int:
-    """The exit code."""
+    """Run the torture test and return the exit code."""
     options = parsed(words[1:])
     if not inside.is_inside():
         if reason := inside.why_not():

@@ -1,8 +1,8 @@
-"""A bridge with a namespace for each server; cuts by nft; links that are slow, lossy and out of order.
+"""The test network: a bridge, one namespace per server, nft partitions, and slow, lossy or reordering links.
 
-The clients are where the bridge is, at CLIENT_IP, and no fault touches what goes between them and a server. Delay,
-jitter, loss and reordering are netem's words, but the kernels of many small machines lack netem, so packets from a
-server to the others can be led through TUN devices and this process instead. That costs nothing while no fault asks.
+The clients run in the bridge's namespace at CLIENT_IP, and faults never affect their traffic. Delay, jitter, loss and
+reordering mean the same as in netem. Many small machines lack netem, so server-to-server packets are routed through TUN
+devices and this process instead, but only while a fault needs it.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ BRIDGE = "br0"
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 MTU = 1500
 QUEUE_MAX = 2_000
-"""Packets under way on a slow link; more are lost, as in any router."""
+"""The maximum number of packets in flight on a slow link. Further packets are dropped, as in a router."""
 
 
 def run(*words: str, given: str | None = None) -> None:
-    """A command that must succeed. Raises OSError with what it said."""
+    """Run a command. Raises OSError with the command's output if it fails."""
     done = subprocess.run(words, input=given, capture_output=True, text=True, check=False)
     if done.returncode:
         raise OSError(f"{' '.join(words)}: {done.stderr.strip()}")
@@ -34,7 +34,7 @@ def run(*words: str, given: str | None = None) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Slowness:
-    """Of every packet that a server sends to another."""
+    """The impairments applied to every packet that one server sends to another."""
 
     delay_s: float
     jitter_s: float
@@ -50,7 +50,7 @@ class Slowness:
 
 
 class Net:
-    """The cables of `count` servers, numbered from 1."""
+    """The network between `count` servers, which are numbered from 1."""
 
     def __init__(self, count: int, rng: random.Random) -> None:
         self.ips = {number: f"{SUBNET}.{number}" for number in range(1, count + 1)}
@@ -61,9 +61,9 @@ class Net:
         self.relayed = 0
 
     def up(self) -> None:
-        """Make it all. Raises OSError."""
+        """Create the bridge, the namespaces and the links. Raises OSError."""
         os.makedirs("/run/netns", exist_ok=True)
-        run("mount", "-t", "tmpfs", "none", "/run/netns")  # of this run alone: outside, names stay free
+        run("mount", "-t", "tmpfs", "none", "/run/netns")  # private to this run, so the host's names stay free
         run("ip", "link", "set", "lo", "up")
         run("ip", "link", "add", BRIDGE, "type", "bridge")
         run("ip", "address", "add", f"{CLIENT_IP}/24", "dev", BRIDGE)
@@ -82,7 +82,8 @@ class Net:
                 ("link", "set", f"slow{number}", "mtu", str(MTU), "up"),
             ):
                 run("ip", "-n", name, *words)
-            # What comes back from a slow link comes in at another door than its answers leave by.
+            # Routing is asymmetric: packets from a slow link arrive on one interface, and replies leave through
+            # another.
             for which in ("all", f"slow{number}", "eth0"):
                 run(*self.enter(number), "sh", "-c", f"echo 0 > /proc/sys/net/ipv4/conf/{which}/rp_filter")
         loop = asyncio.get_running_loop()
@@ -90,7 +91,7 @@ class Net:
             loop.add_reader(device, self._relay, number)
 
     def close(self) -> None:
-        """The kernel removes the rest when this process ends."""
+        """Close the TUN devices. The kernel removes everything else when this process exits."""
         loop = asyncio.get_running_loop()
         for device in self._devices.values():
             loop.remove_reader(device)
@@ -99,17 +100,17 @@ class Net:
 
     @staticmethod
     def name(number: int) -> str:
-        """Of a server's namespace."""
+        """Return the name of a server's namespace."""
         return f"s{number}"
 
     def enter(self, number: int) -> tuple[str, ...]:
-        """What goes before a command that is to run beside a server. It is replaced by the command: same process id."""
+        """Return the prefix that runs a command in a server's namespace. It uses exec, so the PID stays the same."""
         return ("nsenter", f"--net=/run/netns/{self.name(number)}")
 
     # --- cuts -------------------------------------------------------------------------------------------------------
 
     def cut(self, number: int, others: Iterable[int], *, incoming: bool, outgoing: bool) -> None:
-        """A server no longer hears (`incoming`) or reaches (`outgoing`) these others; connections stay, packets go."""
+        """Drop a server's packets from (`incoming`) or to (`outgoing`) the others, without closing connections."""
         peers = ", ".join(self.ips[other] for other in others)
         rules = ["table ip cut {"]
         if incoming:
@@ -128,7 +129,7 @@ class Net:
     # --- slow links -------------------------------------------------------------------------------------------------
 
     def slow(self, number: int, slowness: Slowness) -> None:
-        """From now on, until `heal`: what this server sends to the others."""
+        """Impair the packets that this server sends to the others, until `heal` is called."""
         self._slow[number] = slowness
         for other in self._others(number):
             run(
@@ -140,7 +141,7 @@ class Net:
         return [other for other in self.ips if other != number]
 
     def _relay(self, number: int) -> None:
-        """Packets from a server's slow link. Fate is decided here, once per packet."""
+        """Read packets from a server's slow link, and decide for each one whether to drop or delay it."""
         loop = asyncio.get_running_loop()
         for _ in range(64):
             try:
@@ -174,7 +175,7 @@ class Net:
 
 
 def open_tun(name: str) -> int:
-    """A TUN device, as a descriptor that does not block. Raises OSError."""
+    """Open a TUN device and return a non-blocking file descriptor. Raises OSError."""
     device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     try:
         fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TUN | IFF_NO_PI))

@@ -1,6 +1,6 @@
-"""Faults put into a history: what a wrong server would have answered. The checkers must find each of them.
+"""Plants the responses of a buggy server in a recorded history. The checkers must detect every one.
 
-Every plant changes what one or a few operations were told, as little as such a fault would show.
+Each function changes the results of one or a few operations, as little as the real bug would.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def _strong_reads(operations: Sequence[Operation]) -> list[Operation]:
 
 
 def stale_read(operations: list[Operation], rng: random.Random) -> bool:
-    """A consistent read shows what another consistent read had shown before a third one saw something newer."""
+    """Make a consistent read return an old value after another consistent read has seen a newer one."""
     reads = sorted(_strong_reads(operations), key=lambda each: each.begin)
     for last in rng.sample(reads, len(reads)):
         before = [each for each in reads if each.key == last.key and each.end < last.begin and each.read is not None]
@@ -35,7 +35,7 @@ def stale_read(operations: list[Operation], rng: random.Random) -> bool:
 
 
 def lost_write(operations: list[Operation], rng: random.Random) -> bool:
-    """An acknowledged write is nowhere to be seen: who read it sees what was before."""
+    """Hide an acknowledged write, so that its readers see the previous value."""
     reads = sorted(_strong_reads(operations), key=lambda each: each.begin)
     for read in rng.sample(reads, len(reads)):
         if read.read is None:
@@ -55,7 +55,7 @@ def lost_write(operations: list[Operation], rng: random.Random) -> bool:
 
 
 def phantom_read(operations: list[Operation], rng: random.Random) -> bool:
-    """A read shows what was refused."""
+    """Make a read return the value of a rejected write."""
     for write in rng.sample(operations, len(operations)):
         if write.f == "cas" and write.detail == "refused":
             for read in operations:
@@ -66,7 +66,7 @@ def phantom_read(operations: list[Operation], rng: random.Random) -> bool:
 
 
 def double_cas(operations: list[Operation], rng: random.Random) -> bool:
-    """Two writes pass the same guard: a refused one is told that it was done."""
+    """Report a rejected check-and-set as successful, so that two writes succeed on the same index."""
     shown = {each.index for each in operations if each.outcome == "ok" and each.index}
     passed = {(each.key, each.guard) for each in operations if each.f == "cas" and each.outcome == "ok"}
     passed = {each for each in passed if each[1] in shown}
@@ -78,7 +78,7 @@ def double_cas(operations: list[Operation], rng: random.Random) -> bool:
 
 
 def index_back(operations: list[Operation], rng: random.Random) -> bool:
-    """A transaction is told an index below that of a write that had ended before it began."""
+    """Give a transaction a lower index than a write that finished before it began."""
     done = [each for each in operations if each.f in ("put", "cas") and each.outcome == "ok" and each.index]
     for each in rng.sample(done, len(done)):
         before = [other for other in done if other.end < each.begin]
@@ -93,7 +93,7 @@ def _acquired(operations: Sequence[Operation]) -> list[Operation]:
 
 
 def double_lock(operations: list[Operation], rng: random.Random) -> bool:
-    """Somebody is given a lock that another holds and gives back only later."""
+    """Grant a lock while another client still holds it."""
     for holding in rng.sample(_acquired(operations), len(_acquired(operations))):
         until = min((each.begin for each in operations if _gives_back(each, holding)), default=holding.end)
         for each in operations:
@@ -112,7 +112,7 @@ def _gives_back(each: Operation, holding: Operation) -> bool:
 
 
 def lock_delay(operations: list[Operation], rng: random.Random) -> bool:
-    """A lock whose holder's session was destroyed is given to another before its delay is over."""
+    """Grant a lock during the lock delay that follows the destruction of its holder's session."""
     delays = {each.session: Terms.of(each.detail).delay_s for each in operations if each.f == "session" and each.detail}
     ends = {each.session: each.begin for each in operations if each.f == "destroy" and each.outcome == "ok"}
     for holding in rng.sample(_acquired(operations), len(_acquired(operations))):
@@ -127,7 +127,7 @@ def lock_delay(operations: list[Operation], rng: random.Random) -> bool:
 
 
 def early_expiry(operations: list[Operation], rng: random.Random) -> bool:
-    """A session is said to be unknown right after it was renewed."""
+    """Report a session as unknown right after it was renewed."""
     renewals = [each for each in operations if each.f == "renew" and each.outcome == "ok"]
     for each in rng.sample(renewals, len(renewals)):
         created = [
@@ -142,7 +142,7 @@ def early_expiry(operations: list[Operation], rng: random.Random) -> bool:
 
 
 def fencing(operations: list[Operation], rng: random.Random) -> bool:
-    """A read of a lock shows a LockIndex that is lower than before."""
+    """Make a lock's LockIndex decrease between reads."""
     reads = [each for each in operations if each.f == "get" and each.outcome == "ok" and each.lock_index]
     for each in rng.sample(reads, len(reads)):
         if "/del" not in each.key and any(r.key == each.key and r.end < each.begin for r in reads):
@@ -154,7 +154,7 @@ def fencing(operations: list[Operation], rng: random.Random) -> bool:
 
 
 def missed_watch(operations: list[Operation], rng: random.Random) -> bool:
-    """A watcher is told a new index with the old state."""
+    """Give a watcher a new index with the old state."""
     watches = [
         each for each in operations
         if each.f == "get" and each.detail.startswith("wait") and each.outcome == "ok" and each.read is not None
@@ -173,7 +173,7 @@ def missed_watch(operations: list[Operation], rng: random.Random) -> bool:
 
 
 def watch_back(operations: list[Operation], rng: random.Random) -> bool:
-    """A watcher's index goes back."""
+    """Make a watcher's index go backwards."""
     watches = [each for each in operations if each.f == "get" and each.detail.startswith("wait")]
     for each in rng.sample(watches, len(watches)):
         chain = [other for other in watches if other.worker == each.worker and other.end <= each.begin]
@@ -200,6 +200,6 @@ PLANTS: dict[str, Plant] = {
 
 
 def planted(name: str, operations: Sequence[Operation], rng: random.Random) -> list[Operation] | None:
-    """A copy with the fault in it; None where this history has no place for it."""
+    """Return a copy of the history with the fault planted, or None if there is no suitable place for it."""
     copied = [replace(each) for each in operations]
     return copied if PLANTS[name](copied, rng) else None

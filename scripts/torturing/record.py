@@ -1,7 +1,7 @@
-"""What was asked and answered, by generations: keys live for some seconds, are judged together and let go.
+"""Records operations by generation: a set of keys that is used for some seconds, then checked and discarded.
 
-So memory does not grow with the run, the search for an order stays short, and what was found wrong is told while the
-servers that did it still run. Every operation is also a JSON line in a file, faults between them.
+This bounds memory use, keeps the search for a valid order short, and reports violations while the servers are still
+running. Operations and faults are also written to a file as JSON lines.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Calm = list[tuple[float, float]]
 
 @dataclass(slots=True)
 class Generation:
-    """Keys that are used at the same time. `last` is what consistent reads showed when nobody wrote any more."""
+    """A set of keys that are used together. `last` is their state in consistent reads after all writes stopped."""
 
     number: int
     keys: list[str]
@@ -30,14 +30,17 @@ class Generation:
     open: bool = True
     last: dict[str, tuple[str | None, int]] = field(default_factory=dict)
     seen: dict[str, int] = field(default_factory=dict)
-    """ModifyIndex that some client saw last: guards for others."""
+    """The latest ModifyIndex that any client saw for each key. Other clients use it for check-and-set."""
     last_header: dict[str, int] = field(default_factory=dict)
-    """The X-Consul-Index that came with it."""
+    """The X-Consul-Index of each key's final read."""
     watchers: dict[int, str] = field(default_factory=dict)
-    """By number, who has not seen the last state yet: what it saw instead."""
+    """Maps each watcher that has not yet seen the final state to what it saw instead."""
 
     def is_last(self, operation: Operation) -> bool:
-        """Whether a read shows the last state, or a later one: a write of unknown outcome may come about any time."""
+        """Return whether a read shows the final state or a later one.
+
+        A later state is possible because a write with an unknown outcome can take effect at any time.
+        """
         last = self.last.get(operation.key)
         if last is None:
             return False
@@ -45,7 +48,7 @@ class Generation:
 
 
 class Recorder:
-    """The file, and the count of everything."""
+    """Writes the history file and counts the operations and their outcomes."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -55,7 +58,7 @@ class Recorder:
         self._begin = time.monotonic()
 
     def begin(self, generation: Generation, operation: Operation) -> None:
-        """It is asked now."""
+        """Record the start of an operation."""
         operation.number = self.operations
         self.operations += 1
         generation.operations.append(operation)
@@ -63,13 +66,13 @@ class Recorder:
         operation.begin = time.monotonic()
 
     def end(self, generation: Generation, operation: Operation) -> None:
-        """All that will ever be known of it is known."""
+        """Record an operation's final outcome."""
         generation.under_way -= 1
         self.outcomes[operation.outcome] = self.outcomes.get(operation.outcome, 0) + 1
         self._file.write(line(operation))
 
     def event(self, what: str, /, **more: Any) -> None:
-        """A fault or the like."""
+        """Record an event, such as a fault."""
         self._file.write(json.dumps({"event": what, "at": round(time.monotonic(), 4), **more}) + "\n")
         self._file.flush()
 
@@ -78,7 +81,7 @@ class Recorder:
 
 
 def line(operation: Operation) -> str:
-    """One line of JSON, fields without a value left out."""
+    """Encode an operation as one line of JSON, omitting empty fields."""
     shown = {
         name: value
         for name in (each.name for each in fields(Operation))
@@ -88,7 +91,7 @@ def line(operation: Operation) -> str:
 
 
 def read_lines(lines: Iterable[str]) -> tuple[list[Operation], list[dict[str, Any]]]:
-    """(operations, events) of a recorded file. Raises ValueError and TypeError for anything else."""
+    """Parse a history file into (operations, events). Raises ValueError or TypeError for invalid input."""
     operations: list[Operation] = []
     events: list[dict[str, Any]] = []
     for text in lines:

@@ -1,4 +1,4 @@
-"""One run: servers up, clients and faults until time is up, every generation of keys judged, then the end's checks."""
+"""Runs the test: starts the servers, runs clients and faults, checks each key generation, then the final state."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ REGISTERS_S, LOCKS_S = 12.0, 60.0
 HOLDERS = 5
 WATCHERS = ("default", "default", "consistent", "stale")
 CLOSE_S = 360.0
-"""For the last reads of a generation: longer than any fault and what follows it."""
+"""The timeout for a generation's final reads. It is longer than any fault plus its recovery."""
 OPERATIONS_PER_WORKER_S = 1.6
 FAULT_SHORTEST_S = 2.0
 FOUND_SHOWN = 20
 
 
 class Torture:
-    """`folder` takes the servers' data, their logs and history.jsonl."""
+    """One test run. The servers' data, their logs and history.jsonl are stored in `folder`."""
 
     def __init__(self, options: argparse.Namespace, folder: Path) -> None:
         self._options = options
@@ -70,7 +70,7 @@ class Torture:
         return Generation(number, keys)
 
     async def run(self) -> int:
-        """The exit code."""
+        """Run the test and return the exit code."""
         began = time.monotonic()
         try:
             self._up()
@@ -127,7 +127,7 @@ class Torture:
             self._load.running = False
 
     async def _generations(self, group: asyncio.TaskGroup, until: float) -> None:
-        """New keys now and then; the old ones are closed and judged beside."""
+        """Switch to new keys periodically, and close and check the old generation in the background."""
         number, locks_end = 0, time.monotonic() + LOCKS_S
         while self._load.running:
             for _ in range(round(REGISTERS_S / 0.5)):
@@ -147,7 +147,7 @@ class Torture:
 
     async def _close_registers(self, generation: Generation) -> None:
         load, number = self._load, self._load.number()
-        # Watchers may still wait, so what is under way of them is not waited for here.
+        # Watchers may still be blocked, so do not wait for their requests here.
         until = time.monotonic() + CLOSE_S
         while any(each.outcome == "open" and not each.detail for each in generation.operations):
             await asyncio.sleep(0.2)
@@ -169,14 +169,14 @@ class Torture:
         generation.open = False
         while generation.under_way:
             await asyncio.sleep(0.2)
-        # A write of unknown outcome may come about after the last read, even much later.
+        # A write with an unknown outcome can take effect long after the last read.
         unsure = {each.key for each in generation.operations if each.f != "get" and each.outcome == "info"}
         self._last = {**self._last, **{key: held for key, held in generation.last.items() if key not in unsure}}
         await self._judge(generation)
 
     async def _close_locks(self, generation: Generation) -> None:
         generation.open = False
-        # Who works with it ends by itself; a session's next operation would otherwise come after the judgment.
+        # Let the generation's clients finish. Otherwise a session's next operation would come after the check.
         await asyncio.sleep(5)
         while generation.under_way:
             await asyncio.sleep(0.2)
@@ -207,8 +207,8 @@ class Torture:
         wrong = []
         for server in self._servers:
             code = await server.leave()
-            if code not in (0, 1):  # Consul ends with 1 where it does not leave
-                wrong.append(f"{server.name} ended with {code} at SIGTERM")
+            if code not in (0, 1):  # Consul exits with 1 if it stops without leaving
+                wrong.append(f"{server.name} exited with {code} on SIGTERM")
             wrong += [f"{server.name} printed: {text}" for text in server.bad_lines()]
         return wrong
 
@@ -219,7 +219,7 @@ class Torture:
         faults = ", ".join(f"{kind} {count}" for kind, count in sorted(self._driver.done.items()))
         outcomes = ", ".join(f"{count} {name}" for name, count in sorted(self._recorder.outcomes.items()))
         print(
-            f"{self._recorder.operations} operations ({outcomes}) in {took_s:.0f} s, {self._judged} generations judged"
+            f"{self._recorder.operations} operations ({outcomes}) in {took_s:.0f} s, {self._judged} generations checked"
         )
         print(f"{sum(self._driver.done.values())} faults: {faults}")
         print(f"{self._driver.replaced} servers replaced, {self._net.relayed} packets on slow links")
@@ -228,7 +228,7 @@ class Torture:
             print(f"the leader's disk hung {len(waits)} times; writes resumed after at most {max(waits):.1f} s")
         print(f"slowest recovery {self._driver.slowest_s:.1f} s; {len(self._last)} keys compared at the end")
         if self._options.consul:
-            print("not asked of a real Consul: full disk, damaged files, wall clock; default reads count as stale ones")
+            print("not tested on Consul: full disk, damaged files, wall clock; default reads count as stale ones")
         if self._options.plant:
             print(f"planted {self._options.plant}: {'done' if self._planted else 'found no place'}")
         print(f"seed {self._options.seed}")

@@ -1,4 +1,4 @@
-"""One server as a process in its namespace: ours, or a real Consul. Its data directory outlives it."""
+"""Runs one pyconsul or Consul server in its namespace. The data directory persists across restarts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.processes import OURS, AgentProcess, words_of
 
 ROOT = Path(__file__).resolve().parents[2]
 BAD_WORDS = ("Traceback", "never retrieved", "was never awaited", "was destroyed but it is pending", "RuntimeWarning")
-"""What no server of ours may write, however it is treated."""
+"""Text that must never appear in a pyconsul server's log, under any fault."""
 SMALL_DISK = "64m"
 STOP_S = 40.0
 SETTINGS = (
@@ -27,12 +27,18 @@ SETTINGS = (
     " limits { http_max_conns_per_client = 1000 }"
     ' autopilot { server_stabilization_time = "2s" cleanup_dead_servers = false }'
 )
-"""Snapshots and compaction come often, so that servers that return need both ways to catch up. A dead server is not
-removed: that would end its sessions before their TTL, as in Consul, and nobody outside could tell it from a fault."""
+"""The servers' configuration.
+
+Snapshots and compaction are frequent, so that returning servers catch up from both logs and snapshots. Dead servers are
+not removed: as in Consul, that would end their sessions before the TTL, which clients could not distinguish from a bug.
+"""
 
 
 class Server(AgentProcess):
-    """`number` counts from 1; `real` is the path of a Consul, "" for ours; `more` are flags that all servers have."""
+    """A server process, numbered from 1.
+
+    `real` is the path to a Consul binary, or "" for pyconsul. `more` contains flags that all servers share.
+    """
 
     def __init__(self, net: Net, folder: Path, number: int, *, real: str = "", more: Sequence[str] = ()) -> None:
         self.net, self.number, self.real = net, number, real
@@ -41,7 +47,7 @@ class Server(AgentProcess):
         super().__init__((), self.ip, folder / f"{self.name}.log", folder=folder / self.name)
         self.data = self.folder / "data"
         self.starts: list[float] = []
-        """Monotonic seconds."""
+        """The monotonic times at which the server was started."""
         self.has_small_disk = False
         self._clock = self.folder / "clock"
         self._sync_delay = self.folder / "sync-delay"
@@ -65,8 +71,8 @@ class Server(AgentProcess):
             }
 
     def prepare(self, *, small_disk: bool) -> None:
-        """Make its places. With a small disk its data lies on a tmpfs that `fill` can fill."""
-        shutil.rmtree(self.folder, ignore_errors=True)  # of an earlier run
+        """Create the server's directories. With `small_disk`, its data is on a tmpfs that `fill` can fill."""
+        shutil.rmtree(self.folder, ignore_errors=True)  # left over from an earlier run
         self.log_path.unlink(missing_ok=True)
         self.data.mkdir(parents=True)
         self.has_small_disk = small_disk
@@ -79,7 +85,7 @@ class Server(AgentProcess):
     # --- its life ---------------------------------------------------------------------------------------------------
 
     def start(self, *more: str) -> Server:
-        """Start the process; it serves some time later."""
+        """Start the process, without waiting for it to be ready."""
         with self.log_path.open("ab") as log:
             log.write(f"=== start at {time.monotonic():.3f}\n".encode())
         super().start(*more)
@@ -93,12 +99,12 @@ class Server(AgentProcess):
         self.signal(signal.SIGCONT)
 
     async def leave(self) -> int | None:
-        """Ask it to end; its exit code, None when it did not end in time (it is killed then)."""
+        """Ask the server to stop and return its exit code. On timeout, kill it and return None."""
         self.signal(signal.SIGTERM)
         return await self.ended(STOP_S)
 
     async def ended(self, timeout_s: float) -> int | None:
-        """Its exit code once it has ended by itself, None when it has not in that time."""
+        """Wait for the server to exit and return its exit code, or None on timeout."""
         assert self.process is not None
         until = time.monotonic() + timeout_s
         while self.process.poll() is None and time.monotonic() < until:
@@ -108,18 +114,18 @@ class Server(AgentProcess):
     # --- its surroundings -------------------------------------------------------------------------------------------
 
     def set_clock(self, offset_s: float) -> None:
-        """Its wall clock is that much ahead, from now on. Of ours only: Go reads the clock past every library."""
+        """Set the server's wall clock ahead by `offset_s`. This works only for pyconsul, as Go bypasses libc."""
         with self._clock.open("r+b") as file:
             file.write(struct.pack("d", offset_s))
 
     def delay_syncs(self, seconds: float) -> None:
-        """Make each of its syncs wait that long; with infinity, its disk hangs. Of ours only."""
+        """Delay each disk sync by `seconds`. Infinity makes the disk hang. This works only for pyconsul."""
         with self._sync_delay.open("r+b") as file:
             file.write(struct.pack("d", seconds))
 
     def fill(self) -> None:
-        """No byte is free on its disk any more."""
-        assert self.has_small_disk, "that would fill the machine's disk"
+        """Fill the server's disk completely."""
+        assert self.has_small_disk, "refusing to fill the machine's disk"
         ballast = os.open(self.data / "ballast", os.O_WRONLY | os.O_CREAT)
         try:
             for size in (1 << 20, 4096, 1):
@@ -136,33 +142,33 @@ class Server(AgentProcess):
         (self.data / "ballast").unlink(missing_ok=True)
 
     def wipe(self) -> None:
-        """Everything that it knew, its name for raft included."""
+        """Delete all of the server's data, including its Raft ID."""
         for each in self.data.iterdir():
             shutil.rmtree(each) if each.is_dir() else each.unlink()
 
     # --- asking it --------------------------------------------------------------------------------------------------
 
     async def ask(self, method: str, path: str, body: bytes = b"", *, timeout_s: float = 10.0) -> Answer:
-        """Raises NoAnswer."""
+        """Send an HTTP request to the server. Raises NoAnswer."""
         return await ask(self.ip, method, path, body, timeout_s=timeout_s)
 
     async def get(self, path: str, *, timeout_s: float = 10.0) -> object:
-        """JSON of a 200. Raises NoAnswer for everything else."""
+        """GET a path and return the decoded JSON. Raises NoAnswer unless the status is 200."""
         answer = await self.ask("GET", path, timeout_s=timeout_s)
         if answer.status != 200:
             raise NoAnswer(f"{path}: {answer.status} {answer.body[:200]!r}", sent=True)
         return answer.json()
 
     def node_id(self) -> str:
-        """As raft knows it."""
+        """Return the server's ID in Raft."""
         return (self.data / "node-id").read_text().strip()
 
     def log_since_start(self) -> str:
-        """What this life of it has printed."""
+        """Return the server's log output since it was last started."""
         return self.log_path.read_text(errors="replace").rpartition("=== start at ")[2].partition("\n")[2]
 
     def bad_lines(self) -> list[str]:
-        """Lines that must not be there, each with what follows. Of ours only."""
+        """Return the log lines that contain BAD_WORDS, with the lines that follow. Consul's log is not checked."""
         if self.real:
             return []
         text = self.log_path.read_text(errors="replace")

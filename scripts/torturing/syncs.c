@@ -1,5 +1,6 @@
-/* A slow or hung disk for one process: LD_PRELOAD this. TORTURE_SYNC_DELAY names a file with a double, the seconds that
- * each fsync and fdatasync waits first. The file is mapped and polled, so a sync that hangs returns when it is reset. */
+/* Simulates a slow or hung disk for one process. Load it with LD_PRELOAD, and set TORTURE_SYNC_DELAY to a file that
+ * contains a double: the seconds to wait before each fsync and fdatasync. The file is memory-mapped and polled, so
+ * resetting the delay releases a hung sync. */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <stdlib.h>

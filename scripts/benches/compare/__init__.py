@@ -1,4 +1,4 @@
-"""Weight, start, writes, reads and failover of ours, Consul, etcd and ZooKeeper, as a Markdown table.
+"""Compare pyconsul, Consul, etcd and ZooKeeper on size, startup, writes, reads and failover, as a Markdown table.
 
     scripts/bench compare [--rounds 3] [--seconds 0.7] [--keys 10000] [--warm 1]
 
@@ -37,19 +37,22 @@ LOADS = {
     "current reads/s at a follower": (Operation.READ, False),
     "possibly stale reads/s at a follower": (Operation.LOCAL_READ, False),
 }
-"""Title -> operation, and whether the leader is asked."""
+"""Maps each row title to its operation and whether requests go to the leader."""
 JIT_WARM_FACTOR = 3
-"""Java compiles while it runs, and is warmed up so many times as long."""
+"""How many times longer the warm-up is for Java, which compiles code at run time."""
 ATTEMPT_EVERY_S, ATTEMPT_TIMEOUT_S = 0.02, 0.6
 SETTLE_TIMEOUT_S = 60.0
 REST_S = 1.0
 
 Cells = dict[str, dict[str, str]]
-"""By row and label."""
+"""Table cells, keyed by row title and store label."""
 
 
 def first_write(store: Store, servers: Sequence[AgentProcess]) -> float:
-    """When one of `servers` first acknowledged a write. Attempts overlap: a store may hold one, or drop it."""
+    """Return the time at which one of `servers` first acknowledged a write.
+
+    Attempts overlap, because a store may delay or drop a request.
+    """
     acknowledged: list[float] = []
 
     def attempt(server: AgentProcess) -> None:
@@ -64,18 +67,18 @@ def first_write(store: Store, servers: Sequence[AgentProcess]) -> float:
             server = next(turns)
             last = threads.submit(attempt, server)
             if time.monotonic() > end or not server.runs:
-                sys.exit(f"bench: no write at {server.log_path.stem}: {last.exception()!r}\n{server.log()[-2000:]}")
+                sys.exit(f"bench: cannot write to {server.log_path.stem}: {last.exception()!r}\n{server.log()[-2000:]}")
             time.sleep(ATTEMPT_EVERY_S)
     return min(acknowledged)
 
 
 def leader_of(store: Store) -> AgentProcess:
-    """Waits for one."""
+    """Wait for a leader and return it."""
     return wait_for(lambda: next(filter(store.leads, store.servers), None), timeout_s=SETTLE_TIMEOUT_S, what="a leader")
 
 
 def settle(store: Store) -> None:
-    """Wait until every server has all that was written."""
+    """Wait until all writes have reached every server."""
     key = b"mark%d" % time.monotonic_ns()
 
     def call(server: AgentProcess, operation: Operation) -> bool:
@@ -89,7 +92,7 @@ def settle(store: Store) -> None:
 
 
 def start_s(store: Store) -> float:
-    """From the start of three processes without data to the first write."""
+    """Return the seconds from starting three empty servers to the first successful write."""
     began = time.monotonic()
     for server in store.servers:
         server.start()
@@ -97,7 +100,7 @@ def start_s(store: Store) -> float:
 
 
 def failover_s(store: Store) -> float:
-    """From kill -9 of the leader to the next write."""
+    """Return the seconds from killing the leader with SIGKILL to the next successful write."""
     leader = leader_of(store)
     began = time.monotonic()
     leader.kill()
@@ -105,7 +108,7 @@ def failover_s(store: Store) -> float:
 
 
 def load(store: Store, operation: Operation, at_leader: bool, keys: Iterator[bytes], seconds: float) -> Load:
-    """One measurement."""
+    """Put one kind of load on the store and measure it."""
     leader = leader_of(store)
     asked = next(server for server in store.servers if (server is leader) == at_leader)
     measured = generate(partial(store.connection, asked.address), operation, keys, seconds, store.servers)
@@ -113,12 +116,12 @@ def load(store: Store, operation: Operation, at_leader: bool, keys: Iterator[byt
 
 
 def memory_mib(store: Store) -> str:
-    """Resident, of the middle server."""
+    """Return the median resident memory of the servers, in MiB."""
     return f"{median(server.memory_kib() for server in store.servers) / 1024:.0f}"
 
 
 def measure_weight(stores: dict[str, Store], cells: Cells) -> None:
-    """Starts one store after the other."""
+    """Start each store in turn, and measure its startup time and footprint."""
     for label, store in stores.items():
         took = start_s(store)
         settle(store)
@@ -130,7 +133,7 @@ def measure_weight(stores: dict[str, Store], cells: Cells) -> None:
 
 
 def measure_rates(stores: dict[str, Store], cells: Cells, options: argparse.Namespace) -> None:
-    """Creates the keys first."""
+    """Create the keys, then measure the request rates."""
     names = [b"key%d" % number for number in range(options.keys)]
     keys = {label: itertools.cycle(names) for label in stores}
     for store in stores.values():
@@ -157,7 +160,7 @@ def measure_rates(stores: dict[str, Store], cells: Cells, options: argparse.Name
 
 
 def measure_failover(stores: dict[str, Store], cells: Cells, rounds: int) -> None:
-    """The killed servers come back together between two rounds."""
+    """Measure the failover times. The killed servers are restarted together between rounds."""
     times = defaultdict(list)
     for _ in range(rounds):
         for server in (server for store in stores.values() for server in store.servers if not server.runs):
@@ -171,10 +174,10 @@ def measure_failover(stores: dict[str, Store], cells: Cells, rounds: int) -> Non
 
 
 def main(arguments: list[str]) -> int:
-    """Measure all and print the table."""
+    """Run all measurements and print the table."""
     wanted = parser(__doc__, rounds=3, seconds=0.7)
     wanted.add_argument("--keys", type=count, default=10_000)
-    wanted.add_argument("--warm", type=float, default=1, metavar="SECONDS", help="of each load before it counts (1)")
+    wanted.add_argument("--warm", type=float, default=1, metavar="SECONDS", help="seconds of warm-up for each load (1)")
     options = wanted.parse_args(arguments)
     began = time.monotonic()
     triples = ([f"{options.net}.{first + n}" for n in range(3)] for first in itertools.count(FIRST_ADDRESS, 3))

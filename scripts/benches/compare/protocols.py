@@ -1,7 +1,7 @@
-"""As much of three client protocols as putting and getting a key needs, and one load generator for all.
+"""Minimal clients that put and get a key in three protocols, and a load generator that they share.
 
-Client libraries differ more in speed than the servers do, and etcd's JSON gateway would slow it down. So each store is
-asked in its own protocol by the same loop, with one request under way on each connection.
+Client libraries differ more in speed than the servers do, and etcd's JSON gateway would slow it down. So the same loop
+drives each store in its native protocol, with one request in flight per connection.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from tests.support.processes import HTTP_PORT, AgentProcess
 CONNECTIONS = 32
 TIMEOUT_S = 10.0
 VALUE = b"v" * 56
-"""Eight bytes follow that differ each time: a store may skip a write that changes nothing."""
+"""The fixed part of each value. Eight varying bytes are appended, as a store may skip a write that changes nothing."""
 
 
 class Operation(enum.Enum):
     CREATE = enum.auto()
     WRITE = enum.auto()
     READ = enum.auto()
-    """The leader takes part."""
+    """A read that involves the leader."""
     LOCAL_READ = enum.auto()
 
 
@@ -37,11 +37,11 @@ WRITES = (Operation.CREATE, Operation.WRITE)
 
 
 class Refused(OSError):
-    """The store answered, but not with success."""
+    """The store returned an error."""
 
 
 class Connection(abc.ABC):
-    """To one server. All methods raise OSError."""
+    """A connection to one server. All methods can raise OSError."""
 
     port: int
 
@@ -68,7 +68,7 @@ class Connection(abc.ABC):
         self.socket.sendall(self._request(operation, key, value))
 
     def receive(self) -> bool:
-        """Take what has come; whether the answer is whole. That of a read must hold the value."""
+        """Read the available data and return whether the response is complete. A read must return the value."""
         self._more()
         answer = self._answer()
         if answer is not None and self._reads and not self._holds_value(answer):
@@ -76,14 +76,14 @@ class Connection(abc.ABC):
         return answer is not None
 
     def call(self, operation: Operation, key: bytes) -> None:
-        """Ask and wait."""
+        """Send a request and wait for the response."""
         self.ask(operation, key)
         while not self.receive():
             pass
 
     def _more(self) -> None:
         if not (data := self.socket.recv(16384)):
-            raise ConnectionResetError("closed by the server")
+            raise ConnectionResetError("the server closed the connection")
         self._unread += data
 
     def _holds_value(self, answer: bytes) -> bool:
@@ -100,14 +100,14 @@ class Connection(abc.ABC):
 
 
 class ConsulConnection(Connection):
-    """HTTP/1.1."""
+    """An HTTP/1.1 connection to Consul's KV API."""
 
     port = HTTP_PORT
     LENGTH = re.compile(rb"Content-Length: (\d+)")
     IN_BASE64 = b"dnZ2" * (len(VALUE) // 3)
 
     def _greet(self) -> None:
-        """HTTP has no greeting."""
+        """Do nothing, since HTTP has no handshake."""
 
     def _request(self, operation: Operation, key: bytes, value: bytes) -> bytes:
         if value:
@@ -140,7 +140,7 @@ def _frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
 
 
 def _short(data: bytes) -> bytes:
-    """Under 127 bytes with their length, which HPACK and protobuf write alike."""
+    """Prefix data with its length. Below 127 bytes, HPACK and protobuf encode this the same way."""
     return b"%c%b" % (len(data), data)
 
 
@@ -157,7 +157,7 @@ PREFACE = (
 
 
 class EtcdConnection(Connection):
-    """gRPC over HTTP/2. A call that fails ends without a message, so no header of an answer is decoded."""
+    """A gRPC connection to etcd. A failed call returns no message, so response headers need not be decoded."""
 
     port = 2379
     POST_HTTP = b"\x83\x86"
@@ -202,7 +202,7 @@ def _sized(data: bytes) -> bytes:
 
 
 def etcd_watch(prefix: bytes) -> bytes:
-    """All that a new connection sends to watch a prefix."""
+    """Return the bytes that a new connection sends to watch a prefix."""
     end = prefix[:-1] + bytes([prefix[-1] + 1])
     message = b"\x0a" + _short(b"\x0a" + _short(prefix) + b"\x12" + _short(end))
     return (
@@ -213,7 +213,7 @@ def etcd_watch(prefix: bytes) -> bytes:
 
 
 class ZooKeeperConnection(Connection):
-    """Its own binary protocol. A read in which the leader takes part is `sync` and `getData`, sent together."""
+    """A connection that uses ZooKeeper's binary protocol. To involve the leader, a read sends `sync` with `getData`."""
 
     port = 2181
     CREATE, GET_DATA, SET_DATA, SYNC = 1, 4, 5, 9
@@ -263,7 +263,7 @@ def generate(
     seconds: float,
     servers: Sequence[AgentProcess],
 ) -> Load:
-    """Ask for one key after the other until they or the time are over. Raises OSError at the first failure."""
+    """Request each key in turn until the keys or the time run out. Raises OSError on the first failure."""
     with contextlib.ExitStack() as stack, select.epoll() as poll:
         connections = [stack.enter_context(contextlib.closing(connect())) for _ in range(CONNECTIONS)]
         cpu, busy = sum(server.cpu_s() for server in servers), Busy()
@@ -276,7 +276,7 @@ def generate(
             connection.ask(operation, key)
         while waiting:
             if not (events := poll.poll(TIMEOUT_S)):
-                raise TimeoutError(f"no answer in {TIMEOUT_S:g} s")
+                raise TimeoutError(f"no response within {TIMEOUT_S:g} s")
             for number, _ in events:
                 if (connection := waiting[number]).receive():
                     now = time.perf_counter()

@@ -1,4 +1,4 @@
-"""Three servers of each store on loopback addresses: how they are started, who leads, what they take on disk."""
+"""Runs a three-server cluster of each store on loopback, finds its leader and measures its installed size."""
 
 from __future__ import annotations
 
@@ -33,33 +33,36 @@ print(json.dumps([[file.locate() for each in wanted for file in each.files], [sy
 
 
 def size_mib(paths: Iterable[Path | str]) -> float:
-    """Of these files and of all in these folders, each once; without Python's byte code."""
+    """Return the total size of these files and directories in MiB, excluding duplicates and Python bytecode."""
     files = {file.resolve() for path in map(Path, paths) for file in (path.rglob("*") if path.is_dir() else [path])}
     return sum(file.stat().st_size for file in files if file.is_file() and file.suffix != ".pyc") / 2**20
 
 
 class Store(abc.ABC):
-    """Its servers are not started yet. Constructors raise Missing."""
+    """A store under test. The constructor does not start the servers, and raises Missing if it is not installed."""
 
     connection: type[Connection]
     consistency: str
-    """Of a read in which the leader takes part."""
+    """Describes the guarantee of a read that involves the leader."""
     servers: list[AgentProcess]
 
     @abc.abstractmethod
     def leads(self, server: AgentProcess) -> bool:
-        """Whether it leads all three. Raises OSError."""
+        """Return whether the server is the leader of all three servers. Raises OSError."""
 
     @abc.abstractmethod
     def version(self) -> str: ...
 
     @abc.abstractmethod
     def installed(self) -> str:
-        """MiB of the program with its libraries, and of its runtime. The servers must run."""
+        """Return the sizes in MiB of the program with its libraries, and of its runtime.
+
+        The servers must be running.
+        """
 
 
 class Consul(Store):
-    """Ours or a real one."""
+    """A pyconsul or Consul cluster."""
 
     connection = ConsulConnection
     consistency = "leader's lease"
@@ -93,7 +96,7 @@ class Consul(Store):
 
 
 class Etcd(Store):
-    """With its defaults."""
+    """An etcd cluster with default settings."""
 
     connection = EtcdConnection
     consistency = "a quorum confirms"
@@ -122,7 +125,7 @@ class Etcd(Store):
 
 
 class ZooKeeper(Store):
-    """With the times of the zoo.cfg that Debian ships."""
+    """A ZooKeeper cluster with the timing settings from Debian's zoo.cfg."""
 
     connection = ZooKeeperConnection
     consistency = "`sync` first, no quorum"
