@@ -1,4 +1,4 @@
-"""What users do with an agent, done through one agent and looked at from another: KV, locks, services, health, DNS."""
+"""Common user operations, performed on one agent and observed from another: KV, locks, services, health and DNS."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DNS_TIMEOUT_S = 3.0
 
 
 def ask(agent: Agent, name: str, kind: str = "A") -> list[str]:
-    """The answers of an agent's DNS as text; none when there is no answer."""
+    """Query an agent's DNS and return the records as text. The result is empty if there is no reply."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asker:
         asker.settimeout(DNS_TIMEOUT_S)
         try:
@@ -31,7 +31,7 @@ def ask(agent: Agent, name: str, kind: str = "A") -> list[str]:
 
 
 def key_value(through: Agent, server: Agent) -> None:
-    """Write on one side, read on the other, wait for a change."""
+    """Write keys on one agent, read them on the other, and wait for a change."""
     label = f"through {through.name}:"
     assert through.send("/v1/kv/app/one", b"first") is True, f"{label} a key is written"
     row = (server.peek("/v1/kv/app/one") or [{}])[0]
@@ -60,7 +60,7 @@ def key_value(through: Agent, server: Agent) -> None:
 
 
 def blocking(label: str, through: Agent, server: Agent) -> None:
-    """A query waits for a write that comes by the other agent."""
+    """Check that a write through one agent wakes a blocking query on the other."""
     index = through.request("GET", "/v1/kv/app/one").index
     found: list[Any] = []
     started = time.monotonic()
@@ -79,7 +79,7 @@ def blocking(label: str, through: Agent, server: Agent) -> None:
 
 
 def sessions(through: Agent, server: Agent) -> None:
-    """Sessions and the locks they hold."""
+    """Check sessions and the locks that they hold."""
     label = f"through {through.name}:"
     made: Any = through.send("/v1/session/create", {"Name": "one", "LockDelay": "0s", "TTL": "30s"})
     session = made.get("ID", "") if isinstance(made, dict) else ""
@@ -99,7 +99,7 @@ def sessions(through: Agent, server: Agent) -> None:
 
 
 def services(through: Agent, server: Agent) -> None:
-    """A service registered at one agent is found by the other, follows its check, and goes."""
+    """Check that the other agent sees a service's registration, health changes and deregistration."""
     label = f"service of {through.name}:"
     definition = {
         "ID": "web1", "Name": "web", "Tags": ["blue"], "Port": 8080, "Meta": {"version": "1"},
@@ -133,7 +133,7 @@ def services(through: Agent, server: Agent) -> None:
 
 
 def names(label: str, through: Agent, server: Agent) -> None:
-    """DNS of both agents; its reads are stale."""
+    """Check both agents' DNS, which uses stale reads."""
     for agent in (server, through):
         for what, question, wanted in (
             ("A", ("web.service.consul",), through.address),
@@ -144,7 +144,7 @@ def names(label: str, through: Agent, server: Agent) -> None:
 
 
 def external(through: Agent, server: Agent) -> None:
-    """A node that runs no agent, registered in the catalog."""
+    """Check the catalog registration of a node that runs no agent."""
     node = {"Node": "ext", "Address": "10.1.1.1", "Service": {"Service": "db", "Port": 5432}}
     assert through.send("/v1/catalog/register", node) is True, "an external node is registered"
     rows = server.peek("/v1/catalog/service/db") or [{}]
@@ -154,7 +154,7 @@ def external(through: Agent, server: Agent) -> None:
 
 
 def events(through: Agent, server: Agent) -> None:
-    """A user event of one agent reaches the other."""
+    """Check that a user event from one agent reaches the other."""
     fired = through.send("/v1/event/fire/deploy", b"v2")
     assert isinstance(fired, dict) and fired.get("ID"), (f"{through.name} fires an event", fired)
 
@@ -166,7 +166,7 @@ def events(through: Agent, server: Agent) -> None:
 
 
 def all_of(through: Agent, server: Agent) -> None:
-    """Everything above."""
+    """Run all the checks in this module."""
     key_value(through, server)
     sessions(through, server)
     services(through, server)

@@ -1,9 +1,9 @@
-"""The README's example and the tutorials, followed word for word.
+"""Runs the README's example and the tutorials verbatim.
 
-A clean clone is installed by the README's lines, and everything runs as a user without root. A block after
-"`NAME`:" is saved as that file. The `sh` blocks of a page go to one shell, in order. A `text` block is the output of
-the commands before it, which are repeated until they print it, as the page tells its reader. The tutorial takes the
-usual ports of 127.0.0.1 to 127.0.0.4.
+A clean clone is installed with the README's commands, and everything runs as an unprivileged user. A block that follows
+"`NAME`:" is saved as that file. A page's `sh` blocks run in order in one shell. A `text` block is the expected output
+of the preceding commands, which are retried until they print it, as the page instructs. The tutorial uses the default
+ports on 127.0.0.1 to 127.0.0.4.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ DONE = "end of the block, exit code "
 
 
 def shows(printed: str, wanted: str) -> bool:
-    """Whether `printed` has the lines of `wanted` in their order. `...` is any text, and runs of spaces are alike."""
+    """Return whether `printed` has the lines of `wanted` in order. `...` matches any text, and spacing is ignored."""
     lines = (" ".join(line.split()) for line in printed.splitlines())
     patterns = [".*".join(map(re.escape, " ".join(line.split()).split("..."))) for line in wanted.splitlines()]
     return all(any(re.fullmatch(pattern, line) for line in lines) for pattern in patterns)
 
 
 def reader() -> dict[str, Any]:
-    """The arguments of `Popen` by which root becomes `nobody`; none for another user."""
+    """Return the `Popen` arguments that switch from root to `nobody`. Other users need none."""
     if os.geteuid() != 0:
         return {}
     nobody = pwd.getpwnam("nobody")
@@ -57,7 +57,7 @@ def reader() -> dict[str, Any]:
 
 @contextlib.contextmanager
 def terminal(home: Path) -> Iterator[subprocess.Popen[str]]:
-    """The reader's shell, with the `python3` that our own environment was made of. What it starts ends with it."""
+    """Run the reader's shell, using our environment's base `python3`. Its child processes are stopped on exit."""
     environ = {name: value for name, value in os.environ.items() if not re.match("CONSUL_|PYTHON|XDG_", name)}
     environ |= {"HOME": str(home), "PATH": f"{sys.base_prefix}/bin:{os.environ['PATH']}"}
     environ["PIP_RETRIES"] = "10"
@@ -77,7 +77,7 @@ def terminal(home: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 def enter(shell: subprocess.Popen[str], commands: str) -> tuple[bool, str]:
-    """Whether the commands succeeded, and what they printed."""
+    """Run commands in the shell, and return whether they succeeded and their output."""
     assert shell.stdin and shell.stdout
     shell.stdin.write(f"{{\n{commands}}} < /dev/null\nprintf '\\n{DONE}%s\\n' $?\n")
     shell.stdin.flush()
@@ -88,7 +88,7 @@ def enter(shell: subprocess.Popen[str], commands: str) -> tuple[bool, str]:
 
 
 def install(home: Path) -> str:
-    """Install a clone in the reader's home as the README says; the command that activates it in another shell."""
+    """Install a clone in the reader's home by following the README. Return the command that activates it."""
     subprocess.run(["git", "clone", "-q", ROOT, home / "clone", "--no-hardlinks"], check=True)
     if user := reader():
         subprocess.run(["chown", "-R", f"{user['user']}:{user['group']}", home], check=True)
@@ -101,7 +101,7 @@ def install(home: Path) -> str:
 
 
 def follow(page: str, home: Path, activate: str) -> int:
-    """How many blocks of commands were followed. Raises AssertionError at the first that fails."""
+    """Run a page's command blocks and return their number. Raises AssertionError on the first failure."""
     passed, folder = 0, home / Path(page).stem
     with terminal(home) as shell:
         enter(shell, f"{activate} && mkdir {folder.name} && cd {folder.name}\n")

@@ -1,1 +1,1 @@
-"""Checks of ACLs: the recorded matrix, logins, a roll-out, and a real Consul as peer."""
+"""ACL tests: the recorded permission matrix, logins, a rollout, and interoperation with Consul."""

@@ -1,4 +1,4 @@
-"""Requests to agents with ACLs, by the management token."""
+"""Helpers that send requests to ACL-enabled agents with the management token."""
 
 from typing import Any
 
@@ -10,12 +10,12 @@ LISTS = ("tokens", "policies", "roles", "auth-methods", "binding-rules")
 
 
 def status(agent: Agent, secret: str, method: str, path: str, body: object = b"") -> int:
-    """Of a request with this token."""
+    """Send a request with the given token and return its status."""
     return agent.request(method, f"/v1/{path}", body, **{"X-Consul-Token": secret}).status
 
 
 def manage(agent: Agent, method: str, path: str, body: object = b"") -> Any:
-    """The answer to a request with the management token. Raises ValueError unless it succeeds."""
+    """Send a request with the management token and return the response. Raises ValueError if it fails."""
     answer = agent.request(method, f"/v1/{path}", body, **{"X-Consul-Token": MANAGEMENT})
     if answer.status != 200:
         raise ValueError(f"{agent.name}: {method} {path}: {answer.status} {answer.body}")
@@ -23,7 +23,7 @@ def manage(agent: Agent, method: str, path: str, body: object = b"") -> Any:
 
 
 def ready(*agents: Agent) -> None:
-    """Wait until each serves ACLs; a real agent begins in legacy mode."""
+    """Wait until ACLs work on each agent. A Consul agent starts in legacy ACL mode."""
 
     def serves(agent: Agent) -> bool:
         mode = manage(agent, "GET", "agent/self")["Stats"]["consul"]["acl"]

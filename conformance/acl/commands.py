@@ -1,4 +1,4 @@
-"""ACL command lines that no recording has: ours against a real server must print what a real one's do against ours."""
+"""Compares unrecorded ACL commands: pyconsul's CLI on a Consul server, and Consul's CLI on a pyconsul server."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.issuer import Issuer
 from tests.support.processes import HTTP_PORT
 
 Outcome = tuple[int, str, str]
-"""Exit code, stdout, stderr."""
+"""A command's exit code, stdout and stderr."""
 
 TIMEOUT_S = 60
 UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -88,7 +88,11 @@ set-agent-token agent
 set-agent-token what
 set-agent-token a b c
 """.strip().splitlines()
-"""`id` is that of the object created last, `start` a prefix of it; `unknown` is no ID, but the caller's secret."""
+"""The command lines to compare.
+
+`id` is the ID of the most recently created object, and `start` is a prefix of it. `unknown` is the caller's secret,
+which is not a valid ID.
+"""
 
 
 def _outcomes(run: Callable[[list[str], dict[str, str]], Outcome], server: Agent, config: str) -> Iterator[Outcome]:
@@ -108,7 +112,7 @@ def _ours(words: list[str], environ: dict[str, str]) -> Outcome:
 
 
 def compare(real: tuple[str, ...], *, our_server: Agent, real_server: Agent) -> None:
-    """Both servers have the same objects at the start."""
+    """Run each command line both ways and compare the output. Both servers must start with the same objects."""
 
     def theirs(words: list[str], environ: dict[str, str]) -> Outcome:
         done = subprocess.run([*real, *words], env=environ, input="", capture_output=True, text=True, timeout=TIMEOUT_S)

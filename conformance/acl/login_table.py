@@ -1,10 +1,10 @@
-"""Logins by JWT: a table of auth methods, binding rules and tokens, each row with every source of keys.
+"""JWT login cases: a table of auth methods, binding rules and tokens, each run with every key source.
 
     python -m conformance.acl.login_table URL TOKEN [--record]
 
-asks the agent at URL, which has ACLs and runs on this host, and prints where it differs from the verdicts of Consul
-1.16.4 in `golden/acl/logins.json`. A verdict is the name that was bound, `denied` (no rule applies), `refused` (the
-token), `no method` or `no rule` (they could not be written).
+This runs the cases against the agent at URL, which must be local and have ACLs enabled. It prints the differences from
+Consul 1.16.4's verdicts in `golden/acl/logins.json`. A verdict is the bound name, `denied` (no rule applies), `refused`
+(invalid token), or `no method` or `no rule` (the method or rule could not be written).
 """
 
 import base64
@@ -31,7 +31,7 @@ from tests.support.identity_provider import encoded, public_pem, signature
 GOLDEN = Path(__file__).parents[1] / "golden" / "acl" / "logins.json"
 SOURCES = ("static", "jwks", "discovery")
 GONE = object()
-"""A claim that is left out."""
+"""Marks a claim that should be omitted."""
 MAPPINGS = {
     "ClaimMappings": {"team": "team", "/org/unit": "unit", "/org/rooms/1": "room", "/a~1b": "slash"},
     "ListClaimMappings": {"groups": "groups"},
@@ -40,14 +40,14 @@ MAPPINGS = {
 
 @functools.cache
 def key(name):
-    """A private key."""
+    """Return the private key with this name."""
     makers = {"rsa": rsa_key, "ed": ed25519_key, "p256": p256_key, "other": p256_key}
     curves = {"p224": ec.SECP224R1, "p384": ec.SECP384R1, "p521": ec.SECP521R1, "k1": ec.SECP256K1}
     return makers[name]() if name in makers else ec.generate_private_key(curves[name]())
 
 
 def jwk(private):
-    """Its public part as a JSON Web Key."""
+    """Return the public part of a key as a JSON Web Key."""
     public = private.public_key()
     if private is key("ed"):
         return {"kty": "OKP", "crv": "Ed25519", "x": encoded(public.public_bytes_raw())}
@@ -59,13 +59,17 @@ def jwk(private):
 
 
 def same(value):
-    """No change."""
+    """Return the value unchanged."""
     return value
 
 
 @dataclass
 class Row:
-    """`times` are seconds from now. `pem`, `keys`, `head`, `payload` and `token` change what they are named after."""
+    """One login case.
+
+    `times` are in seconds from now. `pem`, `keys`, `head`, `payload` and `token` each transform the part of the same
+    name.
+    """
 
     claims: dict = field(default_factory=dict)
     times: dict = field(default_factory=lambda: {"iat": 0, "exp": 600})
@@ -84,7 +88,7 @@ class Row:
     sources: tuple = SOURCES
 
     def method(self, source, url):
-        """The auth method's `Config`, if `pages` are served at `url`."""
+        """Return the auth method's `Config`, assuming that `pages` are served at `url`."""
         if source == "static":
             return MAPPINGS | {"JWTValidationPubKeys": [self.pem(public_pem(key(self.key)))]} | self.config
         if source == "jwks":
@@ -92,14 +96,14 @@ class Row:
         return MAPPINGS | {"OIDCDiscoveryURL": url, "JWTSupportedAlgs": ["ES256", "RS256", "PS512"]} | self.config
 
     def pages(self, url):
-        """The provider's documents by URL."""
+        """Return the identity provider's documents, keyed by URL."""
         return {
             f"{url}/.well-known/openid-configuration": {"issuer": url, "jwks_uri": f"{url}/keys"},
             f"{url}/keys": {"keys": self.keys(jwk(key(self.key)) | {"kid": "k"})},
         }
 
     def credential(self, url, now):
-        """The signed token."""
+        """Return the signed token."""
         times = {name: now + offset for name, offset in self.times.items()}
         claims = {name: value(now) if callable(value) else value for name, value in self.claims.items()}
         claims = {name: value for name, value in ({"iss": url} | times | claims).items() if value is not GONE}
@@ -292,7 +296,7 @@ def _key_sets():
 
 
 def rows():
-    """(name, source of keys, row)."""
+    """List all cases as (name, key source, row)."""
     for family in (_times, _parties, _selectors, _names, _tokens, _keys, _key_sets):
         for name, row in family():
             for source in row.sources:
@@ -321,7 +325,7 @@ def _verdict(agent, token, name, config, row, url):
 
 
 def verdicts(agent, token):
-    """Of a running agent, by the name of the row."""
+    """Run all cases against an agent, and return the verdicts by case name."""
     pages = {}
 
     class Provider(http.server.BaseHTTPRequestHandler):

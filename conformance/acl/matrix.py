@@ -1,10 +1,9 @@
-"""Every request as every kind of token: does a whole agent, in virtual time, answer as the recorded 1.10.11 did?
+"""Sends every request with every kind of token to a simulated agent, and compares it with Consul 1.10.11.
 
-`golden/acl/requests.json` has the tokens of two servers (default policy `deny` and `allow`), the state that both are
-given, and the calls. A call's `before` and `after` are done with the management token, so that rows do not depend on
-each other; `see` names what is noted of a JSON answer.
-`golden/acl/answers.json` is server -> request -> answer -> tokens. `differences.json` has, in the same form, the
-answers that differ on purpose (docs/reference/differences.md#access-control).
+`golden/acl/requests.json` defines the tokens of two servers (default policy `deny` and `allow`), their initial state
+and the calls. A call's `before` and `after` steps use the management token and keep the rows independent. `see` selects
+the parts of a JSON response to record. `golden/acl/answers.json` maps server -> request -> response -> tokens.
+`differences.json` lists the intentional differences in the same format (docs/reference/differences.md#access-control).
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 RCODES = {0: "NOERROR", dns.SERVFAIL: "SERVFAIL", dns.NXDOMAIN: "NXDOMAIN"}
 
 Rows = dict[tuple[str, str], str]
-"""(request, token) -> answer"""
+"""Maps (request, token) to the response."""
 
 
 def values_at(value: Any, path: list[str]) -> Iterator[str]:
-    """The values at a path, as text: `*` is every element, `~` the keys of an object."""
+    """Select the values at a path, as text. `*` selects every element, and `~` selects an object's keys."""
     if not path:
         yield value if isinstance(value, str) else json.dumps(value)
     elif path[0] == "~":
@@ -47,7 +46,7 @@ def values_at(value: Any, path: list[str]) -> Iterator[str]:
 
 
 def summary(see: str, answer: Answer, address: str) -> str:
-    """What could be seen in an answer, without what differs from run to run. `see` of `-` notes errors only."""
+    """Summarize a response, omitting values that vary between runs. If `see` is `-`, only errors are recorded."""
     if (answer.status, see) == (200, "-"):
         return ""
     text = answer.body.decode("utf-8", "replace").replace(address, "127.0.0.1")
@@ -59,7 +58,7 @@ def summary(see: str, answer: Answer, address: str) -> str:
 
 
 class Replay:
-    """Asks one server. `${answer}` in a request is the ID in the newest answer."""
+    """Replays requests against one server. `${answer}` in a request stands for the ID in the latest response."""
 
     def __init__(self, api: API) -> None:
         self._api = api
@@ -76,7 +75,7 @@ class Replay:
         return answer
 
     async def manage(self, line: str, body: Any, *, strict: bool = True) -> None:
-        """A step with the management token; `AWAIT path` waits until `+text` is there or `-text` is not."""
+        """Run a step with the management token. `AWAIT path` waits for `+text` to appear or `-text` to disappear."""
         if not line.startswith("AWAIT "):
             answer = await self._ask(line, body, ROOT)
             assert answer.status < 400 or not strict, (line, answer)
@@ -89,7 +88,7 @@ class Replay:
         raise AssertionError(f"{line} never showed {body}")
 
     async def create(self, name: str, spec: dict[str, Any], secret: str) -> None:
-        """A token of `requests.json`."""
+        """Create a token defined in `requests.json`."""
         links = spec.get("token", {})
         if rules := spec.get("rules") or spec.get("role"):
             await self.manage(
@@ -107,7 +106,7 @@ class Replay:
             )
 
     async def answer(self, call: dict[str, Any], secret: str) -> str:
-        """One row, in the form of `answers.json`."""
+        """Make one call and return its result in the format of `answers.json`."""
         line = call["do"]
         if line.startswith("DNS "):
             return await self._resolve(secret, *line.split()[1:])
@@ -128,12 +127,12 @@ class Replay:
 
 
 def _target(data: Any) -> str:
-    """The address or name that a record ends with."""
+    """Return the address or name at the end of a DNS record."""
     return ".".join(map(str, data)) if isinstance(data, bytes) else str(data)
 
 
 async def replay(policy: str, wanted: Rows, site: ACLCluster) -> Rows:
-    """The answers of a server with this default policy."""
+    """Replay the requests on a server with this default policy, and return the responses."""
     plan = json.loads((FOLDER / "requests.json").read_text())
     tokens = plan["tokens"][policy]
     run = Replay(
@@ -159,7 +158,7 @@ async def replay(policy: str, wanted: Rows, site: ACLCluster) -> Rows:
 
 
 def expected(name: str, policy: str) -> Rows:
-    """The rows of one server in a file of answers."""
+    """Load one server's rows from a file of expected responses."""
     requests = json.loads((FOLDER / name).read_text()).get(policy, {})
     return {
         (request, token): answer

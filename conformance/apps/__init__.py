@@ -1,1 +1,1 @@
-"""The example applications and recipes, under real servers and through faults."""
+"""Tests that run the example applications and recipes under real servers and inject faults."""

@@ -19,7 +19,7 @@ from tests.support.waiting import PATIENCE_S, wait_for
 RESTARTS = 10
 AWAY_S = 3.0
 NO_QUORUM_S = 20.0
-"""Longer than a lock is held without a renewal."""
+"""The duration of the quorum loss. It is longer than a lock lasts without renewal."""
 RULES = """
 key_prefix "" { policy = "write" }
 service_prefix "" { policy = "write" }
@@ -29,7 +29,7 @@ node_prefix "" { policy = "read" }
 
 
 def recipes_python() -> str:
-    """Return the interpreter of an environment with the libraries of the examples."""
+    """Return the interpreter of an environment that has the examples' libraries installed."""
     return environment(ROOT / ".venv-recipes", ROOT / "requirements-recipes.lock")
 
 

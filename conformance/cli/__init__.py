@@ -1,1 +1,1 @@
-"""Checks of the command line: recorded runs, and a real `consul` against our agents."""
+"""CLI tests that replay recorded runs, and run Consul's CLI against pyconsul agents."""

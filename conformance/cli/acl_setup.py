@@ -1,4 +1,4 @@
-"""The set-up of the command lines that were recorded with ACLs on and default deny."""
+"""The setup for the commands that were recorded with default-deny ACLs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ROLE = {"Name": "apprl", "Description": "d", "Policies": APP, **IDENTITIES}
 RULE = {"AuthMethod": "myjwt", "BindType": "service", "BindName": "apprl", "Selector": "value.user==bob"}
 RULE_ID = "a4bd106e-b48d-dadc-85fb-f8b483b0ae41"
 
-# Tokens have their recorded secrets, since lists are in the order of these.
+# Tokens keep their recorded secrets, because token lists are sorted by secret.
 BOOTSTRAP = {
     "SecretID": TOKEN, "Description": "Bootstrap Token (Global Management)", "Policies": [{"Name": "global-management"}]
 }  # fmt: skip
@@ -55,7 +55,7 @@ ACL_KEYS = {"w/name": (b"pyconsul", 0), "w/other": (b"2", 0)}
 
 
 class ACL(Setup):
-    """One server, later a client too."""
+    """A setup with one ACL-enabled server. A client is added for later runs."""
 
     def start(self) -> None:
         """Start the server and give it the recorder's management token."""
@@ -71,7 +71,7 @@ class ACL(Setup):
         self.until("a healthy node", lambda: self.healthy(1))
 
     def before(self, run: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Tokens, the client when it is wanted, keys and services."""
+        """Prepare the tokens, keys and services for a run, and start the client if it is needed."""
         name, command = run["name"], run["argv"][1]
         self.ask("PUT", "/v1/agent/token/default", {"Token": TOKEN if name.endswith("-agent-default-token") else ""})
         if command == "acl" and run["exit"] == 0:
@@ -111,7 +111,10 @@ class ACL(Setup):
         return secret
 
     def _before_acl(self, run: Mapping[str, Any]) -> Mapping[str, Any]:
-        """What a successful `acl` command worked on. The ID of the rule and the issuer's key cannot be the recorded."""
+        """Create the objects that a successful `acl` command used.
+
+        The rule's ID and the issuer's key necessarily differ from the recording.
+        """
         argv = run["argv"]
         kind, verb = [*argv, ""][2:4]
         if kind == "bootstrap":
@@ -137,13 +140,13 @@ class ACL(Setup):
         }
 
     def _acl(self, method: str, path: str, body: Any = None) -> Any:
-        """The answer to a request that must succeed."""
+        """Send an ACL request that must succeed, and return the response."""
         if (answer := self.ask(method, f"/v1/acl/{path}", body)) is None:
             raise NotReady(f"{method} /v1/acl/{path} failed\n{self.log_of('server1')}")
         return answer
 
     def _have_tokens(self, *tokens: Mapping[str, Any]) -> None:
-        """These and no others, but for the management token and the anonymous one."""
+        """Ensure that only these tokens exist, apart from the management and anonymous tokens."""
         for kind, row in (*(("policy", policy) for policy in POLICIES), ("role", ROLE)):
             if not self.ask("GET", f"/v1/acl/{kind}/name/{row['Name']}"):
                 self._acl("PUT", kind, row)
@@ -168,7 +171,7 @@ class ACL(Setup):
         return str(self._acl("POST", "login", body)["SecretID"])
 
     def _intend(self, wanted: Mapping[tuple[str, str], str]) -> None:
-        """Make the intentions that are not there yet."""
+        """Create any intentions that do not exist yet."""
         there = {(row["SourceName"], row["DestinationName"]) for row in self.ask("GET", INTENTIONS_PATH) or ()}
         for (source, destination), action in wanted.items():
             if (source, destination) not in there:
@@ -176,7 +179,7 @@ class ACL(Setup):
                 self.ask("POST", INTENTIONS_PATH, row)
 
     def _lock(self, run: Mapping[str, Any]) -> Mapping[str, Any]:
-        """The recorded session and index are those of the recorder's cluster."""
+        """Adapt a lock run, whose recorded session and index are specific to the recording cluster."""
         if "w/lock" in run["argv"]:
             self.hold("w/lock")
             if run["argv"][2] == "get":
@@ -207,4 +210,4 @@ INTENTIONS: dict[str, dict[tuple[str, str], str]] = {
     "intention-check-denied": REPLACED, "acl-intention-check-allowed": MADE_BY_HAND,
     "acl-intention-match": REPLACED, "acl-intention-match-source": REPLACED, "acl-intention-delete": REPLACED,
 }  # fmt: skip
-"""What must be there before a run."""
+"""The intentions that must exist before each run."""

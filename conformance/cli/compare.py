@@ -1,6 +1,6 @@
-"""Is a run of our command line what was recorded? Masks what varies, as `golden/cli/README.md` says, and compares.
+"""Compares a CLI run with its recording, masking the variable parts that `golden/cli/README.md` describes.
 
-Nothing here starts a process. A difference is a text; no differences, and the run passes.
+This module starts no processes. Each difference is returned as a string, and a run passes if there are none.
 """
 
 from __future__ import annotations
@@ -27,12 +27,15 @@ NOTICED = re.compile(
     r"|Gracefully shutting down agent\.\.\.|Graceful exit completed|Exit code: code=\d+|BootstrapExpect is set to 1.*"
     r"|bootstrap = true: do not enable unless necessary|Node name .*))"
 )
-"""Lines that users wait for; the other lines of a log are our own words (docs/reference/differences.md)."""
+"""Log lines that users wait for. pyconsul words the other lines differently (docs/reference/differences.md)."""
 
 WITHOUT_TOKEN = frozenset({"acl-deny-catalog", "denied-intention-list", "denied-config-list"})
-"""Runs in which we first say that the result is empty for lack of a token (docs/reference/differences.md)."""
+"""Runs where pyconsul first warns that the result is empty because no token was given.
+
+See docs/reference/differences.md.
+"""
 WHILE_LEAVING = {"env-bad-ssl", "env-rpc-addr-ignored", "members-one-server"}
-"""Recorded in the moment in which a member was leaving, or had just been ended."""
+"""Runs that were recorded while a member was leaving, or just after it was stopped."""
 UNORDERED = {"exec", "keyring"}
 """Commands whose lines come from several nodes, in any order."""
 COUNTER = re.compile(r"^(\t(?!encrypted = |state = ).*? = ).*$", re.MULTILINE)
@@ -47,7 +50,7 @@ SESSION_LINE = re.compile(r"^Session {10}.*$", re.MULTILINE)
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What a run of ours gave. `code` is KILLED when it never ended."""
+    """The result of a pyconsul run. `code` is KILLED if the command never exited."""
 
     code: int
     out: str
@@ -56,7 +59,7 @@ class Result:
 
 
 def problems(run: Mapping[str, Any], ours: Result, hostname: str) -> list[str]:
-    """What differs, in words; empty when the run is as recorded."""
+    """Describe how a run differs from its recording. The result is empty if they match."""
     if run["name"] in WITHOUT_TOKEN:
         run = {**run, "stderr": f"{ANONYMOUS_ADVICE}\n{run['stderr']}"}
     return differences(run, ours, hostname)
@@ -105,7 +108,7 @@ def _without_status(text: str) -> str:
 
 
 def _masked(argv: list[str], text: str) -> str:
-    """What varies without being marked: counters of raft and serf."""
+    """Mask the Raft and Serf counters, which vary but are not marked in the recording."""
     if argv[1:] == ["info"]:
         groups = re.split(r"^(?=\w+:$)", text, flags=re.MULTILINE)
         return "".join(COUNTER.sub(r"\1#", g) if g.startswith(COUNTER_GROUPS) else g for g in groups)
@@ -121,13 +124,13 @@ def _masked(argv: list[str], text: str) -> str:
 
 
 def _followers_sorted(voters: re.Match[str]) -> str:
-    """After the leader comes who has been healthy for longest, which any stall changes."""
+    """Sort the followers. They are listed by how long they have been healthy, which any stall can change."""
     ids = iter(sorted(re.findall(UUID, voters[2])))
     return voters[1] + re.sub(UUID, lambda _: next(ids), voters[2])
 
 
 def _inspection(text: str) -> str:
-    """What a snapshot holds is not what was recorded: its rows' kinds and figures are left out, the layout stays."""
+    """Reduce `snapshot inspect` output to its layout, since the snapshot's contents differ from the recording."""
     if text.startswith("{"):
         text = re.sub(r'\{\s+"Name": "\w+",\s+"Sum": \d+,\s+"Count": \d+\s+\},?\s+', "<row> ", text)
         return re.sub(r"(?:<row> )+", "<rows> ", re.sub(r": \d+", ": #", text))
@@ -146,14 +149,14 @@ def _is_log(run: Mapping[str, Any], recorded: str) -> bool:
 
 
 def _log_problems(stream: str, mine: str, recorded: str) -> list[str]:
-    """The banner must be equal, lines must look like log lines, and those that users wait for must be there."""
+    """Check that the banner matches, that log lines are well formed, and that the lines users wait for appear."""
     banner, log = _split(mine)
     wanted_banner, wanted_log = _split(recorded)
     found = []
     if _ids_masked(banner) != _ids_masked(wanted_banner):
         found.append(f"{stream}: the banner is {banner!r}, recorded {wanted_banner!r}")
     form = JSON_LOG_LINE if "@level" in wanted_log else LOG_LINE
-    # A text of several lines goes on, indented, on the next ones.
+    # A multi-line message continues on indented lines.
     strange = [line for line in log.splitlines() if line.strip() and line[0] not in ' \t"' and not form.match(line)]
     if strange:
         found.append(f"{stream}: not a log line: {strange[0]!r}")

@@ -1,4 +1,4 @@
-"""Replays a recorded command line of Consul 1.10.11 (golden/cli/README.md) against agents like those of then."""
+"""Replays a recorded Consul 1.10.11 command (golden/cli/README.md) against agents that are set up the same way."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KILL = 9
 END_TIMEOUT_S = 30.0
 ENDLESS_S = 4.0
 EXEC_WAIT = {"-wait=500ms": "-wait=2500ms"}
-"""`exec` ends when it has heard nothing for so long; where nodes must answer, a stall must not end it."""
+"""Longer waits for `exec`, which exits after this much silence. A stall must not end it before the nodes respond."""
 LOOKED_AT_BYTES = 1024 * 1024
 
 ORDER = {
@@ -80,7 +80,7 @@ ORDER = {
         "force-leave",
     ),
 }
-"""Files by set-up, in the order of recording: it matters where runs change state. Others follow."""
+"""Each setup's files in recording order, which matters when runs change state. Unlisted files run afterwards."""
 LAST = {
     "cluster": (
         "members-failed", "force-leave-failed", "members-left", "force-leave-prune", "members-pruned", "leave-client",
@@ -91,7 +91,7 @@ LAST = {
         "env-rpc-addr-ignored", "old-rpc-addr-flag", "acl-leave-server",
     ),
 }  # fmt: skip
-"""Runs that end agents, and those that were made after them."""
+"""Runs that stop agents, and the runs that were recorded after them."""
 ON_PURPOSE = {
     "agent-old-dc-flag": "we take the flags of 0.5",
     "agent-old-atlas-flag": "we take the flags of 0.5",
@@ -103,11 +103,11 @@ ON_PURPOSE = {
     "old-rpc-addr-flag": "we speak the old RPC",
     "env-rpc-addr-ignored": "we speak the old RPC",
 }
-"""Where we differ on purpose (docs/reference/differences.md)."""
+"""Runs where pyconsul intentionally differs (docs/reference/differences.md)."""
 
 
 def load(folder: Path) -> list[dict[str, Any]]:
-    """Every run, with the name of its file, in the order of running."""
+    """Load all runs with their file names, in execution order."""
     runs = []
     for path in sorted(folder.glob("*.json")):
         if path.name not in NO_RUNS:
@@ -127,12 +127,12 @@ def _place(setup: str, run: Mapping[str, Any]) -> tuple[int, int]:
 
 
 def execute(run: Mapping[str, Any], setup: Setup) -> Result:
-    """Run the command line in the set-up's folder, with the recorded signal."""
+    """Run the command in the setup's directory, and send it the recorded signal."""
     variables = {name: value.replace("{{TOKEN}}", TOKEN) for name, value in run.get("env", {}).items()}
     words = [word.replace("{{TOKEN}}", TOKEN) for word in run["argv"][1:]]
     if words[:1] == ["exec"] and "finished with" in run["stdout"]:
         words = [EXEC_WAIT.get(word, word) for word in words]
-    # Files, not pipes: what a command leaves running must not keep us waiting.
+    # Use files instead of pipes, so that processes left behind by the command cannot block us.
     with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
         stdin.write(run.get("stdin", "").encode())
         stdin.seek(0)
@@ -158,14 +158,14 @@ def execute(run: Mapping[str, Any], setup: Setup) -> Result:
 
 
 def _ended(process: subprocess.Popen[bytes], run: Mapping[str, Any], out: IO[bytes], err: IO[bytes]) -> int:
-    """The exit code; KILLED when it does not end by itself or by the recorded signal."""
+    """Wait for the exit code. Return KILLED if the command exits neither on its own nor on the recorded signal."""
     _, number, _, after = run["ended_by"].split() if "ended_by" in run else ("", "0", "", "0")
-    if run["exit"] == 1 and run["argv"][1:2] != ["agent"]:  # it had failed by itself before the signal was due
+    if run["exit"] == 1 and run["argv"][1:2] != ["agent"]:  # the command failed before the signal was due
         number, after = "0", "0"
     endless = run["exit"] == KILLED
     limit_s = ENDLESS_S if endless else float(after.removesuffix("s")) or END_TIMEOUT_S
     if (code := _waited(process, limit_s)) is None and (endless or number != "0"):
-        # A busy machine needs more time than the recorder's until there is something to end.
+        # On a busy machine, the command takes longer than in the recording to be ready for the signal.
         deadline = time.monotonic() + END_TIMEOUT_S
         while not _under_way(run, out, err, process.pid) and time.monotonic() < deadline and process.poll() is None:
             time.sleep(0.1)
@@ -187,7 +187,11 @@ def _waited(process: subprocess.Popen[bytes], limit_s: float) -> int | None:
 
 
 def _under_way(run: Mapping[str, Any], out: IO[bytes], err: IO[bytes], pid: int) -> bool:
-    """Whether an agent runs, a monitor is connected, a lock has its child, or a command has said what it will say."""
+    """Return whether the command is ready for its signal.
+
+    This means that an agent is running, a monitor is connected, a lock has started its child, or another command has
+    printed all its output.
+    """
     text = os.pread(out.fileno(), LOOKED_AT_BYTES, 0)
     if run["argv"][1] == "agent":
         return b"Consul agent running!" in text
@@ -196,27 +200,27 @@ def _under_way(run: Mapping[str, Any], out: IO[bytes], err: IO[bytes], pid: int)
     if run["argv"][1] == "lock":
         return _has_child(pid)
     if run["argv"][1] == "watch" and run["stderr"] and not os.pread(err.fileno(), 1, 0):
-        return False  # it complains first
+        return False  # it has yet to print its error
     return text.count(b"\n") >= run["stdout"].count("\n")
 
 
 def _has_child(pid: int) -> bool:
     try:
         return any(each.read_text() for each in Path(f"/proc/{pid}/task").glob("*/children"))
-    except OSError:  # it has ended, or a thread of it has
+    except OSError:  # the process or one of its threads has exited
         return False
 
 
 def _is_connected(pid: int) -> bool:
-    """Whether a process has a socket; before that it may not even have its handlers of signals."""
+    """Return whether a process has opened a socket. Until then, it may not have installed its signal handlers."""
     folder = Path("/proc") / str(pid) / "fd"
     try:
         return any(os.readlink(each).startswith("socket:") for each in folder.iterdir())
-    except OSError:  # it has ended, or closed one meanwhile
+    except OSError:  # the process has exited, or has just closed a descriptor
         return False
 
 
 def problems_of(run: Mapping[str, Any], setup: Setup) -> list[str]:
-    """Make a run; how it differs from its recording."""
+    """Execute a run and return its differences from the recording."""
     prepared = setup.before(run)
     return problems(prepared, execute(prepared, setup), socket.gethostname())

@@ -1,7 +1,7 @@
-"""The set-ups of the recorded command lines: which agents run, which files lie there, what happened before a run.
+"""Setups for the recorded commands: the agents, files and state that each run expects.
 
-The recordings hold three quarters of the runs; what the missing ones did (a key, a service, a held lock) is done here
-before the first run that shows it. Every preparation can be repeated without harm.
+The recordings contain three quarters of the original runs. The effects of the missing runs (a key, a service, a held
+lock) are recreated before the first run that depends on them. All preparation steps are idempotent.
 """
 
 from __future__ import annotations
@@ -67,11 +67,11 @@ KEYS = {
 
 
 class NotReady(Exception):
-    """Agents did not become what the runs need."""
+    """The agents did not reach the state that the runs need."""
 
 
 class Setup:
-    """A folder to run in, the agents, and what is done before and after single runs."""
+    """A working directory, a set of agents, and the steps to take before and after individual runs."""
 
     def __init__(self, program: Sequence[str] = OURS) -> None:
         self.program = program
@@ -88,17 +88,17 @@ class Setup:
         self._agents: dict[str, AgentProcess] = {}
         self.sessions: dict[str, str] = {}
         self.headers: dict[str, str] = {}
-        """Of the set-up's own requests."""
+        """The headers for the setup's own requests."""
 
     def start(self) -> None:
-        """Bring up what the runs need. Raises NotReady."""
+        """Start the agents that the runs need. Raises NotReady."""
 
     def before(self, run: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Make the state that this run was recorded in; the run, with its names of this set-up."""
+        """Recreate the state that the run was recorded in, and return the run adapted to this setup's names."""
         return run
 
     def stop(self) -> None:
-        """End everything and remove the files."""
+        """Stop all agents and remove the files."""
         for agent in self._agents.values():
             agent.kill()
         self._temporary.cleanup()
@@ -106,7 +106,7 @@ class Setup:
     # --- agents ----------------------------------------------------------------------------------------------------
 
     def launch(self, name: str, number: int, **config: Any) -> None:
-        """Start an agent on 127.0.0.N with the node id of the recordings."""
+        """Start an agent on 127.0.0.N with its recorded node ID."""
         address = f"127.0.0.{number}"
         options = {
             "node_name": name,
@@ -122,19 +122,19 @@ class Setup:
         self._agents[name] = AgentProcess(words, address, self.root / f"{name}.log").start()
 
     def signal(self, name: str, number: int) -> None:
-        """Send an agent a signal and wait until it has ended."""
+        """Send an agent a signal and wait for it to exit."""
         self._agents[name].signal(number)
         self.ended(name)
 
     def ended(self, name: str) -> None:
-        """Wait until an agent has ended by itself."""
+        """Wait for an agent to exit on its own."""
         try:
             self._agents[name].wait(READY_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             raise NotReady(f"{name} did not end") from None
 
     def log_of(self, name: str) -> str:
-        """The end of an agent's log."""
+        """Return the end of an agent's log."""
         return self._agents[name].log()[-3000:]
 
     def until(self, what: str, look: Callable[[], Any], timeout_s: float = READY_TIMEOUT_S) -> None:
@@ -149,7 +149,7 @@ class Setup:
     # --- HTTP ------------------------------------------------------------------------------------------------------
 
     def ask(self, method: str, path: str, body: Any = None, *, client: bool = False, at: str = "") -> Any:
-        """The decoded answer of server1, of client1, or `at` an address; None when there is none or no success."""
+        """Send a request to server1, client1 or the address `at`. Return the decoded response, or None on failure."""
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
         address = (at or ("127.0.0.4" if client else "127.0.0.1"), HTTP_PORT)
         try:
@@ -164,18 +164,18 @@ class Setup:
             return answer.body.decode(errors="replace")
 
     def member_is(self, name: str, status: int) -> bool:
-        """How server1 sees a member: 1 alive, 2 leaving, 3 left, 4 failed."""
+        """Return whether server1 reports this status for a member (1 alive, 2 leaving, 3 left, 4 failed)."""
         return any(m["Name"] == name and m["Status"] == status for m in self.ask("GET", "/v1/agent/members") or ())
 
     def healthy(self, nodes: int) -> bool:
-        """Whether so many nodes pass and have sent their metadata."""
+        """Return whether the given number of nodes are passing and have sent their metadata."""
         health = self.ask("GET", "/v1/health/state/passing") or []
         known = self.ask("GET", "/v1/catalog/nodes") or []
         synced = [node for node in known if "consul-network-segment" in (node["Meta"] or {})]
         return len({check["Node"] for check in health if check["CheckID"] == "serfHealth"}) == nodes == len(synced)
 
     def put_keys(self, keys: Mapping[str, tuple[bytes, int]]) -> None:
-        """Write keys that are not there yet."""
+        """Write any keys that do not exist yet."""
         for key, (value, flags) in keys.items():
             self.ask("PUT", f"/v1/kv/{key}?cas=0&flags={flags}", value)
 
@@ -189,7 +189,7 @@ class Setup:
             )
 
     def hold(self, key: str) -> None:
-        """Hold the lock at a key."""
+        """Acquire the lock on a key."""
         if key in self.sessions:
             return
         self.sessions[key] = self.ask("PUT", "/v1/session/create", {"TTL": "600s"})["ID"]
@@ -203,10 +203,10 @@ API = {"Name": "api", "ID": "api-1", "Port": 9000, "Tags": ["t1", "t2"], "Meta":
 
 
 class Nothing(Setup):
-    """No agent."""
+    """A setup without any agents."""
 
     def before(self, run: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Certificates that earlier runs made, and only those."""
+        """Provide exactly the certificates that earlier runs created."""
         if run["argv"][1] == "tls":
             name = run["name"]
             have_ca = name not in ("tls-ca-create", "tls-cert-noca")
@@ -233,8 +233,8 @@ class Cluster(Setup):
     _quiet_since = -QUIET_S
 
     def start(self) -> None:
-        """Start all and wait until they know each other."""
-        # Only server1 is told how many to expect: so it is the one that can stand first, and leads.
+        """Start all agents and wait until they have joined."""
+        # Only server1 has -bootstrap-expect, so it starts the first election and becomes the leader.
         self.launch("server1", 1, server=True, bootstrap_expect=3)
         for number in (2, 3):
             self.launch(f"server{number}", number, server=True, retry_join=["127.0.0.1"], retry_interval="1s")
@@ -247,13 +247,13 @@ class Cluster(Setup):
         self.lead()
 
     def lead(self) -> None:
-        """server1 was the leader when the recordings were made."""
+        """Make server1 the leader, as it was in the recordings."""
         if (self.ask("GET", "/v1/status/leader") or "").startswith("127.0.0.1:"):
             return
         raise NotReady("server1 does not lead")
 
     def before(self, run: Mapping[str, Any]) -> Mapping[str, Any]:
-        """What the missing runs, or the hand of the recorder, had done."""
+        """Recreate the effects of the missing runs, and of manual steps taken during the recording."""
         name, command = run["name"], run["argv"][1]
         prepare = getattr(self, f"_before_{command.replace('-', '_')}", None)
         if prepare is not None:
@@ -263,7 +263,10 @@ class Cluster(Setup):
         return run
 
     def _before_rtt(self, name: str, _: list[str]) -> None:
-        """Those were the cluster's first seconds, before anybody had sent a coordinate; a busy machine is too slow."""
+        """Start a fresh server for the `rtt` runs that were recorded before any agent had sent a coordinate.
+
+        A busy machine is too slow to reach them within the cluster's first seconds.
+        """
         if name not in WITHOUT_COORDINATES or time.monotonic() - self._quiet_since < QUIET_S:
             return
         if "quiet" in self._agents:
@@ -274,7 +277,7 @@ class Cluster(Setup):
 
     def _before_kv(self, name: str, argv: list[str]) -> None:
         if argv[2] in ("get", "export") and "imp" not in argv[-1]:
-            self.ask("DELETE", "/v1/kv/app/b64")  # a run that we refuse on purpose had emptied it
+            self.ask("DELETE", "/v1/kv/app/b64")  # emptied by a run that pyconsul intentionally rejects
             self.put_keys(KEYS)
         if name in ("kv-get-imported", "kv-delete"):
             self.put_keys({"imp/a": (b"hello", 0), "imp/b": (b"", 0)})
@@ -329,7 +332,7 @@ class Cluster(Setup):
             self.until("healthy servers", lambda: self.ask("GET", "/v1/operator/autopilot/health"))
 
     def _before_keyring(self, name: str, _: list[str]) -> None:
-        """A second key is installed, used, given up and removed again."""
+        """Prepare the keyring for runs that install, use, retire and remove a second key."""
         installed = name in ("keyring-use", "keyring-list-2", "keyring-remove-primary", "keyring-use-back",
                              "keyring-remove")  # fmt: skip
         primary = OTHER_KEY if name in ("keyring-list-2", "keyring-remove-primary", "keyring-use-back") else KEY
@@ -355,9 +358,13 @@ class Cluster(Setup):
             self._bring_to(3 if name == "leave-client" else 5)
 
     def _bring_to(self, stage: int) -> None:
-        """1: server3 has failed, 2: was made to leave, 3: is forgotten; 4: client1 has left, 5: server2 has ended."""
+        """Advance the cluster to a stage of its shutdown.
+
+        1: server3 has failed. 2: server3 was forced to leave. 3: server3 was pruned. 4: client1 has left. 5: server2
+        has exited.
+        """
         if self._agents["server3"].runs:
-            # It was seen failed by the recorder, before autopilot cleaned up.
+            # The recording shows the server as failed, before autopilot removed it.
             self.ask("PUT", "/v1/operator/autopilot/configuration", {"CleanupDeadServers": False})
             self.signal("server3", signal.SIGKILL)
         if stage == 1:
@@ -382,6 +389,6 @@ class Cluster(Setup):
 
 
 def environment() -> dict[str, str]:
-    """What every run sees besides its own variables."""
+    """Return the environment variables that all runs share."""
     kept = {name: os.environ[name] for name in ("PATH", "HOME", "LANG", "TMPDIR") if name in os.environ}
     return {**kept, "PYTHONPATH": str(ROOT), "CHECKPOINT_DISABLE": "1"}

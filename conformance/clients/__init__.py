@@ -1,1 +1,1 @@
-"""Clients that others wrote, as they come from their registries, driven against our agent."""
+"""Tests that run unmodified third-party clients against a pyconsul agent."""

@@ -2,7 +2,7 @@
 
     drive_https.py HOST PORT CA CERTIFICATE KEY
 
-Prints a JSON object a step: step, good, detail.
+Prints one JSON object per step, with the fields `step`, `good` and `detail`.
 """
 
 from __future__ import annotations

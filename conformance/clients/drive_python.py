@@ -1,8 +1,8 @@
-"""Uses py-consul or python-consul as programs do; runs in an environment with one of them, never in ours.
+"""Exercises py-consul or python-consul as an application would. Runs in a separate environment for that library.
 
     drive_python.py ADDRESS PORT NAME
 
-Prints a JSON object a step: step, good, detail.
+Prints one JSON object per step, with the fields `step`, `good` and `detail`.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ def until(step: str, look: Any) -> Any:
 
 
 def blocking(step: str, look: Any, index: str, change: Any, holds: Any) -> None:
-    """A read that waits on `index` must stand until `change`, and then answer.
+    """Check that a read on `index` blocks until `change` runs, and then returns.
 
-    Reads of the catalog are first let settle: the agent's own anti-entropy may still be writing.
+    For catalog reads, first wait for the index to settle, as the agent's anti-entropy may still be writing.
     """
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(look, connect(), index)
@@ -280,7 +280,7 @@ def rest(c: Any) -> None:
 
 
 def acls(c: Any) -> None:
-    """They are off, and every call says so."""
+    """Check that every ACL call reports that ACLs are disabled."""
     if NAME == "python-consul":
         calls = [(c.acl.list, ()), (c.acl.info, ("x",)), (c.acl.create, ("n",)), (c.acl.update, ("x",))]
         calls += [(c.acl.clone, ("x",)), (c.acl.destroy, ("x",))]
@@ -293,7 +293,7 @@ def acls(c: Any) -> None:
 
 
 def only_new(c: Any) -> None:
-    """What only the maintained client has."""
+    """Exercise the features that only py-consul has."""
     c.agent.service.register("meta", meta={"k": "v"}, weights={"Passing": 7, "Warning": 2},
                              tagged_addresses={"wan": {"Address": "198.51.100.1", "Port": 80}})  # fmt: skip
     found = c.agent.service_definition("meta")

@@ -36,14 +36,14 @@ def drive(scenario: Scenario, binary: str, agent: Agent, server: str, version: s
 
 
 def default_version(scenario: Scenario) -> None:
-    """One server that presents the default version."""
+    """Test against one server that presents the default version."""
     binary = go_program("go")
     with scenario.agent("127.0.21.8", *FLAGS) as agent:
         drive(scenario, binary, agent, agent.address, CONSUL_VERSION)
 
 
 def later_version(scenario: Scenario) -> None:
-    """A client agent and two servers that present 1.22."""
+    """Test against a client agent and two servers that present 1.22."""
     binary = go_program("go")
     first, second, client = "127.0.21.9", "127.0.21.10", "127.0.21.11"
     flags = (*FLAGS, *scenario.presenting("1.22"))

@@ -23,13 +23,13 @@ TIMEOUT_S = 60
 
 
 def call(*command: str, environ: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
-    """A program run to its end."""
+    """Run a program to completion."""
     foreign = (
         "CONSUL_",
         "REQUESTS_CA_BUNDLE",
         "CURL_CA_BUNDLE",
         "SSL_CERT_",
-    )  # `requests` prefers them to its arguments
+    )  # `requests` lets these variables override its arguments
     env = {name: value for name, value in os.environ.items() if not name.startswith(foreign)} | (environ or {})
     return subprocess.run(
         command, capture_output=True, text=True, timeout=TIMEOUT_S, stdin=subprocess.DEVNULL, cwd=ROOT, env=env
@@ -37,7 +37,7 @@ def call(*command: str, environ: dict[str, str] | None = None) -> subprocess.Com
 
 
 def run(scenario: Scenario) -> None:
-    """Make certificates, start an agent with them, ask it in all ways."""
+    """Create certificates, start an agent with them, and query it with each client."""
     with tempfile.TemporaryDirectory(prefix="https-") as scratch:
         folder = Path(scratch) / "tls"
         quick = ("tls", "quickstart", f"-out={folder}", f"-additional-ipaddress={ADDRESS}")
@@ -52,7 +52,7 @@ def run(scenario: Scenario) -> None:
 
 
 def curl(scenario: Scenario, ca: str, certificate: str, key: str) -> None:
-    """With and without a certificate."""
+    """Test curl with and without a client certificate."""
     url = f"https://{ADDRESS}:{HTTPS_PORT}/v1/kv/curl"
     base = (program("curl"), "-sS", "--cacert", ca)
     own = ("--cert", certificate, "--key", key)
@@ -67,7 +67,7 @@ def curl(scenario: Scenario, ca: str, certificate: str, key: str) -> None:
 
 
 def python(scenario: Scenario, *files: str) -> None:
-    """`requests` and py-consul."""
+    """Test `requests` and py-consul."""
     done = call(python_client("py-consul"), str(HERE / "drive_https.py"), ADDRESS, str(HTTPS_PORT), *files)
     for line in done.stdout.splitlines():
         report = json.loads(line)
@@ -76,7 +76,7 @@ def python(scenario: Scenario, *files: str) -> None:
 
 
 def command_line(scenario: Scenario, ca: str, certificate: str, key: str) -> None:
-    """That of a real Consul, and ours, by variables and by flags."""
+    """Test the Consul and pyconsul CLIs, configured by environment variables and by flags."""
     variables = {
         "CONSUL_HTTP_ADDR": f"{ADDRESS}:{HTTPS_PORT}", "CONSUL_HTTP_SSL": "true", "CONSUL_CACERT": ca,
         "CONSUL_CLIENT_CERT": certificate, "CONSUL_CLIENT_KEY": key, "CONSUL_TLS_SERVER_NAME": "server.dc1.consul",
@@ -93,7 +93,7 @@ def command_line(scenario: Scenario, ca: str, certificate: str, key: str) -> Non
 
 
 def prometheus(scenario: Scenario, agent: Agent, folder: Path, ca: str, certificate: str, key: str) -> None:
-    """It finds services over HTTPS."""
+    """Test that Prometheus discovers services over HTTPS."""
     agent.send("/v1/agent/service/register", {"ID": "web1", "Name": "web", "Port": 1})
     binary = debian11("prometheus", "usr/bin/prometheus")
     tls = f"scheme: https, tls_config: {{ca_file: {ca}, cert_file: {certificate}, key_file: {key}}}"
@@ -116,6 +116,6 @@ def prometheus(scenario: Scenario, agent: Agent, folder: Path, ca: str, certific
 
 
 def found() -> set[str]:
-    """Ids of the services that Prometheus knows."""
+    """Return the IDs of the services that Prometheus has discovered."""
     answer = ask("targets", address=ADDRESS, state="active") or {"activeTargets": []}
     return {row["discoveredLabels"].get("__meta_consul_service_id", "") for row in answer["activeTargets"]}

@@ -1,7 +1,7 @@
-"""Client libraries from their registries, pinned by version and hash, in folders of a cache.
+"""Installs client libraries from their registries into a cache, pinned by version and hash.
 
-A folder is named after the fingerprint of what is asked for, so a change of the pins makes a new one. The cache can be
-removed at any time.
+Each directory is named after a fingerprint of its requirements, so changing the pins creates a new one. The cache can
+be deleted at any time.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ HERE = Path(__file__).resolve().parent
 INSTALL_TIMEOUT_S = 900
 SHORT_LIVED_JVM = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 _GO_BUILD = threading.Lock()
-"""Builds at the same time would each compile the standard library."""
+"""Serializes Go builds. Concurrent builds would each compile the standard library."""
 
 
 def python_client(name: str) -> str:
-    """The interpreter of a virtual environment with what requirements-NAME.txt pins. Raises Missing."""
+    """Install requirements-NAME.txt in a virtual environment and return its interpreter. Raises Missing."""
     pins = HERE / f"requirements-{name}.txt"
 
     def install(folder: Path) -> None:
@@ -37,7 +37,7 @@ def python_client(name: str) -> str:
 
 
 def node_client() -> Path:
-    """A folder with `node_modules` as package-lock.json pins them. Raises Missing."""
+    """Return a directory with the `node_modules` that package-lock.json pins. Raises Missing."""
     program("node")
     npm = program("npm")
     pins = (HERE / "package.json", HERE / "package-lock.json")
@@ -51,7 +51,7 @@ def node_client() -> Path:
 
 
 def conda_programs(name: str) -> Path:
-    """A prefix with the packages of conda-forge that conda-NAME.txt pins by version. Raises Missing."""
+    """Return a prefix with the conda-forge package versions listed in conda-NAME.txt. Raises Missing."""
     pins = HERE / f"conda-{name}.txt"
 
     def install(folder: Path) -> None:
@@ -66,14 +66,14 @@ def _files(source: Path) -> tuple[Path, ...]:
 
 
 def _build(folder: Path, variables: dict[str, str], *command: str) -> None:
-    """Raises RuntimeError, not Missing: a program of ours that does not compile is no reason to skip."""
+    """Run a build. Raises RuntimeError instead of Missing, as a compile error in our code must not skip the test."""
     done = run_download(command, cwd=folder, env=os.environ | variables, timeout=INSTALL_TIMEOUT_S)
     if done.returncode:
         raise RuntimeError(f"{' '.join(command)}: {(done.stdout + done.stderr).strip()[-1200:]}")
 
 
 def go_program(name: str, package: str = ".") -> str:
-    """The program in the folder NAME, or a tool that its go.mod pins. Raises Missing.
+    """Build the Go program in directory NAME, or a tool that its go.mod pins. Raises Missing.
 
     Go 1.21 or later fetches the toolchain that go.mod names.
     """
@@ -94,7 +94,7 @@ def go_program(name: str, package: str = ".") -> str:
 
 
 def java_class_path(name: str) -> str:
-    """The class path of the Maven project in the folder NAME. Raises Missing."""
+    """Build the Maven project in directory NAME and return its class path. Raises Missing."""
 
     def install(folder: Path) -> None:
         program("javac")

@@ -1,4 +1,4 @@
-"""Client libraries: a program beside this one uses each and reports its steps, one JSON object a line."""
+"""Client library scenarios. A driver program exercises each library and prints one line of JSON per step."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DRIVE_TIMEOUT_S = 280
 def count_reports(
     scenario: Scenario, command: Sequence[str], timeout_s: float, env: Mapping[str, str] | None = None
 ) -> None:
-    """Run a driving program and count what it reports."""
+    """Run a driver program and tally the steps that it reports."""
     done = subprocess.run(
         command, capture_output=True, text=True, timeout=timeout_s, stdin=subprocess.DEVNULL, cwd=ROOT, env=env
     )
@@ -30,23 +30,23 @@ def count_reports(
 
 
 def drive(scenario: Scenario, address: str, *command: str) -> None:
-    """Run a driving program against a server of its own."""
+    """Run a driver program against its own server."""
     with scenario.agent(address, "-node-meta=rack:r1") as agent:
         becomes(lambda: serf_health(agent, scenario.name), "passing", "its node can have sessions")
         count_reports(scenario, [*command, address, str(HTTP_PORT), scenario.name], DRIVE_TIMEOUT_S)
 
 
 def py_consul(scenario: Scenario) -> None:
-    """The Python client that is maintained today."""
+    """Test py-consul, the currently maintained Python client."""
     drive(scenario, "127.0.21.1", python_client("py-consul"), str(HERE / "drive_python.py"))
 
 
 def python_consul(scenario: Scenario) -> None:
-    """Its predecessor, which many programs still have."""
+    """Test python-consul, the predecessor of py-consul that many programs still use."""
     drive(scenario, "127.0.21.2", python_client("python-consul"), str(HERE / "drive_python.py"))
 
 
 def npm_consul(scenario: Scenario) -> None:
-    """The client of Node.js."""
+    """Test the Node.js client."""
     folder = node_client()
     drive(scenario, "127.0.21.3", program("node"), str(HERE / "drive_npm.js"), str(folder))

@@ -1,7 +1,7 @@
-"""Debian's Patroni: PostgreSQL whose leader is found, held and replaced through us.
+"""Tests Debian's Patroni, which elects and replaces a PostgreSQL leader through pyconsul.
 
-The short form has two members and a session TTL that is below Consul's default minimum; the long form three members,
-Patroni's usual kind of times, the return of the killed leader, and a switchover.
+The short variant has two members and a session TTL below Consul's default minimum. The long variant has three members
+and typical Patroni timings, and also covers the killed leader's return and a switchover.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ SCOPE = "pg_main"
 SERVICE = "pg-main"
 START_S, FOLLOW_S = 120.0, 60.0
 SLACK_S = 5.0 * SLOWNESS
-"""For a takeover on a busy machine, beyond the times of Patroni."""
+"""Extra time for a takeover on a busy machine, on top of Patroni's own timings."""
 LEADER_KEY = f"/v1/kv/service/{SCOPE}/leader?raw"
 
 
 @dataclass(frozen=True)
 class Times:
-    """Of Patroni, in seconds; `members` says how many there are."""
+    """Patroni's timing settings in seconds, and the number of members."""
 
     members: int
     ttl: int
@@ -53,7 +53,7 @@ SHORT, LONG = Times(2, 10, 2, 3), Times(3, 20, 5, 5)
 
 
 def postgres_folder() -> str:
-    """Where PostgreSQL's programs are. Raises Missing."""
+    """Return the directory of PostgreSQL's binaries. Raises Missing."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
     if not found:
         raise Missing("no PostgreSQL on this machine")
@@ -98,7 +98,7 @@ class Member:
         }  # fmt: skip
 
     def start(self) -> None:
-        """Run it, as the user `postgres` when we are root: PostgreSQL refuses to run as root."""
+        """Start the member. If we are root, run it as `postgres`, because PostgreSQL refuses to run as root."""
         who: dict[str, Any] = {"user": "postgres", "group": "postgres", "extra_groups": []} if os.getuid() == 0 else {}
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
@@ -107,9 +107,9 @@ class Member:
             )  # fmt: skip
 
     def kill(self) -> None:
-        """End patroni and postgres at once, as a crash of their host would. Idempotent."""
+        """Kill patroni and postgres together, as a host crash would. Idempotent."""
         if self.process is None:
-            return  # the number in an old pid file may be another program's by now
+            return  # the PID in an old pid file may have been reused
         self.process.kill()
         self.process.wait()
         self.process = None
@@ -121,7 +121,7 @@ class Member:
                 return
 
     def sql(self, statement: str) -> str:
-        """What psql prints, an error included."""
+        """Run a statement and return psql's output, including any error."""
         done = subprocess.run(
             ["psql", "-h", ADDRESS, "-p", str(self.postgres_port), "-U", "postgres", "-Atqc", statement],
             capture_output=True, text=True, timeout=20, stdin=subprocess.DEVNULL,
@@ -129,7 +129,7 @@ class Member:
         return (done.stdout + done.stderr).strip()
 
     def rest(self, method: str, path: str, body: Any = None) -> tuple[int, str]:
-        """Status and text of patroni's own API; status 0 without an answer."""
+        """Call Patroni's REST API and return the status and body. The status is 0 if there is no response."""
         connection = HTTPConnection(ADDRESS, self.rest_port, timeout=30)
         try:
             connection.request(method, path, json.dumps(body) if body else None)
@@ -143,7 +143,7 @@ class Member:
 
 @contextmanager
 def members(scenario: Scenario, times: Times) -> Iterator[dict[str, Member]]:
-    """All members, not started; they and their files are gone at the end, logs are shown after a failure."""
+    """Yield the members without starting them. Clean up on exit, and show their logs after a failure."""
     folder = Path(tempfile.mkdtemp(prefix="patroni-"))
     made = {member.name: member for member in (Member(n, folder, times) for n in range(1, times.members + 1))}
     try:
@@ -161,24 +161,24 @@ def members(scenario: Scenario, times: Times) -> Iterator[dict[str, Member]]:
 
 
 def holder(agent: Agent) -> str:
-    """The name in the leader key, "" without one."""
+    """Return the name in the leader key, or "" if there is none."""
     return str(agent.peek(LEADER_KEY) or "")
 
 
 def passing(agent: Agent, tag: str) -> list[int]:
-    """Ports of passing instances with a tag."""
+    """Return the ports of the passing instances with a tag."""
     rows = agent.peek(f"/v1/health/service/{SERVICE}?passing&tag={tag}") or ()
     return sorted(row["Service"]["Port"] for row in rows)
 
 
 def in_dns(tag: str) -> list[int]:
-    """Ports in the SRV records of instances with a tag."""
+    """Return the ports in the SRV records for a tag."""
     answer = ask((ADDRESS, DNS_PORT), f"{tag}.{SERVICE}.service.consul", "SRV", FOLLOW_S)
     return sorted(int(text.split()[2]) for text in answer.data())
 
 
 def run(scenario: Scenario) -> None:
-    """Bootstrap, replicate, fail over."""
+    """Test bootstrap, replication and failover."""
     for name in ("patroni", "psql"):
         program(name)
     postgres_folder()
@@ -194,7 +194,7 @@ def run(scenario: Scenario) -> None:
 
 
 def bootstrap(scenario: Scenario, agent: Agent, made: dict[str, Member]) -> Member:
-    """All start at once; one of them may initialize the cluster."""
+    """Start all members together, and check that only one initializes the cluster."""
     for member in made.values():
         member.start()
     name = wait_for(lambda: holder(agent), "a leader is elected", timeout_s=START_S)
@@ -215,7 +215,7 @@ def bootstrap(scenario: Scenario, agent: Agent, made: dict[str, Member]) -> Memb
 
 
 def replicate(scenario: Scenario, agent: Agent, leader: Member, replicas: list[Member]) -> None:
-    """The others follow, and who is who is in the catalog."""
+    """Check that the replicas follow the leader, and that the catalog shows each member's role."""
     count = "select count(*) from pg_stat_replication where state = 'streaming'"
     wait_for(lambda: leader.sql(count) == str(len(replicas)), "replicas stream", timeout_s=START_S)
     leader.sql("create table seen (n int); insert into seen values (1)")
@@ -235,7 +235,7 @@ def replicate(scenario: Scenario, agent: Agent, leader: Member, replicas: list[M
 
 
 def fail_over(scenario: Scenario, agent: Agent, made: dict[str, Member], old: Member, times: Times) -> Member:
-    """A kill -9 of the leader's patroni and postgres."""
+    """Kill the leader's patroni and postgres, and check that a replica takes over."""
     old.kill()
     killed, bound = time.monotonic(), times.ttl + times.loop_wait + SLACK_S
     name = until(lambda: (found := holder(agent)) and found != old.name and found, bound)
@@ -256,7 +256,7 @@ def fail_over(scenario: Scenario, agent: Agent, made: dict[str, Member], old: Me
 
 
 def come_back(scenario: Scenario, agent: Agent, made: dict[str, Member], leader: Member) -> None:
-    """The killed one returns as a replica, and leads again when asked to."""
+    """Check that the killed member returns as a replica, and becomes the leader again after a switchover."""
     gone = next(member for member in made.values() if member.process is None)
     gone.start()
     count = "select count(*) from pg_stat_replication where state = 'streaming'"

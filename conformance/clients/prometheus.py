@@ -1,6 +1,6 @@
-"""Debian's Prometheus: finds what is registered with us, scrapes it, and notices what goes.
+"""Tests that Prometheus discovers and scrapes registered services, and notices when they are removed.
 
-It is Debian 11's (2.24): Debian 12's is built without the discovery of Consul services.
+This uses Debian 11's package (2.24), because Debian 12's is built without Consul service discovery.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ scrape_configs:
 """
 METRICS = "/v1/agent/metrics"
 TELEMETRY = 'telemetry { prometheus_retention_time = "1m", disable_hostname = true }'
-"""Without a retention time an agent has no metrics in Prometheus' form; with its host's name in them, other names."""
+"""Telemetry settings. The Prometheus format needs a retention time, and a host name would change the metric names."""
 
 
 class Target(BaseHTTPRequestHandler):
-    """Something to scrape."""
+    """An HTTP endpoint for Prometheus to scrape."""
 
     def do_GET(self) -> None:
         body = f"# TYPE shown gauge\nshown {self.server.server_address[1]}\n".encode()
@@ -58,12 +58,12 @@ class Target(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *values: object) -> None:
-        """Quiet."""
+        """Suppress request logging."""
 
 
 @contextmanager
 def target() -> Iterator[int]:
-    """The port of a target, until the end of the block."""
+    """Run a scrape target for the duration of the block, and yield its port."""
     with ThreadingHTTPServer((ADDRESS, 0), Target) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
@@ -73,7 +73,7 @@ def target() -> Iterator[int]:
 
 
 def ask(path: str, *, address: str = ADDRESS, **arguments: str) -> Any:
-    """The `data` of an answer of Prometheus' API; None without an answer."""
+    """Query the Prometheus API and return the `data` field, or None if there is no response."""
     try:
         with urlopen(f"http://{address}:{PORT}/api/v1/{path}?{urlencode(arguments)}", timeout=5) as reply:
             return json.load(reply)["data"]
@@ -82,27 +82,27 @@ def ask(path: str, *, address: str = ADDRESS, **arguments: str) -> Any:
 
 
 def targets(job: str) -> dict[str, dict[str, str]]:
-    """Labels before relabeling of the healthy targets of a job, by service id."""
+    """Return the labels of a job's healthy targets before relabeling, keyed by service ID."""
     found = (ask("targets", state="active") or {"activeTargets": []})["activeTargets"]
     rows = [row for row in found if row["scrapePool"] == job and row["health"] == "up"]
     return {row["discoveredLabels"].get("__meta_consul_service_id", ""): row["discoveredLabels"] for row in rows}
 
 
 def values(query: str) -> dict[str, float]:
-    """The values of an instant query by the label `id`."""
+    """Return the values of an instant query, keyed by the `id` label."""
     answer = ask("query", query=query) or {"result": []}
     return {row["metric"].get("id", ""): float(row["value"][1]) for row in answer["result"]}
 
 
 def register(agent: Agent, number: int, port: int, *tags: str) -> None:
-    """A service with metadata."""
+    """Register a service with metadata."""
     body = {"ID": f"web{number}", "Name": "web", "Port": port, "Tags": tags, "Meta": {"team": f"t{number}"}}
     answer = agent.request("PUT", "/v1/agent/service/register", body)
     assert answer.status == 200, answer
 
 
 def run(scenario: Scenario) -> None:
-    """Start it beside an agent and follow what it sees."""
+    """Start Prometheus and an agent, and run the scenario."""
     binary = debian11("prometheus", "usr/bin/prometheus")
     with scenario.agent(ADDRESS, "-node-meta=rack:r1", "-hcl", TELEMETRY) as agent, target() as one, target() as two:
         register(agent, 1, one, "blue", "v1")
@@ -116,7 +116,7 @@ def run(scenario: Scenario) -> None:
 
 
 def follow(scenario: Scenario, agent: Agent, one: int, two: int) -> None:
-    """The steps."""
+    """Change the registrations, and check that Prometheus follows."""
     found = wait_for(lambda: len(seen := targets("found")) == 2 and seen, "both services are found")
     labels = (found or {}).get("web1", {})
     for label, wanted in {

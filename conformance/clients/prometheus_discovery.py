@@ -1,4 +1,4 @@
-"""Prometheus 3: its own discovery code, run by the program in prometheus3/, follows a changing catalog."""
+"""Tests that Prometheus 3's discovery code, run by the program in prometheus3/, follows a changing catalog."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ JOBS = {
 
 
 def run(scenario: Scenario) -> None:
-    """Under default deny, and with the first version that applies `filter` to the list of services."""
+    """Run the scenario with default-deny ACLs, presenting the first version that can filter the service list."""
     binary = go_program("prometheus3")
     with scenario.agent(ADDRESS, DEFAULT_DENY, *scenario.presenting("1.16.4")) as agent:
         ready(agent)
@@ -42,7 +42,7 @@ def run(scenario: Scenario) -> None:
 
 
 def targets(log: Path, job: str) -> dict[str, dict[str, str]]:
-    """The labels of a job's current targets, by service ID. Raises AssertionError if the discovery logged an error."""
+    """Return the labels of a job's targets by service ID. Raises AssertionError if discovery logged an error."""
     groups = {}
     for line in log.read_text().split("\n")[:-1]:
         assert line.startswith("{"), line
@@ -52,7 +52,7 @@ def targets(log: Path, job: str) -> dict[str, dict[str, str]]:
 
 
 def follow(scenario: Scenario, agent: Agent, log: Path) -> None:
-    """The steps. Each instance has a node of the same name."""
+    """Change the catalog and check the targets. Each instance is on a node of the same name."""
 
     def register(name: str, env: str, *tags: str, status: str = "passing") -> None:
         body = {

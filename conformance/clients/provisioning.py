@@ -22,11 +22,14 @@ from tests.support.processes import HTTP_PORT
 RUN_TIMEOUT_S = 240
 
 Apply = Callable[[str], tuple[int, str]]
-"""Declares the team with this level on its keys, or for "" its absence. Gives the number of changes and the output."""
+"""A function that declares the team with this access level on its keys, or removes the team if the level is "".
+
+It returns the number of changes and the tool's output.
+"""
 
 
 def life_cycle(scenario: Scenario, agent: Agent, issuer: Issuer, apply: Apply) -> None:
-    """The same steps for either tool; what it did is judged by using the tokens."""
+    """Run the same steps with either tool, and verify the results by using the tokens."""
 
     def sizes() -> list[int]:
         return [len(manage(agent, "GET", f"acl/{kind}")) for kind in LISTS]
@@ -61,7 +64,7 @@ def life_cycle(scenario: Scenario, agent: Agent, issuer: Issuer, apply: Apply) -
 
 
 def _run(folder: str, variables: Mapping[str, str], *words: str | Path) -> str:
-    """What a tool prints. Raises AssertionError when it fails."""
+    """Run a tool and return its output. Raises AssertionError if it fails."""
     done = subprocess.run(
         words, cwd=folder, env={"PATH": os.environ["PATH"], "HOME": folder, "LC_ALL": "C.UTF-8", **variables},
         stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=RUN_TIMEOUT_S,
@@ -71,7 +74,7 @@ def _run(folder: str, variables: Mapping[str, str], *words: str | Path) -> str:
 
 
 def terraform(scenario: Scenario) -> None:
-    """Terraform with its Consul provider, on team.tf."""
+    """Test Terraform's Consul provider with team.tf."""
     installed, issuer = conda_programs("terraform"), Issuer()
     tool = installed / "bin" / "terraform"
     with tempfile.TemporaryDirectory() as folder, scenario.agent("127.18.3.1", DEFAULT_DENY) as agent:
@@ -94,7 +97,7 @@ def terraform(scenario: Scenario) -> None:
 
 
 def ansible(scenario: Scenario) -> None:
-    """The Consul modules of community.general, on team.yml."""
+    """Test Ansible's community.general Consul modules with team.yml."""
     python, issuer = python_client("ansible"), Issuer()
     tool = Path(python).with_name("ansible-playbook")
     with tempfile.TemporaryDirectory() as folder, scenario.agent("127.18.3.2", DEFAULT_DENY) as agent:

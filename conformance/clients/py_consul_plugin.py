@@ -1,6 +1,6 @@
-"""A pytest plugin for py-consul's suite: where that asks Docker for the official image, it gets ours.
+"""A pytest plugin that makes py-consul's test suite use the pyconsul image instead of the official one.
 
-The name is replaced in the call and not by a tag, so that official images on the machine stay as they are.
+It replaces the name in the Docker call instead of retagging, so official images on the machine are not touched.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ PRESENTED = "1.22"
 
 @pytest.fixture(scope="session", autouse=True)
 def our_image() -> Iterator[None]:
-    """Containers also get the label of this run, and publish on loopback only: the suite enables script checks."""
+    """Substitute the pyconsul image, and label the containers for this run.
+
+    Ports are published on loopback only, because the suite enables script checks.
+    """
     original = ContainerCollection.run
 
     def run(self: ContainerCollection, image: str, **options: Any) -> Any:
@@ -30,5 +33,6 @@ def our_image() -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ContainerCollection, "run", run)
-        patch.setattr(Container, "remove", partialmethod(Container.remove, v=True))  # else each leaves its volumes
+        # Otherwise each container leaves its volumes behind.
+        patch.setattr(Container, "remove", partialmethod(Container.remove, v=True))
         yield

@@ -1,4 +1,4 @@
-"""What the scenarios of all clients share: an agent of their own, and a client as a process."""
+"""Shared code for the client scenarios, which each run their own agent and a client process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FOLLOW_S = 60.0
 
 
 def token_with(agent: Agent, rules: str) -> str:
-    """The secret of a new token with these rules."""
+    """Create a token with these rules and return its secret."""
     policy = manage(agent, "PUT", "acl/policy", {"Name": "client", "Rules": rules})
     return str(manage(agent, "PUT", "acl/token", {"Policies": [{"ID": policy["ID"]}]})["SecretID"])
 
@@ -31,12 +31,12 @@ class Scenario:
     program: tuple[str, ...]
 
     def presenting(self, version: str) -> tuple[str, ...]:
-        """The flags for an agent of a later version. A real Consul has to be one."""
+        """Return the flags that make an agent present a later version. A Consul binary must already be that version."""
         return (f"-present-version={version}",) if self.program == OURS else ()
 
     @contextmanager
     def process(self, command: Sequence[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
-        """A client that runs until the end of the block. Its last output is shown after a failure."""
+        """Run a client for the duration of the block, and show the end of its output after a failure."""
         with (
             log.open("wb") as output,
             subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output) as process,
@@ -50,7 +50,7 @@ class Scenario:
 
     @contextmanager
     def agent(self, address: str, *arguments: str) -> Iterator[Agent]:
-        """A server that leads itself, until the end of the block."""
+        """Run a single-server cluster for the duration of the block."""
         with cluster() as start:
             agent = start(self.program, self.name, address, "-server", "-bootstrap-expect=1", *arguments)
             wait_for(lambda: leader_known(agent), "the agent leads")

@@ -29,7 +29,7 @@ service "shop" { policy = "write" }
 
 
 def ask(path: str) -> Any:
-    """The application's answer, or the error in its place."""
+    """Query the application and return its response, or the error."""
     try:
         with urlopen(f"http://{ADDRESS}:{PORT}/{path}", timeout=FOLLOW_S) as reply:
             return json.load(reply)
@@ -38,7 +38,7 @@ def ask(path: str) -> Any:
 
 
 def run(scenario: Scenario) -> None:
-    """The application's life, with a token of its own under default deny."""
+    """Start, exercise and stop the application, using its own token under default-deny ACLs."""
     class_path = java_class_path("spring")
     with scenario.agent(ADDRESS, DEFAULT_DENY) as agent, tempfile.TemporaryDirectory() as folder:
         ready(agent)
@@ -64,7 +64,7 @@ def run(scenario: Scenario) -> None:
 
 
 def follow(scenario: Scenario, agent: Agent) -> None:
-    """The steps while it runs."""
+    """Check the application's behavior while it is running."""
 
     def shows(step: str, path: str, *wanted: str) -> None:
         becomes(lambda: ask(path), list(wanted), step)

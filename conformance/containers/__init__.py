@@ -1,1 +1,1 @@
-"""The image in a Docker engine: the ways to start it, the manual's commands, and faults under load."""
+"""Tests of the image in Docker: its startup modes, the commands in the manual, and faults under load."""

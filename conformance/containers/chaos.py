@@ -1,4 +1,4 @@
-"""The run: seeded events in the lives of containers, a stopwatch, and the questions at the end."""
+"""The chaos test: applies seeded events to containers, times the recovery and checks the final state."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from conformance.containers.load import Load, ask
 
 LEADER_S, MEDIAN_S = 10.0, 3.0
 PATIENCE_S = 60.0
-"""How long a leader is waited for, to tell late from never."""
+"""How long to wait for a leader. It is long enough to distinguish a slow election from none."""
 SETTLE_S = 90.0
 """How long the catalog may take to catch up at the end."""
 SHOWN_MAX = 5
 PLACES = range(11, 60)
-"""Last parts of the addresses that containers may have."""
+"""The last octets of the addresses available to containers."""
 
 
 class Chaos:
-    """One run. `say` gets a line per event."""
+    """One chaos run. `say` is called with one line per event."""
 
     def __init__(self, at: Containers, seed: int, say: Callable[[str], None]) -> None:
         self._at, self._say = at, say
@@ -31,9 +31,9 @@ class Chaos:
         clients = [node.name for node in at.nodes.values() if not node.is_server]
         self._load = Load({name: at.host(node) for name, node in at.nodes.items()}, clients, seed)
         self._voters: dict[str, str] = {}
-        """Names of the voters by their IDs, as raft's configuration was last seen."""
+        """Maps voter IDs to names, from the most recently seen Raft configuration."""
         self._replaced: set[str] = set()
-        """IDs of servers that lost their volume. The container of that name is another server, without a vote yet."""
+        """IDs of servers that lost their volume. The container with the same name is a new server, not yet a voter."""
         self._returns: list[tuple[float, str]] = []
         """How long writes waited for a leader, and after which event."""
         self._events: dict[str, Callable[[], str]] = {
@@ -48,7 +48,7 @@ class Chaos:
         }
 
     def run(self, minutes: float) -> list[tuple[str, str]]:
-        """(what was to hold, "" or what was seen instead)."""
+        """Run the test and return (expectation, problem) pairs. The problem is "" if the expectation was met."""
         self._at.create_network()
         for node in self._at.nodes.values():
             self._at.create(node)
@@ -66,7 +66,7 @@ class Chaos:
     # --- events -----------------------------------------------------------------------------------------------------
 
     def _event(self) -> None:
-        """Something happens, and most times all is well again a little later."""
+        """Inject one random event, and usually heal the cluster shortly afterwards."""
         if all(node.state != "up" for node in self._at.nodes.values()):
             self._heal_all("nobody left")
         self._look_at_voters()
@@ -82,7 +82,7 @@ class Chaos:
         time.sleep(self._chance.uniform(0, 3))
 
     def _some(self, most: int, *, least: int = 1) -> list[Node]:
-        """Nodes that are up, drawn, in an order that is drawn too."""
+        """Pick some running nodes at random, in random order."""
         up = [node for node in self._at.nodes.values() if node.state == "up"]
         return self._chance.sample(up, min(len(up), self._chance.randint(least, most)))
 
@@ -98,14 +98,17 @@ class Chaos:
         return self._each("kill", self._some(3), self._at.kill)
 
     def _remove_some(self) -> str:
-        """They come back as other containers, elsewhere, on their volumes."""
+        """Remove some containers. They return as new containers, with new addresses and their old volumes."""
         nodes = self._some(3)
         text = self._each("remove, volume kept,", nodes, self._at.remove_container)
         self._move(nodes)
         return text
 
     def _replace_one(self) -> str:
-        """A container without its volume: another node with the old name. Only one at a time is no loss of data."""
+        """Replace a container and its volume, creating a new node with the old name.
+
+        No data is lost as long as only one is replaced at a time.
+        """
         if self._voters_up() < len(self._at.servers):
             return self._pause_one()
         node = self._some(1)[0]
@@ -117,7 +120,7 @@ class Chaos:
         return f"replace {node.name}, without its volume"
 
     def _exchange(self) -> str:
-        """Two stop, or die, and have each other's address when they return."""
+        """Stop or kill two nodes, and swap their addresses before they return."""
         nodes = self._some(2, least=2)
         text = self._each("exchange addresses of", nodes, self._chance.choice([self._at.stop, self._at.kill]))
         self._at.readdress(nodes, [node.at for node in reversed(nodes)])
@@ -130,7 +133,7 @@ class Chaos:
         return self._each("cut off", self._some(1), self._at.cut)
 
     def _all_down(self) -> str:
-        """As at a reboot of the host: addresses go by the order of the start."""
+        """Take all nodes down, as in a host reboot, where addresses are reassigned in startup order."""
         nodes = self._some(len(self._at.nodes))
         nodes += [node for node in self._at.nodes.values() if node.state == "up" and node not in nodes]
         how = self._chance.choice([self._at.stop, self._at.kill])
@@ -140,14 +143,14 @@ class Chaos:
         return text
 
     def _move(self, nodes: list[Node]) -> None:
-        """Give them addresses that are free, theirs among them."""
+        """Assign free addresses to the nodes, which may include their current ones."""
         taken = {node.at for node in self._at.nodes.values() if node not in nodes}
         own = [node.at for node in nodes]
         free = [at for at in PLACES if at not in taken and at not in own]
         self._at.readdress(nodes, self._chance.sample([*own, *free[: len(own)]], len(nodes)))
 
     def _heal_all(self, after: str) -> None:
-        """All come back, in any order; then a leader must be there soon."""
+        """Bring all nodes back in random order, and check that a leader is elected soon."""
         nodes = [node for node in self._at.nodes.values() if node.state != "up"]
         self._chance.shuffle(nodes)
         for node in nodes:
@@ -160,7 +163,7 @@ class Chaos:
     # --- leaders ----------------------------------------------------------------------------------------------------
 
     def _ask_any(self, path: str, *, only: str = "") -> Any:
-        """The first answer of an agent that is up, None without one. `only` names the one to ask."""
+        """Return the first response from a running agent, or None. `only` restricts the request to one agent."""
         for node in self._at.nodes.values():
             if node.state != "up" or only not in ("", node.name):
                 continue
@@ -173,12 +176,12 @@ class Chaos:
         return None
 
     def _leader(self) -> str:
-        """Its name, "" without one."""
+        """Return the leader's name, or "" if there is no leader."""
         address = str(self._ask_any("/v1/status/leader") or "").rpartition(":")[0]
         return next((node.name for node in self._at.servers if self._at.address(node) == address), "")
 
     def _look_at_voters(self, last_leader: str = "") -> None:
-        """Ask the leader, or else the last one, which may have promoted a server since the last look."""
+        """Refresh the voters from the leader, or else the previous leader, which may have just promoted a server."""
         found = self._ask_any("/v1/operator/raft/configuration")
         if not found and last_leader:
             found = self._ask_any("/v1/operator/raft/configuration?stale", only=last_leader)
@@ -186,7 +189,10 @@ class Chaos:
             self._voters = {server["ID"]: server["Node"] for server in found["Servers"] if server["Voter"]}
 
     def _can_elect(self, last_leader: str) -> bool:
-        """Whether most of the last known voters are there. Who left is no voter any more, if the others had time."""
+        """Return whether a majority of the last known voters is available.
+
+        A server that left is no longer a voter, provided that the others had time to remove it.
+        """
         self._look_at_voters(last_leader)
         return 2 * self._voters_up() > len(self._voters)
 
@@ -226,7 +232,7 @@ class Chaos:
         return _some(sorted(self._load.writes.keys() - set(found or ())))
 
     def _catalog(self) -> str:
-        """The difference that is left when there was time enough, "" without one."""
+        """Wait for the catalog to catch up. Return the remaining difference, or "" if there is none."""
         deadline = time.monotonic() + SETTLE_S
         while (wrong := self._difference()) and time.monotonic() < deadline:
             time.sleep(1)
@@ -248,13 +254,13 @@ class Chaos:
         return ""
 
     def keep_logs(self, folder: Path) -> None:
-        """The containers' logs, for who looks into a failure."""
+        """Save the containers' logs, for investigating a failure."""
         folder.mkdir(parents=True, exist_ok=True)
         for node in self._at.nodes.values():
             (folder / f"{node.name}.log").write_text(self._at.log(node))
 
 
 def _some(texts: list[str]) -> str:
-    """The first few, and how many there are."""
+    """Format the first few items and the total count."""
     more = f" and {len(texts) - SHOWN_MAX} more" if len(texts) > SHOWN_MAX else ""
     return "; ".join(texts[:SHOWN_MAX]) + more

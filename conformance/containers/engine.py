@@ -1,7 +1,7 @@
-"""A cluster of containers whose lives, disks and addresses are in the hands of a test.
+"""A cluster of containers whose lifecycles, disks and addresses are controlled by a test.
 
-Every container has a volume of its own name, so its data outlive it, and an address on a network of their own. Its HTTP
-API is published on a loopback address of this machine that stays the same whatever becomes of the container.
+Each container has a named volume, so its data outlives it, and an address on a dedicated network. Its HTTP API is
+published on a loopback address that does not change when the container is moved or replaced.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ LABEL = "pyconsul.chaos"
 COMMAND_TIMEOUT_S = 90.0
 PAUSE_ATTEMPTS = 5
 STOP_S = 20
-"""More than a leave takes."""
+"""The stop timeout, which is longer than a graceful leave takes."""
 
 
 class EngineFailed(Exception):
-    """A docker command failed; the text is its own."""
+    """A docker command failed. The message is the command's error output."""
 
 
 def docker(*words: str, check: bool = True) -> str:
-    """What a docker command prints. Raises EngineFailed."""
+    """Run a docker command and return its output. Raises EngineFailed."""
     done = subprocess.run(
         ["docker", *words], capture_output=True, text=True, errors="replace", timeout=COMMAND_TIMEOUT_S,
         stdin=subprocess.DEVNULL, start_new_session=True,
@@ -37,7 +37,7 @@ def docker(*words: str, check: bool = True) -> str:
 
 @dataclass(slots=True)
 class Node:
-    """One container. `at` is the last part of its address."""
+    """One container. `at` is the last octet of its address."""
 
     name: str
     number: int
@@ -53,7 +53,7 @@ class Containers:
     def __init__(
         self, image: str, name: str, subnet: str, published: str, *, servers: int, clients: int, source: str = ""
     ) -> None:
-        """`source` is a source tree that runs instead of what is in the image."""
+        """Define the cluster. `source` is a source tree to run instead of the code in the image."""
         self._image, self.name, self._subnet, self._published = image, name, subnet, published
         self._more = ["-v", f"{source}:/src:ro", "-e", "PYTHONPATH=/src"] if source else []
         names = [f"{name}-s{n}" for n in range(1, servers + 1)] + [f"{name}-c{n}" for n in range(1, clients + 1)]
@@ -65,7 +65,7 @@ class Containers:
         self._past_logs: dict[str, str] = {}
 
     def create_network(self) -> None:
-        """Make the network; what an earlier run with this name left is removed first."""
+        """Create the network, after removing anything left by an earlier run with the same name."""
         self.remove()
         docker("network", "create", "--label", LABEL, "--subnet", f"{self._subnet}.0/24", self.name)
 
@@ -74,17 +74,17 @@ class Containers:
         return [node for node in self.nodes.values() if node.is_server]
 
     def host(self, node: Node) -> str:
-        """Where its HTTP API is published."""
+        """Return the host address on which the node's HTTP API is published."""
         return f"{self._published}.{node.number}"
 
     def address(self, node: Node) -> str:
-        """Its address in the cluster."""
+        """Return the node's address on the cluster network."""
         return f"{self._subnet}.{node.at}"
 
     # --- what may happen to a container -----------------------------------------------------------------------------
 
     def create(self, node: Node) -> None:
-        """A new container on the node's volume, started."""
+        """Create and start a new container on the node's volume."""
         role = ["-server", "-bootstrap-expect", str(self._expect)] if node.is_server else []
         docker(
             "run", "-d", "--name", node.name, "--label", LABEL, "-h", node.name, "--network", self.name,
@@ -94,7 +94,7 @@ class Containers:
         node.state = "up"
 
     def start(self, node: Node) -> None:
-        """Start it again, at the address that it has now."""
+        """Restart the node at its currently assigned address."""
         if node.state == "absent":
             self.create(node)
             return
@@ -102,7 +102,7 @@ class Containers:
         node.state = "up"
 
     def stop(self, node: Node) -> None:
-        """`docker stop`: it leaves."""
+        """Stop the node with `docker stop`, which makes it leave the cluster."""
         docker("stop", "-t", str(STOP_S), node.name)
         node.state = "down"
 
@@ -111,9 +111,9 @@ class Containers:
         node.state = "down"
 
     def remove_container(self, node: Node, *, with_data: bool = False) -> None:
-        """Remove a container, running or not; the volume stays unless told otherwise."""
+        """Remove a container, even if it is running. Its volume is kept unless `with_data` is true."""
         self._past_logs[node.name] = self.log(node)
-        docker("rm", "-f", "-v", node.name)  # -v takes volumes without a name only
+        docker("rm", "-f", "-v", node.name)  # -v removes only anonymous volumes
         node.state = "absent"
         if with_data:
             docker("volume", "rm", node.name)
@@ -129,12 +129,12 @@ class Containers:
         node.state = "paused"
 
     def cut(self, node: Node) -> None:
-        """Take it off the network."""
+        """Disconnect the node from the network."""
         docker("network", "disconnect", self.name, node.name)
         node.state = "cut"
 
     def heal(self, node: Node) -> None:
-        """End its pause or its solitude, or start it."""
+        """Unpause, reconnect or start the node, as needed."""
         if node.state == "paused":
             docker("unpause", node.name)
         elif node.state == "cut":
@@ -156,11 +156,11 @@ class Containers:
     # --- looking ------------------------------------------------------------------------------------------------------
 
     def running(self) -> set[str]:
-        """Names of the containers that run, as the engine says."""
+        """Return the names of the containers that Docker reports as running."""
         return set(docker("ps", "--filter", f"network={self.name}", "--format", "{{.Names}}").split())
 
     def log(self, node: Node) -> str:
-        """All that it has printed, also as earlier containers, with both streams in one."""
+        """Return the node's combined stdout and stderr, including output from its earlier containers."""
         done = subprocess.run(
             ["docker", "logs", "-t", node.name], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
             errors="replace", stdin=subprocess.DEVNULL,
@@ -169,7 +169,7 @@ class Containers:
         return past if done.returncode else past + done.stdout
 
     def inspect(self, node: Node) -> Any:
-        """What the engine knows of it."""
+        """Return the result of `docker inspect` for the node."""
         return json.loads(docker("inspect", node.name))[0]
 
     def remove(self) -> None:

@@ -1,7 +1,7 @@
-"""Clients of the cluster while it suffers: writers of keys, and one who registers services. They note the promises.
+"""Clients that write keys and register services during the faults, and record what was acknowledged.
 
-Every key is written once. A transaction's answer tells the raft index of the write, and one index belongs to one
-write: two writes with the same index were taken by two leaders.
+Every key is written once. A transaction's response includes the write's Raft index, which must be unique. Two writes
+with the same index were accepted by two different leaders.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import Any
 
 HTTP_PORT = 8500
 ATTEMPT_S = 2.0
-"""How long a client waits for an answer before it asks somebody else."""
+"""How long a client waits for a response before trying another agent."""
 PAUSE_S = 0.05
 
 
 def ask(host: str, method: str, path: str, body: Any = None, *, timeout_s: float = 10.0) -> tuple[int, Any]:
-    """(status, JSON or text) of one request. Raises OSError when there is no answer."""
+    """Send a request and return the status and the JSON or text body. Raises OSError if there is no response."""
     connection = http.client.HTTPConnection(host, HTTP_PORT, timeout=timeout_s)
     try:
         connection.request(method, path, body=None if body is None else json.dumps(body))
@@ -39,20 +39,20 @@ def ask(host: str, method: str, path: str, body: Any = None, *, timeout_s: float
 
 
 class Load:
-    """`agents`: name of each node to where it is asked. `clients`: those that services are registered with."""
+    """The client workload. `agents` maps node names to HTTP hosts, and services are registered on `clients`."""
 
     def __init__(self, agents: Mapping[str, str], clients: Sequence[str], seed: int, *, writers: int = 3) -> None:
         self._agents, self._clients = dict(agents), list(clients)
         self._lock = threading.Lock()
         self._ended = threading.Event()
         self.writes: dict[str, int] = {}
-        """Every acknowledged key, with its index. Its value is its name."""
+        """Maps each acknowledged key to its index. A key's value is the same as its name."""
         self._by_index: dict[int, str] = {}
         self.doubles: list[str] = []
         self.last_ack = (0.0, 0.0)
-        """When the request was sent that was acknowledged last, and when the answer came."""
+        """The send and response times of the most recently acknowledged request."""
         self.services: dict[str, dict[str, bool | None]] = {name: {} for name in self._clients}
-        """Of each client agent: whether a service is registered; None when that was never answered."""
+        """Whether each service is registered, per client agent. None means that the request got no response."""
         self._threads = [
             threading.Thread(target=self._write, args=(number, random.Random(f"{seed}/{number}")), daemon=True)
             for number in range(writers)
@@ -64,13 +64,13 @@ class Load:
             thread.start()
 
     def stop(self) -> None:
-        """End all clients and wait for them."""
+        """Stop all clients and wait for them to finish."""
         self._ended.set()
         for thread in self._threads:
             thread.join()
 
     def forget(self, name: str) -> None:
-        """An agent lost its data, and its services with it."""
+        """Forget the services of an agent that has lost its data."""
         with self._lock:
             self.services[name] = {}
 

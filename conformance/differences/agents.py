@@ -1,4 +1,4 @@
-"""An agent as a process: its configuration, and the connections to it."""
+"""Configures and runs an agent process, and manages the connections to it."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from tests.support.waiting import wait_for
 
 LATER, EARLIER = "1.16.4", "1.10.11"
 BINARIES = {LATER: "CONSUL_116", EARLIER: "CONSUL_110"}
-"""The variable that names the binary of each version."""
+"""The environment variable that points to each Consul version's binary."""
 GRPC_PORT = 8502
 TIMEOUT_S = 30.0
 
 
 @dataclass(frozen=True)
 class Program:
-    """The command of an agent. Beside 1.16.4 ours presents that version, beside 1.10.11 its default."""
+    """The command that starts an agent. pyconsul presents 1.16.4 when compared with it, and its default otherwise."""
 
     words: tuple[str, ...]
     version: str
 
 
 def configuration(version: str, *, acl: bool, grpc: bool = True, server: bool = True, number: int = 0) -> Json:
-    """What all agents have, simulated ones too."""
+    """Return the configuration shared by all agents, including simulated ones."""
     ports = {"dns": DNS_PORT, "grpc": GRPC_PORT if grpc else -1, "serf_wan": -1} | (
         {"grpc_tls": -1} if version == LATER else {}
     )
@@ -54,7 +54,7 @@ def configuration(version: str, *, acl: bool, grpc: bool = True, server: bool = 
 
 
 def prepare(caller: Caller, version: str) -> None:
-    """Wait until a leader has done what it does once, so that every sequence begins at the same state."""
+    """Wait for the leader's one-time initialization, so that every sequence starts from the same state."""
     line = caller.line
     line.wait_for(lambda: b"lan_ipv4" in line.http("GET", "/v1/catalog/nodes").body, "the agent's own node")
     line.wait_for(lambda: b"RootCert" in line.http("GET", "/v1/connect/ca/roots").body, "the CA")
@@ -73,7 +73,7 @@ def prepare(caller: Caller, version: str) -> None:
 
 
 def receive(connection: HTTPConnection) -> Reply:
-    """The answer that is due on a connection. Raises OSError."""
+    """Read the pending response on a connection. Raises OSError."""
     try:
         answer = connection.getresponse()
         return Reply(answer.status, answer.read(), int(answer.getheader("X-Consul-Index") or 0))
@@ -82,11 +82,11 @@ def receive(connection: HTTPConnection) -> Reply:
 
 
 class ConsulDeadlock(OSError):
-    """A restore that Consul never answers: 1.16.4 takes two locks in the other order than a new subscription does."""
+    """Consul hung in a restore. In 1.16.4, a restore and a new subscription take two locks in opposite order."""
 
 
 class Agent:
-    """A running agent; a `Line` that keeps its HTTP connection."""
+    """A running agent, which implements `Line` over a persistent HTTP connection."""
 
     def __init__(self, program: Program, name: str, address: str, folder: Path, config: Json) -> None:
         self.name, self.address, self._is_ours = name, address, program.words == OURS
@@ -98,12 +98,12 @@ class Agent:
         self._connection = self.connect()
 
     def stop(self) -> None:
-        """End it at once."""
+        """Stop the agent immediately."""
         self._connection.close()
         self.process.kill()
 
     def connect(self) -> HTTPConnection:
-        """Another connection to its API."""
+        """Open another connection to the agent's API."""
         return HTTPConnection(self.address, HTTP_PORT, timeout=TIMEOUT_S)
 
     def http(self, method: str, path: str, data: bytes = b"", token: str = "") -> Reply:

@@ -1,7 +1,7 @@
 """Random config entries for the API gateway `edge`.
 
-A route keeps its kind, parent and hosts through a sequence, and the gateway keeps its listeners. Consul 1.16.4 goes on
-serving parts of an entry after such changes, so it is no reference for them.
+A route keeps its kind, parent and hosts throughout a sequence, and the gateway keeps its listeners. Consul 1.16.4 keeps
+serving parts of the old entry after such changes, so it cannot serve as a reference for them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def _write(kind: str, name: str, **members: object) -> Request:
 
 
 class APIGatewayWriter(StateWriter):
-    """Draws the writes of the family `api`."""
+    """Generates the writes for the `api` family."""
 
     def api_start(self) -> list[Request]:
         """Return the first steps: the protocols, the gateway's entry and its registration."""
@@ -41,7 +41,7 @@ class APIGatewayWriter(StateWriter):
         ]
 
     def http_route(self) -> Request:
-        """Write or delete a route. Each has its own length of paths, because Consul orders equal ones at random."""
+        """Write or delete a route. Each route's paths have a distinct length, because Consul orders ties randomly."""
         name = self.one(*ROUTES)
         if self.random.random() < 0.2:
             return Request("DELETE", f"/v1/config/http-route/{name}")

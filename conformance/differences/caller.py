@@ -1,4 +1,4 @@
-"""Asks one agent: fills in the placeholders of requests, and takes out of answers what differs between any two runs."""
+"""Sends requests to one agent, filling in placeholders and removing run-specific values from the responses."""
 
 from __future__ import annotations
 
@@ -15,54 +15,56 @@ from conformance.dns.replies import packet
 from pyconsul_agent.wire import dns
 
 UNORDERED = re.compile(r"session/|/query|/acl/|catalog/services|internal/ui/|health/(service|connect|ingress)/")
-"""Consul gives these in the order of random IDs, of a Go map, or of the events of a stream."""
+"""Paths whose results Consul orders by random ID, Go map iteration or stream event order."""
 PLACEHOLDER = re.compile(r"<\w+>")
 GENERATED_ID = re.compile(r"\b(?!0000)[0-9a-f]{8}-[0-9a-f-]{27}")
 COUNTER = re.compile(r'("Index":|"LastContact":|modify index )\d+( != \d+)?')
 ROW_INDEX = re.compile(r'(?<=(?:Create|Modify)Index":)[1-9]\d*')
 EXPOSED_PORT = re.compile(r'("ExposedPort":|<self>:)3\d{4}\b')
-"""Consul does not release all of these, so the next one depends on earlier sequences."""
+"""Matches exposed ports. Consul does not release all of them, so the next port depends on earlier sequences."""
 TIME_OR_HASH = re.compile(r'"2\d{3}-\d\d-\d\dT[^"]+"|(?<="Hash":)("[^"]+"|[1-9]\d*)')
 
 
 class Line(Protocol):
-    """The way to an agent, real or simulated. Its methods raise OSError when there is no answer."""
+    """A connection to a real or simulated agent. Its methods raise OSError if there is no response."""
 
     address: str
 
     def http(self, method: str, path: str, data: bytes = b"", token: str = "") -> Reply:
-        """The answer with its body as bytes."""
+        """Send an HTTP request and return the response, with its body as bytes."""
 
     def datagram(self, question: bytes) -> bytes:
-        """The reply of its DNS."""
+        """Send a DNS query and return the reply."""
 
     def converse(self, stream: Stream) -> None:
-        """Carry the stream at its gRPC port until that is complete or falls silent."""
+        """Run an xDS stream on the agent's gRPC port until the stream is complete or goes quiet."""
 
     def wait_for(self, look: Callable[[], Any], what: str) -> None:
         """Return once `look` is true."""
 
 
 def in_order(value: Any) -> Any:
-    """The value with every list sorted."""
+    """Return the value with every list sorted."""
     if isinstance(value, dict):
         return {key: in_order(value[key]) for key in sorted(value)}
     return sorted(map(in_order, value), key=json.dumps) if isinstance(value, list) else value
 
 
 class Caller:
-    """Generated IDs count by the request that made them, raft indexes by the step that wrote them.
+    """Sends requests to one agent and normalizes the responses.
 
-    With `exact`, for servers of one cluster, reads are stale ones, and indexes, times and hashes stay as they are.
+    Generated IDs are identified by the request that created them, and Raft indexes by the step that wrote them. With
+    `exact`, which is for servers in the same cluster, reads are stale, and indexes, times and hashes are left
+    unchanged.
     """
 
     def __init__(self, line: Line, *, exact: bool = False, server: str = "") -> None:
-        """`server` is the address of a client agent's server."""
+        """Create a caller. For a client agent, `server` is the address of its server."""
         self.line, self.exact, self._server = line, exact, server or line.address
         self.forget()
 
     def forget(self) -> None:
-        """Begin another sequence."""
+        """Reset the state for a new sequence."""
         self.ids: dict[str, str] = {}
         self._archives: dict[str, bytes] = {}
         self._written: dict[str, int] = {}
@@ -70,7 +72,7 @@ class Caller:
         self._step = 0
 
     def write(self, request: Request, *, again: bool = False) -> Reply:
-        """Do one step, or with `again` repeat one that was refused."""
+        """Execute one step or, with `again`, retry a step that was rejected."""
         self._step += not again
         if request.path == SNAPSHOT:
             return self._snapshot(request)
@@ -83,7 +85,7 @@ class Caller:
         return replace(reply, body=in_order(body) if "/acl/" in path else body)
 
     def read(self, request: Request) -> Reply:
-        """The normalized answer to a read of any kind."""
+        """Perform a read of any kind and return the normalized response."""
         if request.method == "ENVOY":
             return self._resources(request.path)
         if request.method != "GET":
@@ -93,7 +95,7 @@ class Caller:
         return self.normalized(reply, request)
 
     def normalized(self, reply: Reply, read: Request) -> Reply:
-        """An HTTP answer to a read. Most are the same as after the step before, so the latest is kept."""
+        """Normalize an HTTP response. The latest result is cached, as most do not change between steps."""
         key = read.path + read.token
         if key not in self._latest or self._latest[key][0] != reply.body:
             body = self._plain(reply.body)
@@ -114,7 +116,7 @@ class Caller:
             return text
 
     def _with_indexes(self, request: Request) -> tuple[str, str]:
-        """Path and body, with each `<current>` looked up."""
+        """Return the request's path and body, with each `<current>` replaced by the current index."""
         path, body = request.path, request.body
         if "<current>" in path:
             row = f"/{body.get('Kind')}/{body.get('Name')}" if isinstance(body, dict) else ""
@@ -142,7 +144,7 @@ class Caller:
         return replace(reply, body=self._plain(reply.body))
 
     def _resolve(self, name: str, kind: str) -> Reply:
-        """The code and the answers: addresses, or priority and port. Weights are left to chance."""
+        """Return a DNS query's response code and answers: addresses, or priority and port. Weights are ignored."""
         question = packet({"name": f"{name}.consul.", "type": kind, "edns": {"size": 4096}})
         message = dns.parse_message(self.line.datagram(question))
         parts = [record.data[0] for record in message.answers]

@@ -1,4 +1,4 @@
-"""Differences between two replies, each with a kind that has no names in it."""
+"""Finds the differences between two replies, and classifies them independently of object names."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from conformance.differences.families import SERVICES
 from conformance.differences.messages import Json, Reply, Request
 
 GRAVE = ("crash", "status", "state")
-"""After these harms the states differ, so the write is taken back."""
+"""The kinds of harm that leave the agents in different states, so that the write must be undone."""
 NEIGHBORS = (".Upstreams", ".Downstreams")
-"""The lists of a service's topology."""
+"""The fields that list a service's neighbors in its topology."""
 
 
 @dataclass(frozen=True)
 class Difference:
-    """One place at which the agents differ. `read` is None for the answer to a write.
+    """One difference between the agents. `read` is None if it is in the response to a write.
 
     | harm | |
     |---|---|
-    | crash | an agent ended or hung |
+    | crash | an agent exited or hung |
     | deadlock | Consul hung in a restore, which is only counted |
     | state | the stored rows differ |
-    | status | a write has another status |
-    | answer | another answer from equal rows |
-    | text | another error text |
-    | index | servers of one cluster give another X-Consul-Index |
+    | status | a write returns a different status |
+    | answer | the responses differ although the rows are equal |
+    | text | the error messages differ |
+    | index | servers in the same cluster return a different X-Consul-Index |
     | watch, cache | our blocking query or cached read misses a change, and Consul's does not |
     | shared | Consul's misses it too, which is only counted |
     """
@@ -40,13 +40,13 @@ class Difference:
     real: Any
     read: Request | None = None
     diagnosis: str = field(default="", compare=False)
-    """What our server says of itself when its rows differ from those of Consul in the same cluster."""
+    """The pyconsul server's own diagnosis when its rows differ from a Consul server's in the same cluster."""
     instances: Sequence[Json] = field(default=(), compare=False)
     """The instances that Consul lists for the read's token, if the read is one of `pair.DERIVED`."""
 
     @property
     def may_be_delay(self) -> bool:
-        """Whether more time could end it."""
+        """Whether the difference might disappear with more time."""
         return self.harm in ("watch", "cache") or bool(self.read and (self.read.is_local or self.read.is_imported))
 
     @property
@@ -55,7 +55,7 @@ class Difference:
 
 
 def unequal(ours: Any, real: Any, where: str = "") -> Iterator[tuple[str, Any, Any]]:
-    """The places at which two JSON values differ, without the names in them."""
+    """Find the paths at which two JSON values differ, with object names removed from the paths."""
     if ours == real:
         return
     if isinstance(ours, dict) and isinstance(real, dict):
@@ -76,12 +76,12 @@ def unequal(ours: Any, real: Any, where: str = "") -> Iterator[tuple[str, Any, A
 
 
 def _places(errors: list[Json]) -> list[int]:
-    """The operations of a transaction that have failed."""
+    """Return the positions of a transaction's failed operations."""
     return [error["OpIndex"] for error in errors]
 
 
 def _unequal_neighbors(ours: list[Any], real: list[Any], where: str) -> Iterator[tuple[str, Any, Any]]:
-    """Services are matched by name. One that differs is given whole, so that an exception can tell which it is."""
+    """Compare topology lists by service name. A differing service is reported whole, so exceptions can identify it."""
     mine, theirs = ({row["Name"]: row for row in side} for side in (ours, real))
     for name in sorted(mine | theirs):
         if name not in mine or name not in theirs:
@@ -92,14 +92,14 @@ def _unequal_neighbors(ours: list[Any], real: list[Any], where: str) -> Iterator
 
 
 def words(error: Any) -> str:
-    """The beginning of an error, without the names in it."""
+    """Return the start of an error message, with object names removed."""
     text = error if isinstance(error, str) else json.dumps(error).partition('"What": "')[2].replace('\\"', '"')
     text = text.replace("rpc error making call: ", "")
     return " ".join(re.findall(r"[A-Za-z]{3,}", re.sub(r"""\"[^"]*"|'[^']*'|<.*?>""", "", text))[:7])
 
 
 def compare(ours: Reply, real: Reply, read: Request | None) -> list[Difference]:
-    """All differences of two replies."""
+    """Find all differences between two replies."""
     harm = "state" if read and read.stored else "answer"
     if ours.status != real.status:
         where = f"{ours.status} for {real.status} {words(max(ours, real, key=lambda reply: reply.status).body)}"

@@ -1,4 +1,4 @@
-"""Options of the search, its seeds as parameters, and the agents that seeds share."""
+"""The pytest options, seed parameters and shared agents for the differential search."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.tiers import FIRST_FRESH
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The options."""
+    """Add the search's command-line options."""
     add = parser.getgroup("differences from Consul").addoption
     add("--seeds", default=f"1-{len(FAMILIES)}", help="N, A-B, or fresh:COUNT")
     add("--layouts", default="apart", help=f"some of {','.join(LAYOUTS)}, which the seeds take in turn")
@@ -31,7 +31,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(trylast=True)  # after the fresh seeds are drawn
 def pytest_configure(config: pytest.Config) -> None:
-    """Refuse options that name nothing."""
+    """Reject unknown option values."""
     for option, known in (("layouts", LAYOUTS), ("families", FAMILIES)):
         if unknown := set(config.getoption(option).split(",")) - set(known):
             raise pytest.UsageError(f"--{option}: no {', '.join(sorted(unknown))}; there are {', '.join(known)}")
@@ -50,7 +50,7 @@ def _seeds(config: pytest.Config) -> range:
 
 
 def _cases(config: pytest.Config) -> list[tuple[str, str, int]]:
-    """Layout, family and seed, in an order in which agents are seldom started."""
+    """List the (layout, family, seed) cases, in an order that minimizes agent restarts."""
     choices = [
         (layout, family)
         for layout in config.getoption("layouts").split(",")
@@ -69,13 +69,13 @@ def _cases(config: pytest.Config) -> list[tuple[str, str, int]]:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """A test for each seed."""
+    """Generate one test per seed."""
     if "seed" in metafunc.fixturenames:
         metafunc.parametrize(("layout", "family", "seed"), _cases(metafunc.config))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    """Name the seeds, and what they saw that is no failure."""
+    """Print the seeds, and the observations that did not count as failures."""
     counts: Counter[str] = Counter()
     for outcome in ("passed", "failed"):
         for report in terminalreporter.getreports(outcome):
@@ -88,7 +88,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 
 @pytest.fixture(scope="session")
 def pair_of(pytestconfig: pytest.Config) -> Iterator[Callable[..., Pair]]:
-    """The agents for a layout, with or without ACLs. They run until others are asked for."""
+    """Provide the agents for a layout, with or without ACLs. They keep running until a test needs different ones."""
     version = pytestconfig.getoption("beside")
     if not (binary := os.environ.get(BINARIES[version])):
         raise Missing(f"${BINARIES[version]} names no binary of Consul {version}")

@@ -1,8 +1,8 @@
-"""What matters in a proxy's resources: where it listens, where traffic goes, and who is let in.
+"""Summarizes a proxy's resources: where it listens, where traffic goes and which callers are allowed.
 
-Certificates, statistics and the spelling of rules are left out. RBAC rules count by their verdicts on some calls.
-Consul's aggregate clusters for failover count as our priorities do, and the cluster of an exposed path by its endpoint.
-A terminating gateway's service without endpoints counts as absent.
+Certificates and statistics are ignored. RBAC rules are compared by their verdicts on sample calls, not by their form.
+Consul's aggregate failover clusters are treated as equivalent to pyconsul's priorities, and an exposed path's cluster
+is identified by its endpoint. A terminating gateway's service without endpoints is treated as absent.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Call(NamedTuple):
 
 
 def summary(held: dict[str, dict[str, Json]]) -> Json:
-    """Listeners with their routes, and clusters with their endpoints, by name."""
+    """Summarize the listeners with their routes and the clusters with their endpoints, keyed by name."""
     endpoints, routes = held.get(xds.ENDPOINTS, {}), held.get(xds.ROUTES, {})
     clusters = {name: _cluster(each, endpoints.get(name, {})) for name, each in held.get(xds.CLUSTERS, {}).items()}
     listeners = {name: _listener(each, routes) for name, each in held.get(xds.LISTENERS, {}).items()}
@@ -99,7 +99,10 @@ def _cluster(cluster: Json, assignment: Json) -> Json:
 
 
 def _listener(listener: Json, routes: dict[str, Json]) -> Json:
-    """A transparent proxy's chains are listed by what they match, so that a missing one shifts no other."""
+    """Summarize a listener.
+
+    A transparent proxy's chains are keyed by their match, so a missing chain does not shift the others.
+    """
     distinct = _distinct_chains(listener)
     chains = [_chain(each, routes) for each in distinct if not _dialed(each)]
     dialed = {_dialed(each): _chain(each, routes) for each in distinct if _dialed(each)}
@@ -119,7 +122,7 @@ def _dialed(chain: Json) -> str:
 
 
 def _distinct_chains(listener: Json) -> list[Json]:
-    """Return the chains without our copies for the ports of destinations, and the one that closes 127.0.0.1."""
+    """Return the chains, omitting pyconsul's copies for destination ports and the chain that blocks 127.0.0.1."""
     chains = listener.get("filter_chains", [])
 
     def is_ours_only(chain: Json) -> bool:
@@ -137,7 +140,7 @@ def _chain(chain: Json, routes: dict[str, Json]) -> Json:
     last = filters[-1] if filters else {}
     name = _at(last, "rds", "route_config_name")
     hosts = (last.get("route_config") or routes.get(name, {})).get("virtual_hosts", ())
-    # Ours has the rules for HTTP in the chain's only route, where they replace those of the filter.
+    # pyconsul puts the HTTP rules in the chain's only route, where they override the filter's rules.
     per_route = [_at(route, "typed_per_filter_config", HTTP_RBAC, "rbac") for host in hosts for route in host["routes"]]
     filters += list(filter(None, per_route)) or [
         each.get("typed_config") or {} for each in last.get("http_filters", ())
@@ -169,7 +172,7 @@ def _denied(rules: Sequence[Json]) -> str:
 
 def _host(host: Json) -> Json:
     domains = [each for each in host.get("domains", ()) if not each.startswith("*:")]  # `*` covers it
-    if host.get("name", "").startswith("destination."):  # ours also have the address with its port
+    if host.get("name", "").startswith("destination."):  # pyconsul also lists the address with its port
         domains = domains[:1]
     return {"Domains": sorted(domains), "Routes": [_route(each) for each in host.get("routes", ())]}
 
@@ -201,7 +204,7 @@ def _route(route: Json) -> Json:
 
 
 def allows(rules: Json, source: str, path: str) -> bool:
-    """The verdict of RBAC rules on a call of a service."""
+    """Return whether the RBAC rules allow a call from a service."""
     return _admits(rules, Call(f"spiffe://{ROOT}.consul/ns/default/dc/dc1/svc/{source}", "", path))
 
 

@@ -1,7 +1,7 @@
-"""What matters in the resources for traffic between peers: where a mesh gateway leads, and whom a sidecar admits.
+"""Summarizes the resources for peered traffic: where a mesh gateway routes, and which callers a sidecar admits.
 
-Ours and Consul's gateways arrange their filter chains differently, so each is asked for a number of server names.
-A name counts as closed if it leads to no endpoint.
+pyconsul and Consul arrange a gateway's filter chains differently, so both are evaluated for a set of server names. A
+name counts as closed if it leads to no endpoint.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def _is_by_name(chain: Json) -> bool:
 
 
 def gateway_routes(listener: Json, clusters: dict[str, Json], summarize: Callable[[Json], Json]) -> Json:
-    """Return what each server name leads to. `clusters` are summaries, and `summarize` makes that of a filter chain."""
+    """Return where each server name is routed. `clusters` are summaries, and `summarize` summarizes a filter chain."""
     found = {}
     for name in SERVER_NAMES:
         chain = _chain_for(listener, name)
@@ -50,7 +50,7 @@ def gateway_routes(listener: Json, clusters: dict[str, Json], summarize: Callabl
 
 
 def _chain_for(listener: Json, name: str) -> Json:
-    """Select as Envoy does: by the exact name, then by the longest wildcard, then the chain without names."""
+    """Select a chain as Envoy does: by exact name, then by longest wildcard, then the chain without names."""
     labels = name.split(".")
     for wanted in (name, *(".".join(["*", *labels[cut:]]) for cut in range(1, len(labels))), ""):
         for chain in listener["filter_chains"]:

@@ -1,7 +1,7 @@
-"""The families of seeds: which writes each draws, and what is read after every write.
+"""The seed families. Each defines the writes to generate and the reads to compare after every write.
 
-In a read, {n} is each node, {s} each service, {g} each gateway, {k} each key, {c} each kind of config entry and
-{p} each local proxy. One that begins with @ is made with each of two tokens.
+In a read, {n} expands to each node, {s} to each service, {g} to each gateway, {k} to each key, {c} to each config entry
+kind and {p} to each local proxy. A read that starts with @ is sent with each of two tokens.
 """
 
 from __future__ import annotations
@@ -51,21 +51,24 @@ UI_VIEWS = """internal/ui/services internal/ui/nodes internal/ui/gateway-service
 PEER_VIEWS = """health/service/{s}?peer=p health/service/web?passing&peer=p health/service/web?tag=v1&peer=p
     SRV:{s}.service.p.peer A:{n}.node.p.peer"""
 LATER_READS = re.compile(r"\.virtual|merge-central-config|catalog/services\?filter")
-"""Additions that our default version answers and 1.10.11 does not."""
+"""Reads that pyconsul supports by default but Consul 1.10.11 does not."""
 
 
 @dataclass(frozen=True)
 class Family:
-    """`writes` are methods of `Writer` with their weights; `rows` reads of stored rows, `views` the other reads."""
+    """A seed family.
+
+    `writes` are weighted `Writer` methods, `rows` are reads of stored rows, and `views` are all other reads.
+    """
 
     writes: str
     rows: str
     views: str
     length: int = 60
     is_local: bool = False
-    """Whether it registers services at the agent, which servers of one cluster do not share."""
+    """Whether the family registers agent-local services, which servers in the same cluster do not share."""
     is_peered: bool = False
-    """Whether each server exports to a cluster of its own kind, which gets the reads of imported rows."""
+    """Whether each server exports to a peer running the same implementation, where imported rows are read."""
 
 
 ALL_ROWS = f"{CATALOG_ROWS} {MESH_ROWS}"
@@ -136,13 +139,13 @@ POOLS = {"{n}": NODES, "{s}": SERVICES, "{g}": GATEWAYS, "{k}": KEYS, "{c}": KIN
 
 
 def read_of(text: str, token: str = "") -> Request:
-    """The read for `/v1/path`, or for `A:name`, `SRV:name` or `ENVOY:proxy`."""
+    """Build the read request for `/v1/path`, `A:name`, `SRV:name` or `ENVOY:proxy`."""
     method, path = ("GET", text) if text.startswith("/") else text.split(":", 1)
     return Request(method, path, token=token, route=text)
 
 
 def reads_of(family: str, *, later: bool = True) -> list[Request]:
-    """What is read after each write; without `later`, only what 1.10.11 has."""
+    """Return the reads that follow each write. Unless `later` is true, include only those that 1.10.11 supports."""
     reads = []
     for stored, routes in ((True, FAMILIES[family].rows), (False, FAMILIES[family].views)):
         for route in routes.split():

@@ -1,7 +1,7 @@
-"""Requests as both agents get them, and their replies.
+"""The requests sent to both agents, and their replies.
 
-Placeholders stand for what differs between agents: `<current>` is the row's ModifyIndex, `<self>` the agent's address,
-and `<session1>` what the request with that name in `makes` returned.
+Placeholders stand for values that differ between agents. `<current>` is the row's ModifyIndex, `<self>` is the agent's
+address, and `<session1>` is the result of the request whose `makes` has that name.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ JUST_BEFORE = "<a snapshot taken just before>"
 
 @dataclass(frozen=True)
 class Request:
-    """An HTTP request; with the method `A` or `SRV` a DNS question; with `ENVOY` the xDS resources of a proxy."""
+    """An HTTP request, a DNS query (method `A` or `SRV`), or a request for a proxy's xDS resources (`ENVOY`)."""
 
     method: str
     path: str
     body: Any = None
     token: str = ""
     makes: str = ""
-    """The placeholder for the ID or archive in the answer."""
+    """The placeholder for the ID or archive in the response."""
     route: str = ""
-    """Of a read: its path without names."""
+    """For a read, the path with object names removed."""
     stored: bool = False
-    """Of a read: whether it shows rows as they are stored."""
+    """For a read, whether it returns rows as they are stored."""
 
     def __str__(self) -> str:
         words = [self.method, self.path, "" if self.body is None else json.dumps(self.body)]
@@ -44,18 +44,18 @@ class Request:
 
     @property
     def is_local(self) -> bool:
-        """Whether it concerns the agent's own services, which follow the servers' state with a delay."""
+        """Whether the request concerns the agent's own services, which lag behind the servers' state."""
         return self.method == "ENVOY" or self.path.startswith("/v1/agent/")
 
     @property
     def is_imported(self) -> bool:
-        """Whether it is asked at the cluster peer, whose rows also follow with a delay."""
+        """Whether the request goes to the cluster peer, whose imported rows lag behind."""
         return self.path.endswith((f"peer={PEER}", f".{PEER}.peer"))
 
 
 @dataclass(frozen=True)
 class Reply:
-    """`index` is X-Consul-Index."""
+    """An agent's reply. `index` is the X-Consul-Index header."""
 
     status: int
     body: Any
@@ -63,5 +63,5 @@ class Reply:
 
 
 def with_option(path: str, option: str) -> str:
-    """The path with one more parameter."""
+    """Return the path with a query parameter added."""
     return f"{path}{'&' if '?' in path else '?'}{option}"

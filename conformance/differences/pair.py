@@ -1,4 +1,4 @@
-"""Our agents and Consul's, which get the same steps and are compared after each."""
+"""Runs the same steps on pyconsul and Consul agents, and compares them after each step."""
 
 from __future__ import annotations
 
@@ -29,31 +29,31 @@ LAYOUTS = {
 }
 LEADERS = {"ours-leads": 0, "consul-leads": 1}
 DERIVED = re.compile("ingress|topology|catalog/node/")
-"""Reads whose differences are judged by the instances that exist."""
+"""Reads whose differences are evaluated against the existing instances."""
 MEMORY = Path("/dev/shm")
 COALESCE_S = 0.25
 """Consul collects changes for 0.2 s before a proxy gets them."""
 REFUSALS_MAX = 100
-"""A small map of Go begins at a given entry at least one time in eight."""
+"""How often to retry a rejected write. Iteration over a small Go map starts at a given entry at least 1 time in 8."""
 CATCH_UP_S = 0.3
 """How much longer than a blocking query local services and proxies may take to follow a write."""
 
 
 @dataclass(frozen=True)
 class Setup:
-    """What a pair is made of. With Consul as `ours` too, nothing may differ."""
+    """The configuration of a pair. If `ours` is also Consul, there must be no differences."""
 
     ours: Program
     real: Program
     layout: str = "apart"
     acl: bool = False
     grpc: bool = True
-    """Only proxies need the port, which a server of Consul also shows in the catalog."""
+    """Whether to open the gRPC port. Only proxies need it, and a Consul server also shows it in the catalog."""
     peered: bool = False
 
 
 class Side:
-    """A server, and the agent that is asked: the same, or its client."""
+    """A server and the agent that receives the requests, which is either that server or its client."""
 
     def __init__(self, server: Agent, asked: Agent, *, exact: bool) -> None:
         self.server, self.asked = server, asked
@@ -68,14 +68,14 @@ class Side:
         if self._importer is None or not request.is_imported:
             return self.caller.read(request)
         reply = self._importer.read(request)
-        # Consul does not give an imported check the tags that its instance gets later. The manual says so.
+        # Consul does not copy an instance's later tag changes to an imported check. This difference is documented.
         for row in reply.body if request.method == "GET" and reply.status == 200 else ():
             for check in row["Checks"]:
                 check.pop("ServiceTags", None)
         return reply
 
     def export_to(self, importer: Agent, its_state: Sequence[Request]) -> None:
-        """Peer with another cluster at the start of each sequence. It gets the writes of `its_state` now."""
+        """Arrange to peer with `importer` at the start of each sequence, and write `its_state` to it now."""
         importer.wait_for(lambda: b"RootCert" in importer.http("GET", "/v1/connect/ca/roots").body, "the CA")
         self._importer = Caller(importer)
         for step in its_state:
@@ -92,13 +92,13 @@ class Side:
         importer.wait_for(lambda: b"ACTIVE" in importer.http("GET", "/v1/peerings").body, "the stream")
 
     def _unpeer(self, importer: Line) -> None:
-        """A stream of Consul that opens during a restore can go on exporting the earlier state."""
+        """Remove the peering. A Consul stream that opens during a restore can keep exporting the old state."""
         for end in (self.server, importer):
             end.http("DELETE", f"/v1/peering/{PEER}")
             end.wait_for(lambda end=end: end.http("GET", f"/v1/peering/{PEER}").status == 404, "the deletion")
 
     def delete_entries(self) -> bool:
-        """Delete the config entries; False if some remain because they need one another."""
+        """Delete the config entries. Return False if some remain because they depend on each other."""
         for _ in KINDS:
             listed = [json.loads(self.server.http("GET", f"/v1/config/{kind}").body) or [] for kind in KINDS]
             paths = [f"/v1/config/{each['Kind']}/{each.get('Name', 'mesh')}" for kind in listed for each in kind]
@@ -130,7 +130,7 @@ class Pair:
         self._marks = 0
         self._has_played = False
         self.deadlocks = 0
-        """How often Consul was started again because it hung in a restore."""
+        """The number of times that Consul was restarted because it hung in a restore."""
         self._before: dict[Request, Reply] = {}
 
     @property
@@ -170,7 +170,7 @@ class Pair:
             side.restore()
 
     def close(self) -> None:
-        """End the agents and remove their data. Idempotent."""
+        """Stop the agents and remove their data. Idempotent."""
         for side in self.sides:
             side.watchers.close()
         for agent in self._agents:
@@ -200,7 +200,8 @@ class Pair:
     def _side(self, at: int, program: Program) -> Side:
         is_mixed = self._leader is not None
         role: Json = {"bootstrap": True} if self._leader in (None, at) else self._joining(12 - at)
-        role |= {"performance": {"raft_multiplier": 5}} if is_mixed else {}  # a busy machine must not move the lead
+        # A busy machine must not cause a leader change.
+        role |= {"performance": {"raft_multiplier": 5}} if is_mixed else {}
         server = asked = self._agent(program, f"server{at * is_mixed}", 11 + at, role, number=at * is_mixed)
         if self.setup.layout in ("clients", "crossed"):
             program = self.setup.real if self.setup.layout == "crossed" else program
@@ -232,9 +233,9 @@ class Pair:
     def play(
         self, steps: Sequence[Request], reads: Sequence[Request], watch_s: float, begin: int = 0
     ) -> Iterator[list[Difference]]:
-        """From the empty state: the differences that are new after each step from `begin` on.
+        """Run the steps from the empty state, and report the new differences after each step from `begin` on.
 
-        `watch_s` is how long blocking queries and cached reads may take; with 0 there are none.
+        `watch_s` is the time allowed for blocking queries and cached reads to catch up. If it is 0, they are skipped.
         """
         try:
             self.reset()
@@ -244,7 +245,7 @@ class Pair:
                 if at == begin:
                     self._before.clear()
                     before = self._look(reads, watch_s, [])
-                    seen = before if at else []  # what differs in the empty state is reported too
+                    seen = before if at else []  # differences in the empty state are reported too
                 replies = self._write(step)
                 if step.path == SNAPSHOT:
                     self._before.clear()
@@ -263,7 +264,11 @@ class Pair:
             yield [Difference("crash", "", repr(error), logs)]
 
     def _write(self, step: Request) -> list[Reply]:
-        """Of several chains that an entry would break, Consul names any: it is asked until it names the same."""
+        """Send a write to both agents.
+
+        If an entry would break several chains, Consul reports one at random, so the write is retried until both agents
+        report the same chain.
+        """
         replies = [side.caller.write(step) for side in self._writers]
         for _ in range(REFUSALS_MAX if step.path.startswith("/v1/config") else 0):
             if replies[0].body == replies[-1].body or any(each.status != 500 for each in replies):
@@ -272,7 +277,7 @@ class Pair:
         return replies
 
     def settle(self) -> None:
-        """Wait until the follower has applied everything. The deletion tells it that the mark is committed."""
+        """Wait until the follower has applied everything. Deleting the marker shows it that the marker is committed."""
         if self._leader is None:
             return
         leader, follower = self.sides[self._leader], self.sides[1 - self._leader]
@@ -298,7 +303,7 @@ class Pair:
             found += (differences := compare(ours, real, read))
             if self._leader is not None:
                 found += [] if differences else self._indexes(read, ours, real)
-            elif watch_s and "/query/" not in read.path:  # these have an index, but never wait
+            elif watch_s and "/query/" not in read.path:  # prepared queries have an index, but never block
                 missed = list(self._missed(read, ours, real, watch_s))
                 found += [] if differences else missed
         tokens = {each.read.token for each in found if each.read and DERIVED.search(each.read.path)}
@@ -318,9 +323,10 @@ class Pair:
         return found
 
     def _indexes(self, read: Request, ours: Reply, real: Reply) -> list[Difference]:
-        """They count when a write has changed the answer. Consul's also rise without that, as at every restore.
+        """Compare the indexes, but only if a write has changed the response.
 
-        A token that was refused before has had no answer, although 1.16 gives a refusal the index 1.
+        Consul's indexes also rise without a change, for example on every restore. A token that was previously denied
+        has no earlier response, although 1.16 returns index 1 with a denial.
         """
         before, self._before[read] = self._before.get(read, real), real
         if ours.index == real.index or before.body == real.body or not before.index or before.status == 403:
@@ -328,7 +334,7 @@ class Pair:
         return [Difference("index", "lower" if ours.index < real.index else "higher", ours.index, real.index, read)]
 
     def _at_last(self, read: Request, known: list[Difference], timeout_s: float) -> list[Difference]:
-        """The differences of a read that remain when both agents have had time."""
+        """Return the differences in a read that remain after both agents have had time to catch up."""
         found: list[Difference] = []
 
         def has_nothing_new() -> bool:

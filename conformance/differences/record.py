@@ -1,9 +1,9 @@
-"""Record what Consul answers to saved sequences.
+"""Record Consul's responses to the saved sequences.
 
     CONSUL_116=PATH CONSUL_110=PATH python -m conformance.differences.record [NAME...]
 
-Without names, all are recorded. Two Consuls get each sequence, and it is refused if they disagree. A mixed sequence is
-written to a leader of ours, and what is recorded of Consul is what it then shows as the follower.
+By default, all sequences are recorded. Each runs on two Consul agents, and is rejected if they disagree. A mixed
+sequence is written to a pyconsul leader, and the responses of a Consul follower are recorded.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.support.processes import OURS
 
 
 class _ClusterLine:
-    """Writes go to our leader, reads to Consul once it has applied them."""
+    """Sends writes to the pyconsul leader, and reads to the Consul follower once it has applied the writes."""
 
     def __init__(self, pair: Pair) -> None:
         self._pair, (self._leader, self._follower) = pair, (side.server for side in pair.sides)
@@ -40,7 +40,7 @@ class _ClusterLine:
 
 
 def record(pair: Pair, name: str) -> bool:
-    """Write the recording of one sequence; False if Consul's answers vary."""
+    """Record one sequence. Return False if Consul's responses vary."""
     saved = sequences.load(name)
     pair.reset()
     pair.settle()
@@ -54,7 +54,7 @@ def record(pair: Pair, name: str) -> bool:
 
 
 def main(names: list[str]) -> int:
-    """The exit code."""
+    """Record the named sequences and return the exit code."""
     saved = {name: sequences.load(name) for name in sequences.names() if name in names or not names}
     if set(names) - set(saved) or not all(os.environ.get(BINARIES[each.beside]) for each in saved.values()):
         print(__doc__, file=sys.stderr)

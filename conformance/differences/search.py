@@ -1,4 +1,4 @@
-"""Plays one seed, and turns its differences into shrunk findings."""
+"""Runs one seed, and shrinks each difference to a minimal finding."""
 
 from __future__ import annotations
 
@@ -18,15 +18,18 @@ from conformance.differences.shrink import shrink
 
 WATCH_S = 0.25
 REPEATS_S = (0.3, 2.0)
-"""A difference counts if it shows again with each of these times to catch up."""
+"""Catch-up times for reruns. A difference counts only if it reappears with each of them."""
 REAPED = "serfHealth"
-"""Once a minute, each of the two leaders deletes the nodes that have this check and no agent. So a difference after
-such a write may show twice by chance, but not three times."""
+"""The check that makes a leader delete a node that has no agent.
+
+Each of the two leaders does this once a minute, so a difference after such a write may appear twice by chance, but not
+three times.
+"""
 
 
 @dataclass(frozen=True)
 class Finding:
-    """A difference, and the steps of which the last brings it about."""
+    """A difference and the steps that reproduce it. It appears after the last step."""
 
     difference: Difference
     steps: list[Request]
@@ -37,7 +40,7 @@ class Finding:
         return "\n".join([*lines, f"  ours: {json.dumps(found.ours)[:700]}", f"  real: {json.dumps(found.real)[:700]}"])
 
     def save(self, folder: Path, prefix: str, layout: str, beside: str) -> Path:
-        """Write it as a sequence."""
+        """Save the finding as a sequence file."""
         found = self.difference
         folder.mkdir(parents=True, exist_ok=True)
         path = folder / f"{prefix}-{'-'.join(re.findall('[a-z0-9]+', found.kind.lower()))}.json"
@@ -47,14 +50,18 @@ class Finding:
 
 
 class Search:
-    """`counts` has what was seen and is no failure. At most `shrinks` findings are shrunk, since that takes long."""
+    """Searches for differences between a pair of agents.
+
+    `counts` tallies the observations that are not failures. Shrinking is slow, so at most `shrinks` findings are
+    shrunk.
+    """
 
     def __init__(self, pair: Pair, shrinks: int) -> None:
         self._pair, self._shrinks = pair, shrinks
         self.counts: Counter[str] = Counter()
 
     def run(self, steps: list[Request], reads: Sequence[Request]) -> list[Finding]:
-        """One finding for each kind of difference that repeats and that the manual does not explain."""
+        """Return one finding for each kind of difference that is reproducible and not documented in the manual."""
         deadlocks = self._pair.deadlocks
         self._pair.reset()  # agents that do not start are an error, not a finding
         findings: dict[str, Finding] = {}
@@ -65,7 +72,7 @@ class Search:
         return list(findings.values())
 
     def _noted(self, steps: list[Request], reads: Sequence[Request]) -> Iterator[Finding]:
-        """A write that makes the states differ is taken back, so that it hides nothing."""
+        """Collect the differences. A write that makes the states diverge is undone, so it cannot mask later ones."""
         begin = 0
         while begin < len(steps):
             for at, found in enumerate(self._pair.play(steps, reads, WATCH_S, begin), begin):
@@ -80,7 +87,7 @@ class Search:
                     break
 
     def _open(self, found: list[Difference], steps: list[Request]) -> list[Difference]:
-        """Those that are faults; the others are counted."""
+        """Return the differences that are failures, and count the others."""
         self.counts.update({f"{each.page}: {each.line}" for one in found if (each := explanation(one, steps))})
         if any(each.harm == "shared" for each in found):
             self.counts["writes that a blocking query or cache of both misses"] += 1

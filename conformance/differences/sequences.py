@@ -1,4 +1,4 @@
-"""Shrunk sequences as files, and the answers of one agent to them.
+"""Loads and saves shrunk sequences, and collects an agent's responses to them.
 
 A file has `about`, `mixed`, `requests` and `reads`, and `beside` unless that is 1.16.4.
 A request is `[method, path, body]`, with a fourth item for `token` and `makes` where needed; without `makes`, what a
@@ -36,14 +36,14 @@ CREATIONS = {
 
 @dataclass(frozen=True)
 class Saved:
-    """A sequence. `mixed` says that it was found between servers of one cluster."""
+    """A saved sequence. `mixed` means that it was found between servers in the same cluster."""
 
     about: str
     mixed: bool
     steps: list[Request]
     reads: list[Request]
     beside: str = LATER
-    """The version of Consul whose answers count."""
+    """The Consul version that serves as the reference."""
 
     @property
     def needs_acls(self) -> bool:
@@ -53,7 +53,7 @@ class Saved:
         )
 
     def text(self) -> str:
-        """The content of its file."""
+        """Return the contents of the sequence's file."""
         requests = []
         for step in self.steps:
             more = {name: value for name in ("token", "makes") if (value := getattr(step, name))}
@@ -64,7 +64,7 @@ class Saved:
         return f'{{\n{head},\n"requests": {one_per_line(requests)},\n"reads": {json.dumps(reads)}\n}}\n'
 
     def answers(self, caller: Caller, pause: Callable[[float], object]) -> list[Json]:
-        """What an agent in the empty state says: to each step, and to each read when its answer has changed."""
+        """Run the sequence on an empty agent. Collect the response to each step, and to each read that changed."""
         said: list[Json] = []
         latest = {read: caller.read(read) for read in self.reads}
         for step in self.steps:
@@ -85,22 +85,22 @@ def _named(read: Request) -> str:
 
 
 def one_per_line(items: list[Any]) -> str:
-    """A JSON list that reads well in a diff."""
+    """Format a JSON list with one item per line, for readable diffs."""
     return "[\n" + ",\n".join(f" {json.dumps(each)}" for each in items) + "\n]"
 
 
 def names() -> list[str]:
-    """Of all saved sequences."""
+    """Return the names of all saved sequences."""
     return sorted(path.stem for path in SEQUENCES.glob("*.json"))
 
 
 def load(name: str) -> Saved:
-    """A saved sequence."""
+    """Load a saved sequence."""
     return parse((SEQUENCES / f"{name}.json").read_text())
 
 
 def parse(text: str) -> Saved:
-    """The sequence in a file's content."""
+    """Parse the contents of a sequence file."""
     document, steps = json.loads(text), []
     made: Counter[str] = Counter()
     for method, path, body, *more in document["requests"]:

@@ -1,4 +1,4 @@
-"""Fewer and smaller requests that still show a difference."""
+"""Shrinks a sequence to fewer and smaller requests that still reproduce a difference."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ NEEDED = {
     "TTL",
     "Interval",
 }
-"""Members without which a request is merely refused, or a lock waits."""
+"""Fields that are never removed, because the request would just be rejected or a lock would block."""
 
 
 def _is_needed(value: dict[str, Any], key: str) -> bool:
-    """A sidecar without its TTL check would be probed, at a random time."""
+    """Return whether a field must be kept. A sidecar without its TTL check would be probed at a random time."""
     return isinstance(value[key], str) or "Verb" in value or (key == "Check" and "TTL" in (value[key] or ()))
 
 
 def smaller(value: Any) -> Iterator[Any]:
-    """The value with one member or item less, at any depth."""
+    """Yield copies of the value with one field or item removed, at any depth."""
     if isinstance(value, dict):
         spare = [key for key in value if len(value) > 1 and not (key in NEEDED and _is_needed(value, key))]
         yield from ({k: v for k, v in value.items() if k != key} for key in spare)
@@ -43,7 +43,7 @@ def smaller(value: Any) -> Iterator[Any]:
 
 
 def shrink(steps: list[Request], shows: Callable[[list[Request]], object]) -> list[Request]:
-    """Fewer steps and smaller bodies that still show the difference at the last step."""
+    """Remove steps and fields for as long as the last step still shows the difference."""
     size = len(steps) // 2
     while size:
         for at in reversed(range(0, len(steps) - 1, size)):
@@ -54,7 +54,7 @@ def shrink(steps: list[Request], shows: Callable[[list[Request]], object]) -> li
         skip = 0
         while skip < len(bodies := list(smaller(steps[at].body))):
             if shows(less := [*steps[:at], replace(steps[at], body=bodies[skip]), *steps[at + 1 :]]):
-                steps, skip = less, max(0, skip - 1)  # a member that is now alone is no longer offered
+                steps, skip = less, max(0, skip - 1)  # a field that is now the only one is no longer a candidate
             else:
                 skip += 1
     for at in reversed(range(len(steps) - 1)):

@@ -1,4 +1,4 @@
-"""A server of ours in virtual time, as a `Line`."""
+"""A `Line` to a pyconsul server that runs in virtual time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.processes import DNS_PORT, HTTP_PORT
 
 
 class SimulatedLine:
-    """Each call runs the world until its answer has come."""
+    """A connection to a simulated agent. Each call runs the simulation until its response arrives."""
 
     address = "192.0.2.11"
 
@@ -68,7 +68,10 @@ class SimulatedLine:
 
 @contextlib.contextmanager
 def simulated(version: str, *, acl: bool) -> Iterator[SimulatedLine]:
-    """A server as beside this version, in the state at which real ones begin a sequence. It may log no defect."""
+    """Run a simulated server for comparison with this Consul version.
+
+    It starts in the same state as real agents do for a sequence, and must not log an internal error.
+    """
     with World(seed=1) as world:
         cluster, line = Cluster(world), SimulatedLine(world)
         presented = {"present_version": LATER} if version == LATER else {}

@@ -1,4 +1,4 @@
-"""The writes of the family `sites`: a mesh gateway, and upstreams, failover and intentions that name a cluster peer."""
+"""Writes for the `sites` family: a mesh gateway, and upstreams, failover and intentions that refer to a peer."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ AT_THE_PEER = [
 
 
 class SiteWriter(StateWriter):
-    """Its methods are named in the family's `writes`."""
+    """Generates the writes for the `sites` family, which lists these methods in its `writes`."""
 
     def mode(self) -> Json:
         return {"Mode": self.one(*MODES)}

@@ -1,4 +1,4 @@
-"""Random writes to the servers' state, over a few names that collide."""
+"""Random writes to the servers' state, using only a few names so that they collide."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class StateWriter:
-    """Draws single requests. Each public method that returns a `Request` may be named by a family."""
+    """Generates random requests. A family can use any public method that returns a `Request`."""
 
     def __init__(self, seed: int, family: str) -> None:
         self.random, self.family = random.Random(seed), family

@@ -1,6 +1,6 @@
-"""The family `jwt`: its writes, and what a filter chain decides about requests with tokens.
+"""Writes for the `jwt` family, and evaluation of a filter chain on requests that carry tokens.
 
-It runs with ACLs that deny by default. Under a default that allows, Consul 1.16.4 ignores most requirements.
+The family runs with default-deny ACLs. With default-allow, Consul 1.16.4 ignores most JWT requirements.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def first_steps(draw: StateWriter) -> list[Request]:
 
 
 def with_filters(held: dict[str, dict[str, Json]]) -> dict[str, dict[str, Json]]:
-    """Put the filters that are resources of their own into the listeners that name them, where Consul has them."""
+    """Inline separately delivered filters into the listeners that refer to them, as Consul does."""
 
     def filled(value: Any) -> Any:
         if isinstance(value, dict) and "config_discovery" in value:

@@ -1,4 +1,4 @@
-"""The writes of the family `transparent`: sidecars in that mode, what they may call, and destinations."""
+"""Writes for the `transparent` family: transparent sidecars, the services they may call, and destinations."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from conformance.differences.messages import Json, Request
 from conformance.differences.state_writes import StateWriter
 
 DESTINATIONS = {"pay": ["pay.test", "192.0.2.1"], "news": ["news.test", "192.0.2.2"]}
-"""Their names and addresses are their own, because Consul makes a listener that Envoy rejects from a shared address."""
+"""Destinations with unique names and addresses. For a shared address, Consul builds a listener that Envoy rejects."""
 
 
 def _entry(kind: str, name: str, members: Json) -> Request:
@@ -15,7 +15,7 @@ def _entry(kind: str, name: str, members: Json) -> Request:
 
 
 class TransparentWriter(StateWriter):
-    """Each method draws one request."""
+    """Generates the writes for the `transparent` family, one request per method."""
 
     def transparent_sidecar(self) -> Request:
         name = self.one("web", "web", "db")

@@ -1,4 +1,4 @@
-"""Blocking queries and cached reads, which have to come to know every change that a plain read shows."""
+"""Checks that blocking queries and cached reads eventually see every change that a plain read shows."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ REFRESHED = re.compile(r"/v1/(health/(service|connect|ingress)/|catalog/(service
 
 
 def lean(value: Any) -> Any:
-    """The value without empty members, which Consul's streams spell in another way."""
+    """Return the value without its empty fields, which Consul's streams represent differently."""
     if isinstance(value, dict):
         return {key: rest for key in value if (rest := lean(value[key]))}
     return in_order([lean(each) for each in value]) if isinstance(value, list) else value
@@ -29,7 +29,7 @@ def _agree(one: Reply, other: Reply) -> bool:
 
 
 class Watchers:
-    """A blocking query on each read of one agent."""
+    """Keeps a blocking query open on one agent for each read."""
 
     def __init__(self, agent: Agent, caller: Caller) -> None:
         self._agent, self._caller = agent, caller
@@ -37,17 +37,17 @@ class Watchers:
         self._expected: dict[Request, Any] = {}
 
     def close(self) -> None:
-        """End them all."""
+        """Close all blocking queries."""
         self._expected.clear()
         while self._parked:
             self._parked.popitem()[1][0].close()
 
     def index(self, read: Request) -> int:
-        """The index that the query waits to be passed."""
+        """Return the index that the query is blocking on."""
         return self._parked[read][1].index if read in self._parked else 0
 
     def follows(self, read: Request, now: Reply, timeout_s: float) -> bool:
-        """Whether the blocking query has come to know `now`. If not, it begins again from there."""
+        """Return whether the blocking query catches up with `now`. If it does not, restart it from there."""
         while read in self._parked:
             connection, seen = self._parked[read]
             knows = _agree(seen, now)
@@ -66,7 +66,7 @@ class Watchers:
         return True
 
     def cache_follows(self, read: Request, now: Reply, timeout_s: float) -> bool:
-        """Whether the read with `?cached` comes to agree with `now`, if that has changed."""
+        """Return whether the `?cached` read catches up with `now` after a change."""
         cached = replace(read, path=with_option(read.path, "cached"))
         is_new, self._expected[read] = self._expected.get(read) != now.body, now.body
         return not is_new or until(lambda: _agree(self._caller.read(cached), now), timeout_s, every_s=0.02)

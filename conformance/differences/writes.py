@@ -1,4 +1,4 @@
-"""The sequence of a seed, and the writes that only some families draw: local services and fields after 1.10."""
+"""Generates a seed's sequence, including the family-specific writes for local services and post-1.10 fields."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from conformance.differences.site_writes import SiteWriter
 from conformance.differences.transparent_writes import TransparentWriter
 
 LATER_MEMBERS = {"Locality", "MaxInboundConnections", "Targets", "IdleTimeout"}
-"""What `StateWriter` draws and 1.10.11 lacks."""
+"""Fields that `StateWriter` generates but Consul 1.10.11 does not support."""
 NOT_RESTORED = re.compile("serfHealth")
-"""A leader that begins anew reaps nodes with this check, at some time."""
+"""Matches the check whose nodes a newly established leader reaps at an unpredictable time."""
 NEVER = "9000h"
-"""An interval after which no check is due while a seed runs."""
+"""A check interval so long that no check runs during a seed."""
 
 
 class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
-    """Makes the requests of one seed."""
+    """Generates the requests for one seed."""
 
     def sequence(self, *, later: bool = True) -> list[Request]:
-        """All of them; without `later`, only what 1.10.11 knows."""
+        """Return the seed's requests. Unless `later` is true, use only features that 1.10.11 supports."""
         family = FAMILIES[self.family]
         pairs = [word.split(":") for word in family.writes.split()]
         names = [name for name, weight in pairs for _ in range(int(weight))]
@@ -45,7 +45,7 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
             draw, earlier = self.random.random(), self.one(*steps[-12:])
             if draw < 0.02 and restores and not NOT_RESTORED.search(str(steps)):
                 steps.append(Request("PUT", SNAPSHOT, JUST_BEFORE))
-            elif draw < 0.2 and not earlier.makes:  # the same again, or with one member less
+            elif draw < 0.2 and not earlier.makes:  # repeat an earlier request, possibly with one field removed
                 body = earlier.body if family.is_local else self.one(earlier.body, *smaller(earlier.body))
                 steps.append(replace(earlier, body=self.one(earlier.body, body)))
             else:
@@ -73,9 +73,9 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
     # --- services of the agent ------------------------------------------------------------------------------------
 
     def probe(self, name: str) -> Json:
-        """A check that never runs; its target is the agent itself.
+        """Return a check that targets the agent itself and never runs.
 
-        Each type has its own ID, since Consul goes on with the former check when one is given another type.
+        Each type has its own ID, because Consul keeps running the old check when its type changes.
         """
         targets = [{"HTTP": "http://<self>:8500/v1/status/leader"}, {"GRPC": "<self>:8502/a"}, {"TCP": "<self>:8500"}]
         check = self.one({"TTL": NEVER}, *({"Interval": NEVER} | each for each in targets))
@@ -105,9 +105,10 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
         return Request("PUT", "/v1/agent/service/register" + self.one("", "", "?replace-existing-checks"), body)
 
     def entry(self) -> Request:
-        """Without three members at which proxies differ as the manual says.
+        """Write a config entry, omitting three fields where the proxies have documented differences.
 
-        Ours also apply a resolver's timeout to a router's routes. The family `transparent` draws the other two.
+        pyconsul also applies a resolver's timeout to a router's routes. The `transparent` family covers the other two
+        fields.
         """
         step = super().entry()
         if self.family == "envoy" and step.body:
@@ -116,7 +117,7 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
         return step
 
     def local_check(self) -> Request:
-        """An ID always has the same definition: Consul would keep the status of a changed check."""
+        """Generate a local check request. Each ID has a fixed definition, as Consul keeps a changed check's status."""
         service = self.one("web", "web", "db", "")
         check = {key: each for key, each in self.probe(f"c{service}").items() if key not in ("Notes", "Timeout")}
         name = check.pop("CheckID")
@@ -134,7 +135,10 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
         )
 
     def instance(self) -> Request:
-        """An instance on another node. It is never renamed, after which Consul's proxies would keep its endpoint."""
+        """Generate a request for an instance on another node.
+
+        The instance is never renamed, because Consul's proxies would keep its old endpoint.
+        """
         name, is_proxy = self.one(*SERVICES), self.one(False, True, True)
         identity = f"{name}{int(is_proxy)}"
         service = {"ID": identity, "Service": name, "Port": self.one(81, 82)} | self.some(
@@ -210,7 +214,7 @@ def _without(value: Any, members: set[str]) -> Any:
 
 
 def _as_of_1_10(step: Request) -> Request:
-    """The step without the additions of docs/reference/versions.md, which 1.10.11 refuses or ignores."""
+    """Strip the additions listed in docs/reference/versions.md from a step, as 1.10.11 rejects or ignores them."""
     is_entry_deletion = step.method == "DELETE" and step.path.startswith("/v1/config/")
     body = _earlier(step.body, LATER_MEMBERS | ({"ExposedPort"} if step.path == "/v1/txn" else set()))
     return replace(step, path=step.path.partition("?")[0] if is_entry_deletion else step.path, body=body)

@@ -1,4 +1,4 @@
-"""A client of incremental xDS without I/O: it asks for a proxy's resources as Envoy does, and decodes them."""
+"""A sans-I/O incremental xDS client that requests a proxy's resources as Envoy does, and decodes them."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from pyconsul_agent.wire import grpc, protobuf, xds
 from pyconsul_agent.wire.protobuf import bytes_field, number_field
 
 ENVOY_MINOR = 26
-"""The latest Envoy that Consul 1.16.4 knows."""
+"""The latest Envoy minor version that Consul 1.16.4 supports."""
 
 
 def decode(message: str, data: bytes) -> Json:
-    """One of Envoy's messages with the names of its fields; those that our schema lacks go by their numbers."""
+    """Decode an Envoy message by field name. Fields that are missing from our schema are keyed by number."""
     fields = {number: (name, kind) for name, (number, kind) in xds.fields_of(message).items()}
     document: Json = {}
     for number, _, raw in protobuf.fields_of(data):
@@ -64,7 +64,7 @@ def _filter_names(value: Any) -> set[str]:
 
 
 class Stream:
-    """`held` has the resources by type and name; `error` says why the agent ended the stream."""
+    """An xDS stream. `held` has the resources by type and name, and `error` is why the agent closed the stream."""
 
     def __init__(self, proxy: str, token: str = "") -> None:
         self.held: dict[str, dict[str, Json]] = {}
@@ -83,21 +83,21 @@ class Stream:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all has come that was asked for."""
+        """Whether all requested resources have arrived."""
         has_all = all(kind in self.held and names <= self.held[kind].keys() for kind, names in self._wanted.items())
         return has_all or bool(self.error)
 
     @property
     def silence_s(self) -> float:
-        """After which nothing more is expected. Consul sends no endpoints for a target that it cannot reach."""
+        """How long to wait for more data. Consul sends no endpoints for a target that it cannot reach."""
         return 0.3 if xds.LISTENERS in self.held else 2.0
 
     def outgoing(self) -> bytes:
-        """What is to be sent now."""
+        """Return the data that is ready to be sent."""
         return self._h2.data_to_send()
 
     def feed(self, data: bytes) -> None:
-        """Take what has arrived."""
+        """Process received data."""
         for event in self._h2.receive_data(data):
             if isinstance(event, ResponseReceived | TrailersReceived) and event.stream_ended:
                 self.error = f"ended with {grpc.decode_status(dict(event.headers))}"

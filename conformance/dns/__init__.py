@@ -1,1 +1,1 @@
-"""Checks of DNS: recorded cases, bad input, and real resolvers."""
+"""DNS tests: recorded cases, malformed input and real resolvers."""

@@ -20,12 +20,12 @@ OWN_ADDRESS = "127.0.0.1"
 
 
 def load(name):
-    """A recorded case."""
+    """Load a recorded case."""
     return json.loads((CASES / f"{name}.json").read_text())
 
 
 def config_of(case):
-    """The DNS settings of a case."""
+    """Return a case's DNS settings."""
     given = case.get("config", {})
     own = given.get("dns_config", {})
     soa = own.get("soa", {})
@@ -50,7 +50,7 @@ def config_of(case):
 
 
 def seconds(text):
-    """Whole seconds of a duration as the cases write it."""
+    """Convert a duration from a case to whole seconds."""
     unit = {"s": 1, "m": 60, "h": 3600}
     if text.endswith("ms"):
         return int(int(text[:-2]) / 1000)
@@ -58,7 +58,7 @@ def seconds(text):
 
 
 def register(catalog, step):
-    """The catalog calls of a case; what they should be refused for is not the catalog's business here."""
+    """Apply a case's catalog call, without validating it."""
     _, path, body = step["http"]
     if path == "/v1/config":
         catalog.bind(body)
@@ -104,7 +104,7 @@ class Catalog:
             self._check(name, check)
 
     def bind(self, entry):
-        """Take a config entry of an ingress gateway: which services are reached through it."""
+        """Record the services that an ingress gateway's config entry exposes."""
         for listener in entry["Listeners"]:
             for service in listener["Services"]:
                 self.gateways.setdefault(service["Name"], set()).add(entry["Name"])

@@ -1,9 +1,9 @@
-"""Bad input for the DNS server: every recorded message as it is, then mutations of them all.
+"""Fuzzes the DNS server with every recorded message, first unchanged and then mutated.
 
-The server object is asked, without sockets, over UDP and TCP, with and without recursors, whose replies are mutated as
-well. A recorded malformed message must get the recorded reaction. Any message gets a reply that obeys the rules of
-docs/reference/dns.md#limits and #sizes, or silence; never an exception, an error in the log, a task left behind, or
-memory that grows with the number of messages.
+The server object is called without sockets, in UDP and TCP mode, with and without recursors. The recursors' replies are
+mutated too. A recorded malformed message must get the recorded reaction. Any message must get either no reply or one
+that follows docs/reference/dns.md#limits and #sizes. It must never cause an exception, a logged error, a leaked task or
+unbounded memory growth.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ RECURSOR = ("192.0.2.53", 53)
 RECORDED = ("malformed", "opcodes-classes", "edns", "zone-apex")
 MUTATIONS_MAX = 4
 GROWTH_BYTES_MAX = 24 * 1024 * 1024
-"""What the process may be larger at the end than after the first tenth, beside the prepared replies, whose memory is
-bounded: noise of the allocator.
+"""The memory growth allowed after the first tenth of the run, to cover allocator noise.
+
+This excludes the prepared replies, whose memory is bounded.
 """
 
 ORACLE_EVERY = 10
@@ -83,14 +84,14 @@ class Upstream:
 
 
 def _is_bare(reply: bytes) -> bool:
-    """Whether a reply has nothing but its header, and at most an OPT record."""
+    """Return whether a reply contains only a header and, optionally, an OPT record."""
     message = dns.parse_message(reply)
     types = [record.type for record in (*message.answers, *message.authority, *message.additional)]
     return message.question is None and types in ([], [dns.OPT])
 
 
 def mutated(data: bytes, draw: random.Random, others) -> bytes:
-    """`data` with a few things wrong."""
+    """Return `data` with a few random mutations."""
     out = bytearray(data)
     for _ in range(draw.randint(1, MUTATIONS_MAX)):
         at = draw.randrange(len(out)) if out else 0
@@ -118,11 +119,11 @@ def mutated(data: bytes, draw: random.Random, others) -> bytes:
 
 
 def wrong(data: bytes, reply: bytes | None, *, tcp: bool, recursors: bool) -> str | None:
-    """What is wrong with a reply to `data`, by the rules that need no catalog."""
+    """Describe any problem with a reply to `data`, using only rules that do not depend on the catalog."""
     if len(data) < 12 or data[2] & 0x80:
         return None if reply is None else "an answer to what is no query"
     if reply is None:
-        return None  # dropped: a reply that has no form on the wire
+        return None  # the reply was dropped because it cannot be encoded
     if len(reply) < 12 or reply[:2] != data[:2] or not reply[2] & 0x80:
         return "no reply to this query"
     opcode, rcode = data[2] & 0x78, reply[3] & 15
@@ -131,12 +132,12 @@ def wrong(data: bytes, reply: bytes | None, *, tcp: bool, recursors: bool) -> st
         return None if rcode == dns.NOTIMP and _is_bare(reply) else "no bare NOTIMP"
     if counts[0] != 1 or counts[1] > 1 or counts[2] > 1 or counts[3] > 2:
         return None if rcode == dns.FORMERR and _is_bare(reply) else "no bare FORMERR"
-    if rcode not in RCODES and not recursors:  # a recursor's is passed on
+    if rcode not in RCODES and not recursors:  # a recursor's response code is passed through
         return f"rcode {rcode}"
     message = dns.parse_message(reply)
     query = dns.parse_query(data)
     if isinstance(query, dns.Query) and query.name is not None:
-        name, *kind = message.question or ("", 0, 0)  # a recursor may have its own letter case
+        name, *kind = message.question or ("", 0, 0)  # a recursor may change the letter case
         if (name.lower(), kind) != (query.name.lower(), [query.type, query.cls]):
             return f"question {message.question}"
         largest = max(512, query.edns.udp_size if query.edns else 0)
@@ -148,7 +149,7 @@ def wrong(data: bytes, reply: bytes | None, *, tcp: bool, recursors: bool) -> st
 
 
 def read_by_another(reply: bytes) -> None:
-    """Raises when another library cannot read the reply, if it takes such names at all."""
+    """Raise if an independent library cannot parse the reply, provided that it supports the reply's names."""
     try:
         dnslib.DNSRecord.parse(reply)
     except dnslib.DNSError as error:
@@ -157,7 +158,7 @@ def read_by_another(reply: bytes) -> None:
 
 
 class Run:
-    """One server under fire."""
+    """A fuzzing run against one server."""
 
     def __init__(self, seed: int, catalog: Catalog, config: DNSConfig, seeds) -> None:
         self.draw = random.Random(seed)
@@ -192,7 +193,7 @@ class Run:
             problem = wrong(data, reply, tcp=tcp, recursors=self.has_recursors)
             if problem is None and reply is not None and number % ORACLE_EVERY == 0:
                 read_by_another(reply)
-        except Exception as error:  # that is what is looked for
+        except Exception as error:  # any exception is a finding
             problem = f"{type(error).__name__}: {error}"
         if self.log.messages("error"):
             problem = f"logged: {self.log.lines[-1]}"
@@ -218,7 +219,7 @@ class Always:
 
 
 def recorded_queries() -> list[bytes]:
-    """Every message of the recordings."""
+    """Return all messages in the recordings."""
     found = {}
     for path in sorted(CASES.glob("*.json")):
         for step in load(path.stem)["steps"]:
@@ -229,7 +230,7 @@ def recorded_queries() -> list[bytes]:
 
 
 def filled() -> Catalog:
-    """A catalog in which the mutations find something."""
+    """Return a catalog with entries that mutated queries can match."""
     catalog = Catalog()
     for name in ("service-standard", "service-addresses", "node-lookup", "many-instances"):
         for step in load(name)["steps"]:
@@ -239,7 +240,7 @@ def filled() -> Catalog:
 
 
 async def replay(name: str) -> list[str]:
-    """A recorded case's messages, unchanged, and where the reaction differs."""
+    """Send a recorded case's messages unchanged, and report where the reaction differs."""
     case, catalog, lines = intended(name, load(name)), Catalog(), []
     run_ = Run(1, catalog, config_of(case), ())
     await run_.server._listen_udp("", 0)
@@ -259,13 +260,13 @@ async def replay(name: str) -> list[str]:
 
 
 def resident_bytes() -> int:
-    """Of this process, now."""
+    """Return this process's current resident memory in bytes."""
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return pages * resource.getpagesize()
 
 
 async def mutate(run_: Run, count: int) -> int:
-    """Send so many mutations; the bytes that the process grew by after the first tenth."""
+    """Send `count` mutations, and return the memory growth in bytes after the first tenth."""
     await run_.server._listen_udp("", 0)
     first = 0
     for number in range(count):

@@ -1,6 +1,6 @@
-"""One DNS question over UDP, with nothing but the standard library: what `dig` does for the example's check.
+"""A minimal `dig` for checking the example cluster: one UDP query, using only the standard library.
 
-The decoder is for answers of an agent under test; it raises ValueError for anything that is no DNS message.
+The decoder is meant for replies from an agent under test. It raises ValueError for anything that is not a DNS message.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """A response: `flags` as dig prints them (qr aa tc rd ra)."""
+    """A DNS response. `flags` uses dig's notation (qr aa tc rd ra)."""
 
     status: str
     flags: frozenset[str]
@@ -38,7 +38,7 @@ class Answer:
     additional: list[Record]
 
     def data(self) -> list[str]:
-        """What `dig +short` prints."""
+        """Return the record data, as `dig +short` prints it."""
         return [record.data for record in self.answers]
 
 
@@ -58,7 +58,7 @@ def ask(server: tuple[str, int], name: str, kind: str = "A", timeout_s: float = 
 
 
 def decode(packet: bytes) -> Answer:
-    """A response from its bytes. Raises ValueError."""
+    """Decode a response. Raises ValueError."""
     try:
         _, bits, questions, *counts = struct.unpack_from(">6H", packet)
         at = 12
@@ -78,7 +78,7 @@ def decode(packet: bytes) -> Answer:
 
 
 def _name(packet: bytes, at: int) -> tuple[str, int]:
-    """The name at `at` and where it ends there."""
+    """Decode the name at offset `at`, and return it with the offset that follows it."""
     labels, end = [], 0
     for _ in range(POINTERS_MAX * 4):
         length = packet[at]

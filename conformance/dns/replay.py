@@ -47,9 +47,9 @@ FIRST_PORT = 26_000
 READY_S = 30.0
 WAIT_S = 30.0
 RELOAD_S = 1.5
-"""For a reload that must change nothing; one that changes an answer is waited for."""
+"""The wait after a reload that should change nothing. If a change is expected, the test polls for it instead."""
 MEASUREMENTS_MAX = 5
-"""Of a reply that came too late: a stall of either process only ever adds to the time, so the shortest counts."""
+"""How often to time a reply that came too late. Stalls only add time, so the shortest measurement is used."""
 BASE = {
     "node_name": "golden", "node_id": "11111111-2222-3333-4444-555555555555", "datacenter": "dc1", "server": True,
     "bootstrap": True, "bind_addr": HOST, "client_addr": HOST, "disable_update_check": True, "log_level": "warn",
@@ -60,11 +60,11 @@ _ports = itertools.count(FIRST_PORT)
 
 
 class SetupFailed(Exception):
-    """The case cannot go on."""
+    """A setup step failed, so the case cannot continue."""
 
 
 def free_port() -> int:
-    """The next port that is free for TCP and UDP."""
+    """Return the next port that is free for both TCP and UDP."""
     for port in _ports:
         with suppress(OSError), ExitStack() as stack:
             for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
@@ -74,7 +74,7 @@ def free_port() -> int:
 
 
 def merged(base: Json, extra: Json) -> Json:
-    """`extra` over `base`, maps key by key; None removes a key."""
+    """Merge `extra` into `base` recursively. A value of None removes the key."""
     out = dict(base)
     for key, value in extra.items():
         out[key] = merged(out[key], value) if isinstance(value, dict) and isinstance(out.get(key), dict) else value
@@ -82,7 +82,7 @@ def merged(base: Json, extra: Json) -> Json:
 
 
 def filled(value: Any, names: dict[str, Any]) -> Any:
-    """Every `${name}` replaced; one that is a whole text keeps the type of its value."""
+    """Substitute every `${name}`. A placeholder that is the entire string keeps its value's type."""
     if isinstance(value, dict):
         return {filled(key, names): filled(one, names) for key, one in value.items()}
     if isinstance(value, list):
@@ -99,7 +99,7 @@ def filled(value: Any, names: dict[str, Any]) -> Any:
 
 
 class Upstream:
-    """A resolver in a thread, with the answers of a case."""
+    """An upstream resolver that runs in a thread and serves a case's answers."""
 
     def __init__(self, spec: Json) -> None:
         self.spec = spec
@@ -184,7 +184,7 @@ def _applies(rule: Json, entry: Json) -> bool:
 
 
 class Agent(AgentProcess):
-    """An agent of a case: its configuration and ports."""
+    """One of a case's agents, with its configuration and ports."""
 
     def __init__(self, name: str, spec: Json, home: Path, names: dict[str, Any]) -> None:
         self.name, self.spec, self.names = name, spec, names
@@ -207,7 +207,7 @@ class Agent(AgentProcess):
         self.start()
 
     def wait_ready(self, *, leader: bool, token: str) -> None:
-        """Until the node is in the catalog with its service and metadata, or, without a leader, DNS answers."""
+        """Wait until the catalog has the node, its service and metadata or, without a leader, until DNS responds."""
         query = f"?token={token}" if token else ""
         end = time.monotonic() + READY_S
         while time.monotonic() < end and self.runs:
@@ -233,7 +233,7 @@ class Agent(AgentProcess):
             return reply.status, reply.body.decode("utf-8", "replace")
 
     def end(self) -> None:
-        """A client leaves in order, which a server of one need not."""
+        """Stop the agent. A client leaves gracefully, which a single server does not need to do."""
         if self.config["server"]:
             self.kill()
         else:
@@ -241,7 +241,7 @@ class Agent(AgentProcess):
 
 
 def exchange(port: int, data: bytes, transport: str, wait_s: float) -> bytes | str:
-    """The reply, or how there was none."""
+    """Send a query and return the reply, or the reason why there was none."""
     kind = socket.SOCK_DGRAM if transport == "udp" else socket.SOCK_STREAM
     with socket.socket(socket.AF_INET, kind) as client:
         client.settimeout(wait_s)
@@ -268,7 +268,7 @@ def exchange(port: int, data: bytes, transport: str, wait_s: float) -> bytes | s
 
 
 class Case:
-    """One recorded case while it is replayed."""
+    """The replay of one recorded case."""
 
     def __init__(self, recorded: Json, command: str) -> None:
         self.recorded, self.command = recorded, command
@@ -287,7 +287,7 @@ class Case:
         self._result: Json = {}
 
     def run(self) -> list[str]:
-        """What is wrong, in lines."""
+        """Replay the case and return the problems as lines of text."""
         home = Path(tempfile.mkdtemp(prefix="dns-golden-"))
         try:
             self._prepare(home)
@@ -348,7 +348,7 @@ class Case:
 
     def _query(self, agent: Agent, live: Json, want: Json) -> list[str]:
         spec = live["dns"]
-        if want.get("outcome") != "timeout":  # a short wait is for the replies that must not come
+        if want.get("outcome") != "timeout":  # a short wait is only used when no reply is expected
             spec = {**spec, "wait": WAIT_S}
         got = self._result = self._ask(agent, spec)
         if "label" in live:
@@ -406,7 +406,7 @@ class Case:
         return result
 
     def _spread(self, agent: Agent, live: Json, want: Json) -> list[str]:
-        """The same query many times: which records came at all, how many at once, and whether the order varies."""
+        """Repeat a query to see which records appear, how many are in each reply and whether their order varies."""
         replies = [self._ask(agent, live["spread"]).get("answer", []) for _ in range(live.get("times", 60))]
         records = {text(record): record for reply in replies for record in reply}
         self._result = {

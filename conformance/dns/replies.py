@@ -1,4 +1,4 @@
-"""Queries of the recorded DNS cases as packets, and replies in the form in which the cases expect them."""
+"""Encodes the queries in the recorded DNS cases, and converts replies to the cases' `expect` format."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SECTIONS = ("answer", "authority", "additional")
 SERIAL_SLACK_S = 5
 OPT_BYTES, SUBNET_OPTION_BYTES = 11, 8
 INTENDED = Path(__file__).parents[1] / "golden/dns/intended.json"
-"""By case and step, what we answer where Consul 1.10.11 is wrong: the parts of `expect` that are replaced."""
+"""Overrides for `expect`, by case and step, where Consul 1.10.11's reply is wrong."""
 
 Json = dict[str, Any]
 
@@ -37,7 +37,7 @@ Json = dict[str, Any]
 
 
 def packet(spec: Json, id_: int = 7) -> bytes:
-    """The bytes that a query step sends, under `id_`."""
+    """Encode a query step as a packet with the ID `id_`."""
     if "raw" in spec:
         return struct.pack("!H", id_) + bytes.fromhex(spec["raw"])[2:]
     bits = spec.get("opcode", 0) << 11
@@ -61,7 +61,7 @@ def _question(spec: Json) -> tuple[str, int, int]:
 
 
 def record_of(spec: Json) -> dns.Record:
-    """A record of a case."""
+    """Build a record from its description in a case."""
     type_, data = _number(TYPES, spec["type"]), spec["data"]
     parts: tuple[bytes | str, ...]
     match spec["type"]:
@@ -84,7 +84,7 @@ def record_of(spec: Json) -> dns.Record:
 
 
 def opt_of(edns: Json) -> dns.Record:
-    """An OPT record of a case."""
+    """Build an OPT record from its description in a case."""
     data = b""
     if "ecs" in edns:
         ecs = edns["ecs"]
@@ -103,7 +103,7 @@ def opt_of(edns: Json) -> dns.Record:
 
 
 def normalised(reply: bytes, spec: Json, id_: int = 7, *, ports: dict[int, str] | None = None) -> Json:
-    """A reply in the form of `expect`. What is not DNS raises DecodeError, or an error of the other library."""
+    """Convert a reply to the `expect` format. An invalid reply raises DecodeError or a dnslib error."""
     message = dns.parse_message(reply)
     if message.question is None or message.question[1:] != (0, 0):
         dnslib.DNSRecord.parse(reply)  # another library can read it, too
@@ -138,7 +138,7 @@ def normalised(reply: bytes, spec: Json, id_: int = 7, *, ports: dict[int, str] 
 
 
 def opt_json(record: dns.Record) -> Json:
-    """An OPT record in the form of `edns`."""
+    """Convert an OPT record to the `edns` format."""
     out: Json = {
         "udp_size": record.cls,
         "ext_rcode": record.ttl >> 24,
@@ -162,7 +162,7 @@ def opt_json(record: dns.Record) -> Json:
 
 
 def record_json(record: dns.Record, ports: dict[int, str]) -> Json:
-    """A record in the form of the sections of `expect`."""
+    """Convert a record to the format used in the sections of `expect`."""
     type_ = TYPE_NAMES.get(record.type, record.type)
     first: Any = record.data[0] if record.data else b""
     data: Any
@@ -200,11 +200,11 @@ def _soa(record: dns.Record) -> Json:
 
 
 def intended(name: str, case: Json) -> Json:
-    """A recorded case with the replies that are right where the recorded ones are not."""
+    """Return a recorded case with Consul's incorrect replies replaced by the intended ones."""
     steps = json.loads(INTENDED.read_text()).get(name, {})
     for number, parts in steps.items():
         step = case["steps"][int(number)]
-        if "elapsed" in parts:  # the bounds of the time stand beside the question
+        if "elapsed" in parts:  # the time limits are stored with the query
             step["dns"]["elapsed"] = parts.pop("elapsed")
         step["expect"].update(parts)
     for step in case["steps"]:
@@ -214,7 +214,7 @@ def intended(name: str, case: Json) -> Json:
 
 
 def _expect_opt(asked: Json, expect: Json) -> None:
-    """Add the OPT record that Consul leaves out of refusals and of replies that it cuts."""
+    """Add the OPT record that Consul leaves out of refusals and of truncated replies."""
     edns = {"udp_size": asked["udp_size"], "version": 0, "do": False, "ext_rcode": 0}
     edns["position"] = f"additional[{len(expect.get('additional', ()))}]"
     expect["size"] += OPT_BYTES
@@ -229,14 +229,14 @@ def _expect_opt(asked: Json, expect: Json) -> None:
 
 
 def text(value: object) -> str:
-    """One text per value, whatever the order of its members."""
+    """Serialize a value canonically, regardless of its key order."""
     return json.dumps(value, sort_keys=True, ensure_ascii=False)
 
 
 def differences(
     want: Json, got: Json, match: Json | None = None, pools: dict[str, list[Json]] | None = None
 ) -> list[str]:
-    """Lines on how a reply differs from the expected one; `-` wanted, `+` got."""
+    """Describe how a reply differs from the expected one. `-` marks expected lines, and `+` marks actual ones."""
     match, lines = match or {}, []
     for key in sorted({*want, *got}):
         mode = match.get(key)
@@ -259,7 +259,7 @@ def differences(
 
 
 def _not_a_sample(key: str, want: Json, got: Json, pool: list[Json]) -> list[str]:
-    """The records must be as many as wanted, all different and all from the pool."""
+    """Check that there are as many records as expected, and that they are distinct and all from the pool."""
     strange = Counter(map(text, got.get(key, []))) - Counter(map(text, pool))
     lines = [f"{key}: not of the sample: {row}" for row in strange]
     if len(want.get(key, [])) != len(got.get(key, [])):

@@ -1,4 +1,4 @@
-"""Where the example's agents run: processes on loopback addresses, or containers.
+"""The interface for running the example's agents, as loopback processes or as containers.
 
 Standard library only: `scripts/cluster` runs this with whatever Python it finds, before any dependency is installed.
 """
@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 PATIENCE_S = 60.0
-"""How long a step waits for what it asserts: the machine may be overloaded."""
+"""How long a step waits for its condition. It is generous because the machine may be overloaded."""
 
 IMAGE_CONFIG: dict[str, Any] = {
     "ui_config": {"enabled": True},
@@ -27,14 +27,14 @@ IMAGE_CONFIG: dict[str, Any] = {
     "search_network": True,
     "performance": {"raft_multiplier": 1, "leave_drain_time": "1s"},
 }
-"""What the image's configuration says and what does not depend on the place."""
+"""The settings from the image's configuration that apply to every backend."""
 
 CLASSIC = {"PYCONSUL_LOG_FORMAT": "classic"}
-"""The environment of agents whose consoles are compared with those of 0.5."""
+"""The environment for agents whose console output is compared with Consul 0.5's."""
 
 
 class Missing(Exception):
-    """Something that this place needs cannot be had; the text names it."""
+    """Something that the backend needs is unavailable. The message identifies it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,13 +50,13 @@ class Ports:
 
     @classmethod
     def from_base(cls, base: int) -> Ports:
-        """All ports moved by what `base` is away from 8300."""
+        """Return the default ports shifted by `base - 8300`."""
         return cls(base, base + 1, base + 2, base + 100, base + 200, base + 300)
 
 
 @dataclass(frozen=True, slots=True)
 class Stopped:
-    """How an agent ended."""
+    """The result of stopping an agent."""
 
     seconds: float
     exit_code: int
@@ -64,7 +64,7 @@ class Stopped:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What `docker ps` says of a container."""
+    """A container's row in `docker ps`."""
 
     command: str
     status: str
@@ -72,55 +72,55 @@ class Row:
 
 
 class Backend(Protocol):
-    """A place. Nodes are known by the names they were started with."""
+    """An environment that runs agents. Nodes are identified by the names they were started with."""
 
     ports: Ports
-    """Inside."""
+    """The ports that the agents listen on."""
     public: Ports
-    """Where `http`, `dns` and `rpc` of a published node are reached from here."""
+    """The ports at which this process reaches a published node's `http`, `dns` and `rpc`."""
     title: str
     stop_s: float
-    """How long an agent may take to end."""
+    """How long an agent may take to exit."""
 
     def start(self, name: str, flags: Sequence[str], *, publish: Sequence[str] = ()) -> None:
-        """Start an agent. `publish`: which of dns, rpc, http are to be reached from outside."""
+        """Start an agent. `publish` lists the ports (dns, rpc, http) to make reachable from outside."""
 
     def restart(self, name: str) -> None:
         """Start a stopped agent again, with its old flags and data."""
 
     def ip(self, name: str) -> str:
-        """Its cluster address."""
+        """Return the agent's cluster address."""
 
     def console(self, name: str) -> list[str]:
-        """Its lines, stdout and stderr, since its last start."""
+        """Return the agent's stdout and stderr lines since it was last started."""
 
     def stop(self, name: str, signal: str) -> Stopped:
-        """Ask it to end (`TERM` as docker stop does, or `INT`) and wait."""
+        """Send the agent `TERM` (as `docker stop` does) or `INT`, and wait for it to exit."""
 
     def kill(self, name: str) -> None:
-        """End it without a word."""
+        """Kill the agent without letting it leave."""
 
     def running(self) -> list[str]:
-        """Names of the agents that run."""
+        """Return the names of the running agents."""
 
     def remove(self, name: str) -> None:
-        """Forget it and its data."""
+        """Remove the agent and its data."""
 
     def outside(self, name: str) -> str:
-        """Host under which a published node's public ports are reached."""
+        """Return the host on which a published node's public ports are reachable."""
 
     def members(self, name: str) -> str:
-        """The output of `consul members` there."""
+        """Return the output of `consul members` on the agent."""
 
     def row(self, name: str) -> Row | None:
-        """Its `docker ps` row, None where there is no docker."""
+        """Return the agent's `docker ps` row, or None if the backend does not use Docker."""
 
     def close(self) -> None:
-        """End and remove everything that is left."""
+        """Stop and remove all remaining agents."""
 
 
 def http(host: str, port: int, path: str, *, method: str = "GET", body: bytes | None = None) -> Any:
-    """The answer's JSON (its text if it is none). Raises AssertionError with the status or the transport's error."""
+    """Send a request and return its JSON or text body. Raises AssertionError with the status or transport error."""
     request = urllib.request.Request(f"http://{host}:{port}{path}", data=body, method=method)
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
@@ -137,7 +137,7 @@ def http(host: str, port: int, path: str, *, method: str = "GET", body: bytes | 
 
 
 def until(check: Callable[[], None], within_s: float, pause_s: float = 0.2) -> None:
-    """Call `check` until it raises no AssertionError or OSError; the last one is raised when the time is over."""
+    """Retry `check` while it raises AssertionError or OSError. On timeout, raise the last error."""
     deadline = time.monotonic() + within_s
     while True:
         try:

@@ -1,4 +1,4 @@
-"""What the consoles of the example's agents show in the classic format: patterns, in order. Pure text, no I/O."""
+"""Ordered patterns for the example agents' console output in the classic log format. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ TS = r"\d{4}/\d\d/\d\d \d\d:\d\d:\d\d"
 IP = r"\d+\.\d+\.\d+\.\d+"
 
 Pattern = str | tuple[str, ...]
-"""One line's pattern; a tuple's lines may come in any order among themselves."""
+"""A pattern for one line, or a tuple of patterns for lines that may appear in any order."""
 
 
 def missing(lines: Sequence[str], patterns: Sequence[Pattern]) -> str:
-    """Empty when the patterns are found in order, other lines between them; else which one is not, and where."""
+    """Describe the first pattern that is not found in order, or return "". Other lines may appear between matches."""
     at = 0
     for pattern in patterns:
         group = (pattern,) if isinstance(pattern, str) else pattern
@@ -36,17 +36,17 @@ def missing(lines: Sequence[str], patterns: Sequence[Pattern]) -> str:
 
 
 def log(level: str, text: str) -> str:
-    """Pattern of a whole classic log line; `text` is a pattern too."""
+    """Return the pattern for a whole classic log line. `text` is itself a pattern."""
     return rf"^ {{4}}{TS} \[{level}\] {text}$"
 
 
 def info(text: str) -> str:
-    """A line of level INFO."""
+    """Return the pattern for an INFO line."""
     return log("INFO", text)
 
 
 def banner(name: str, *, server: bool, bootstrap: bool, ports: Ports, opening: Sequence[Pattern] = ()) -> list[Pattern]:
-    """The classic start-up screen, from its first line to the empty one before the log."""
+    """Return the patterns for the classic startup banner, up to the blank line before the log."""
     mode = f"{'true' if server else 'false'} \\(bootstrap: {'true' if bootstrap else 'false'}\\)"
     return [
         *opening,
@@ -68,7 +68,7 @@ STARTING: list[Pattern] = [r"^==> Starting Consul agent\.\.\.$", r"^==> Starting
 
 
 def one_server(name: str, ip: str, ports: Ports) -> list[Pattern]:
-    """Section 1: the log of a server with -bootstrap."""
+    """Return the log patterns for a server started with -bootstrap (section 1)."""
     address = re.escape(f"{ip}:{ports.server}")
     return [
         (
@@ -83,7 +83,7 @@ def one_server(name: str, ip: str, ports: Ports) -> list[Pattern]:
 
 
 def election(name: str, ip: str, ports: Ports, *, tally: int) -> list[Pattern]:
-    """From candidate to leader."""
+    """Return the patterns for a candidate that becomes the leader."""
     address = re.escape(f"{ip}:{ports.server}")
     return [
         info(rf"raft: Node at {address} \[Candidate\] entering Candidate state"),
@@ -95,19 +95,22 @@ def election(name: str, ip: str, ports: Ports, *, tally: int) -> list[Pattern]:
 
 
 def leading(name: str, ip: str, ports: Ports, followers: Sequence[str]) -> list[list[Pattern]]:
-    """An election by two votes, and replication, which does not wait for the news of it: an order for each."""
+    """Return the patterns for winning an election with two votes and starting replication.
+
+    Replication can start before the election is announced, so each has its own ordered list.
+    """
     elected = election(name, ip, ports, tally=2)
     piped = tuple(info(rf"raft: pipelining replication to peer {re.escape(each)}:{ports.server}") for each in followers)
     return [elected, [*elected[:3], piped]]
 
 
 def joined(name: str) -> str:
-    """The leader has put a member into the catalog."""
+    """Return the pattern for the leader adding a member to the catalog."""
     return info(rf"consul: member '{name}' joined, marking health alive")
 
 
 def removed(name: str, ip: str, ports: Ports) -> tuple[str, str]:
-    """Any agent's two lines about a server that has left."""
+    """Return the patterns for the two lines that every agent logs when a server has left."""
     address = re.escape(f"{ip}:{ports.server}")
     return (
         info(rf"serf: EventMemberLeave: {name} {re.escape(ip)}"),
@@ -116,7 +119,10 @@ def removed(name: str, ip: str, ports: Ports) -> tuple[str, str]:
 
 
 def leaving_leader(name: str, ip: str, ports: Ports, others: Sequence[str]) -> list[list[Pattern]]:
-    """Section 4: the console of the leader that is told to stop. An order for each pool, as both are left at once."""
+    """Return the patterns for a leader that is stopped (section 4).
+
+    It leaves both pools concurrently, so each pool has its own ordered list.
+    """
     address = re.escape(f"{ip}:{ports.server}")
     aborted = [info(rf"raft: aborting pipeline replication to peer {re.escape(o)}:{ports.server}") for o in others]
     before: list[Pattern] = [

@@ -1,4 +1,4 @@
-"""Agents as containers on the default bridge, started by the commands of the README."""
+"""Runs agents as containers on the default bridge, using the commands from the README."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from conformance.example.backend import CLASSIC, Missing, Ports, Row, Stopped
 
 LABEL = "pyconsul.example"
 IP = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
-"""Where `docker inspect` has a container's address; Engine 29 has it nowhere else."""
+"""The `docker inspect` template for a container's address. Docker Engine 29 reports it only in this field."""
 INSIDE = {"dns": "53/udp", "rpc": "8400", "http": "8500"}
 
 
@@ -20,15 +20,15 @@ INSIDE = {"dns": "53/udp", "rpc": "8400", "http": "8500"}
 class _Container:
     ip: str
     since: int = 0
-    """Lines of its log that belong to earlier starts."""
+    """The number of log lines from earlier starts of the container."""
 
 
 class Docker:
-    """See `backend.Backend`. Container, host and node have one name."""
+    """A `Backend` that uses Docker. An agent's container, host and node all have the same name."""
 
     title = "Docker containers"
     stop_s = 10.0
-    """What `docker stop` gives a container."""
+    """The grace period of `docker stop`."""
 
     def __init__(
         self,
@@ -60,14 +60,14 @@ class Docker:
         return self._run("inspect", "-f", template, name).stdout.strip()
 
     def start(self, name: str, flags: Sequence[str], *, publish: Sequence[str] = ()) -> None:
-        """`docker run -d`. A container of that name is removed if an earlier run of this check made it."""
+        """Start an agent with `docker run -d`, replacing its container from an earlier run of this check."""
         if (
             self._run("inspect", "-f", f'{{{{index .Config.Labels "{LABEL}"}}}}', name, check=False).stdout.strip()
             == "1"
         ):
             self._run("rm", "-f", "-v", name)
         maps = [word for what in publish for word in ("-p", f"{getattr(self.public, what)}:{INSIDE[what]}")]
-        self._containers[name] = _Container("")  # known before it exists, so that a failed start is cleaned up too
+        self._containers[name] = _Container("")  # recorded first, so that a failed start is cleaned up too
         named = ("--name", name, "--label", f"{LABEL}=1", "-h", name)
         self._run("run", "-d", *named, *self._look, *maps, self._image, *flags)
         self._containers[name].ip = self._inspect(name, IP)
@@ -109,7 +109,7 @@ class Docker:
         return self._lines(name)[self._containers[name].since :]
 
     def stop(self, name: str, signal: str) -> Stopped:
-        """TERM is `docker stop` with its own 10 s; INT is what Ctrl-C in an attached terminal does."""
+        """Stop an agent. TERM uses `docker stop` with its default 10 s, and INT acts like Ctrl-C in a terminal."""
         began = time.monotonic()
         if signal == "TERM":
             self._run("stop", name)

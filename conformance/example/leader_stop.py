@@ -1,4 +1,4 @@
-"""The leader is stopped, the others go on, it comes back."""
+"""Checks that the cluster keeps working when its leader is stopped, and that the server can rejoin."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from conformance.example.probe import CLIENT, SERVERS, Probe
 
 
 def stop_the_leader(walk: Probe, signal: str) -> None:
-    """`docker stop` (TERM) or Ctrl-C (INT): both must give the same."""
+    """Stop the leader with `docker stop` (TERM) or Ctrl-C (INT). Both must have the same result."""
     at, report = walk.at, walk.report
     old = walk.leader()
     ip, step = at.ip(old), f"4 {signal} to the leader {old}: "
@@ -27,7 +27,7 @@ def stop_the_leader(walk: Probe, signal: str) -> None:
     new = walk.leader()
     rest = next(name for name in others if name != new)
     lead = p.leading(new, at.ip(new), at.ports, [at.ip(rest)])
-    # Gossip may tell of the leave while the election is still under way.
+    # Gossip may report the leave while the election is still under way.
     lead.append([*p.removed(old, ip, at.ports), p.info(rf"consul: member '{old}' left, deregistering")])
     walk.console(f"{step}console of the new leader {new}, in order", new, *lead, skip=marks[new])
     for name in (rest, CLIENT):
@@ -55,7 +55,7 @@ def stop_the_leader(walk: Probe, signal: str) -> None:
 
 
 def _come_back(walk: Probe, name: str) -> None:
-    """Started again with its old flags it finds the others and becomes a voter when it is stable."""
+    """Restart the server with its old flags, and check that it rejoins and becomes a voter once it is stable."""
     at = walk.at
     marks = {other: len(at.console(other)) for other in SERVERS if other != name}
     at.restart(name)
@@ -77,7 +77,7 @@ def _come_back(walk: Probe, name: str) -> None:
 
     walk.soon(f"4 {name} is a voter once it is stable", voter)
 
-    def promoted() -> None:  # read in the log: a new leader may promote between two looks at the configuration
+    def promoted() -> None:  # check the log, as a new leader may promote the server between two polls
         lines = [line for other, mark in marks.items() for line in at.console(other)[mark:]]
         why = p.missing(lines, [rf"Promoting server.* name={name}\b"])
         assert not why, why

@@ -1,4 +1,4 @@
-"""Agents as processes of this machine, each on a loopback address of its own."""
+"""Runs agents as local processes, each on its own loopback address."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ class _Agent:
 
 
 class Loopback:
-    """See `backend.Backend`. Server N lives on `<net>.<N + 1>`, anything else on `<net>.1`.
+    """A `Backend` that uses local processes. Server N listens on `<net>.<N + 1>`, and other agents on `<net>.1`.
 
-    With `is_shared` all live on 127.0.0.1, and the ports of server N are moved by 10 N.
+    With `is_shared`, all agents listen on 127.0.0.1, and server N's ports are shifted by 10 * N.
     """
 
     title = "processes on loopback addresses"
@@ -57,7 +57,7 @@ class Loopback:
     ) -> None:
         self._is_shared = is_shared
         self.ports = self.public = ports or Ports()
-        # Agents run in another folder, so a relative path would not be found there.
+        # Agents run in another directory, so a relative path would not be found there.
         self._python = str(Path(python).absolute()) if "/" in python else python
         self._net, self._show = net, show
         self._look = CLASSIC if classic else {}
@@ -68,18 +68,19 @@ class Loopback:
 
     @property
     def data(self) -> Path:
-        """Where state and logs are."""
+        """The directory for state and logs."""
         return self._data
 
     def ports_of(self, name: str) -> Ports:
-        """The ports of an agent."""
+        """Return an agent's ports."""
         return Ports.from_base(self.ports.server + 10 * _number(name)) if self._is_shared else self.ports
 
     def start(self, name: str, flags: Sequence[str], *, publish: Sequence[str] = ()) -> None:
-        """`publish` turns the legacy RPC on when it names it; HTTP and DNS always listen on the agent's own address."""
+        """Start an agent. Legacy RPC is enabled if `publish` lists it. HTTP and DNS always listen on its address."""
         ip = "127.0.0.1" if self._is_shared else f"{self._net}.{_number(name) + 1}"
         ports = self.ports_of(name)
-        # Their names are no hosts' names, and other clusters of this machine would hear what they ask its network.
+        # The node names are not host names, and other clusters on this machine would receive local network discovery
+        # queries.
         config = {**IMAGE_CONFIG, "search_network": False}
         config["ports"] = {"server": ports.server, "serf_lan": ports.lan, "serf_wan": ports.wan,
                            "http": ports.http, "dns": ports.dns,
@@ -101,7 +102,7 @@ class Loopback:
     def _launch(self, name: str) -> None:
         agent = self._agents[name]
         environment = {**os.environ, "PYTHONPATH": str(REPOSITORY), "PYTHONUNBUFFERED": "1", **self._look}
-        # A session of its own: Ctrl-C on the terminal is ours to hand on, in order.
+        # Start a new session, so that Ctrl-C reaches only this script, which stops the agents in order.
         agent.process = subprocess.Popen(
             agent.command, cwd=self._data, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT, text=True, errors="replace", start_new_session=True,
@@ -124,13 +125,13 @@ class Loopback:
                 self._show(name, text)
 
     def process(self, name: str) -> subprocess.Popen[str]:
-        """The process of an agent that was started."""
+        """Return a started agent's process."""
         process = self._agents[name].process
         assert process is not None
         return process
 
     def running(self) -> list[str]:
-        """Names of the agents that run, in the order of their first start."""
+        """Return the names of the running agents, in the order in which they were first started."""
         return [name for name, agent in self._agents.items() if agent.process and agent.process.poll() is None]
 
     def ip(self, name: str) -> str:
@@ -190,7 +191,7 @@ def _number(name: str) -> int:
 
 
 def require_free(net: str, ports: Ports, numbers: Sequence[int]) -> None:
-    """Raise Missing when an address of the cluster is taken."""
+    """Raise Missing if one of the cluster's addresses is in use."""
     import socket
 
     for number in numbers:

@@ -1,4 +1,4 @@
-"""Queries the example cluster, and reports whether each step of the walk-through holds."""
+"""Queries the example cluster, and reports whether each step of the walk-through passes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ EXPOSED = {"8300-8302/tcp", "8301-8302/udp"}
 
 @dataclass(slots=True)
 class Report:
-    """The steps' outcomes, printed as they come."""
+    """Collects the steps' results, and prints each as it finishes."""
 
     held: int = 0
     failed: list[str] = field(default_factory=list)
@@ -27,7 +27,7 @@ class Report:
     color: bool = field(default_factory=sys.stdout.isatty)
 
     def step(self, name: str, check: Callable[[], None], within_s: float = 0.0) -> bool:
-        """Run one step; `check` raises AssertionError with the reason while it does not hold."""
+        """Run one step. `check` raises AssertionError with the reason until its condition is met."""
         try:
             until(check, within_s)
         except (AssertionError, OSError, ValueError) as error:
@@ -43,7 +43,7 @@ class Report:
         print(f"{shown}   {text}", flush=True)
 
     def summary(self) -> int:
-        """The closing line; gives the exit code."""
+        """Print the summary line and return the exit code."""
         print(f"{self.held} held, {len(self.failed)} NOT HELD", flush=True)
         return 1 if self.failed else 0
 
@@ -60,44 +60,44 @@ class Probe:
         return http(self.at.outside(CLIENT), self.at.public.http, path)
 
     def leader(self) -> str:
-        """The leading server's name, as the client tells it."""
+        """Return the leader's name, as reported by the client."""
         address = self.get("/v1/status/leader")
         by_address = {f"{self.at.ip(name)}:{self.at.ports.server}": name for name in SERVERS}
         assert address in by_address, f"/v1/status/leader is {address!r}"
         return by_address[str(address)]
 
     def peers(self) -> set[str]:
-        """`/v1/status/peers`."""
+        """Return the result of `/v1/status/peers`."""
         peers = self.get("/v1/status/peers")
         assert isinstance(peers, list), f"/v1/status/peers is {peers!r}"
         return set(peers)
 
     def nodes(self) -> list[str]:
-        """Names in the catalog, sorted."""
+        """Return the sorted node names in the catalog."""
         nodes = self.get("/v1/catalog/nodes")
         assert isinstance(nodes, list), f"/v1/catalog/nodes is {nodes!r}"
         return sorted(node["Node"] for node in nodes)
 
     def members(self, name: str) -> dict[str, tuple[str, str]]:
-        """`consul members` there: name -> (status, type)."""
+        """Run `consul members` on an agent, and map each member's name to its status and type."""
         lines = self.at.members(name).splitlines()
         assert lines and lines[0].split()[:4] == ["Node", "Address", "Status", "Type"], f"no table: {lines[:1]}"
         return {words[0]: (words[2], words[3]) for words in map(str.split, lines[1:])}
 
     def address(self, name: str) -> str:
-        """`ip:8300` of a server."""
+        """Return a server's `ip:8300` address."""
         return f"{self.at.ip(name)}:{self.at.ports.server}"
 
     def dig(self, name: str, question: str, kind: str = "A") -> dns_query.Answer:
-        """Ask a published node's DNS."""
+        """Query a published node's DNS."""
         return dns_query.ask((self.at.outside(name), self.at.public.dns), question, kind)
 
     def soon(self, step: str, check: Callable[[], None]) -> bool:
-        """A step that is tried until it holds."""
+        """Run a step, retrying until it passes."""
         return self.report.step(step, check, PATIENCE_S)
 
     def console(self, step: str, name: str, *orders: list[p.Pattern], skip: int = 0) -> None:
-        """A step: the console of `name`, from line `skip` on, shows the patterns of each list in their order."""
+        """Check that the console output of `name`, from line `skip` on, matches each list of patterns in order."""
 
         def check() -> None:
             lines = self.at.console(name)[skip:]
@@ -108,7 +108,7 @@ class Probe:
         self.soon(step, check)
 
     def row(self, step: str, name: str, command: str, published: set[str]) -> None:
-        """A step of `docker ps`; nothing where there is no docker."""
+        """Check an agent's `docker ps` row. This does nothing without Docker."""
         if self.at.row(name) is None:
             return
 
@@ -124,11 +124,11 @@ class Probe:
         self.soon(step, check)
 
     def ended_well(self, stopped: Stopped) -> None:
-        """Fails unless it left in time with exit code 0."""
+        """Assert that the agent left in time and exited with code 0."""
         assert stopped.exit_code == 0, f"exit code {stopped.exit_code} after {stopped.seconds:.1f} s"
         assert stopped.seconds < self.at.stop_s, f"it took {stopped.seconds:.1f} s"
 
     def kept(self) -> None:
-        """What was written is still there."""
+        """Assert that the data written earlier still exists."""
         seen = http(self.at.outside(CLIENT), self.at.public.http, f"/v1/kv/{KEY}?raw")
         assert seen == VALUE.decode(), f"{KEY} is {seen!r}"

@@ -1,7 +1,7 @@
-"""One server, three servers, a client, the leader stopped: the example cluster as a check that runs by itself.
+"""An automated walk-through of the example cluster: one server, three servers, a client and a stopped leader.
 
-Every step has the number of its part, is tried until its time is over, and is reported as held or NOT HELD with
-the reason. Where the agents run is the backend's business. Run by `scripts/cluster --check [--docker]`.
+Each step is labeled with its section number and retried until its timeout. It is reported as held, or as NOT HELD with
+the reason. The backend determines where the agents run. Run it with `scripts/cluster --check [--docker]`.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from conformance.example.probe import CLIENT, KEY, SERVERS, VALUE, Probe
 
 
 class Walk(Probe):
-    """The steps, on one backend."""
+    """Runs the walk-through's steps on one backend."""
 
     def run(self) -> int:
-        """All parts; the exit code. Whatever happens, nothing is left running."""
+        """Run all sections and return the exit code. All agents are stopped afterwards, even on failure."""
         print(f"the example cluster, {self.at.title}", flush=True)
         try:
             self.one_server()
@@ -37,7 +37,7 @@ class Walk(Probe):
     # --- parts ------------------------------------------------------------------------------------------------
 
     def one_server(self) -> None:
-        """Section 1."""
+        """Check a single server (section 1)."""
         at, name = self.at, "node1"
         at.start(name, ["-server", "-bootstrap"], publish=["dns"])
         warning = r"^==> WARNING: Bootstrap mode enabled! Do not enable unless necessary$"
@@ -80,7 +80,7 @@ class Walk(Probe):
         at.remove(name)
 
     def three_servers(self) -> None:
-        """Section 2."""
+        """Check a three-server cluster (section 2)."""
         at = self.at
         at.start("server1", ["-server", "-bootstrap-expect", "3"])
         first = p.banner("server1", server=True, bootstrap=False, ports=at.ports)
@@ -124,12 +124,12 @@ class Walk(Probe):
             self.row(f"2 docker ps {name}", name, '"/bin/start -server', {"53/tcp", "53/udp", "8400/tcp", "8500/tcp"})
 
     def _elected(self) -> str:
-        """Who says of itself that it leads; server1 when nobody does (the steps then say so)."""
+        """Return the server that reports itself as leader. If none does, return server1 and let the steps fail."""
         pattern = p.info(r"consul: cluster leadership acquired")
         return next((name for name in SERVERS if not p.missing(self.at.console(name), [pattern])), "server1")
 
     def client(self) -> None:
-        """Section 3."""
+        """Add a client agent and check it (section 3)."""
         at = self.at
         at.start(CLIENT, ["-join", at.ip("server1")], publish=["rpc", "http", "dns"])
         screen = p.banner(CLIENT, server=False, bootstrap=False, ports=at.ports)
@@ -181,7 +181,7 @@ class Walk(Probe):
         assert seen == wanted, f"it is {seen}, not {wanted}"
 
     def _handshake(self) -> None:
-        """In msgpack: {Command: handshake, Seq: 7} {Version: 1} -> {Seq: 7, Error: ""}."""
+        """Check the msgpack RPC handshake: {Command: handshake, Seq: 7} {Version: 1} -> {Seq: 7, Error: ""}."""
         import socket
 
         with socket.create_connection((self.at.outside(CLIENT), self.at.public.rpc), timeout=PATIENCE_S) as stream:
@@ -194,10 +194,10 @@ class Walk(Probe):
         ask(method="PUT", body=json.dumps(ask() | {"CleanupDeadServers": wanted}).encode())
 
     def kill_a_server(self) -> None:
-        """One of three is killed."""
+        """Kill one of the three servers, and check how the cluster reacts."""
         leader = self.leader()
         victim = next(name for name in SERVERS if name != leader)
-        self._clean_up_dead_servers(False)  # autopilot's next round may come at once, and leave nothing to be seen
+        self._clean_up_dead_servers(False)  # otherwise autopilot might remove the server before we see it fail
         self.at.kill(victim)
 
         def failed() -> None:
@@ -215,7 +215,7 @@ class Walk(Probe):
         self.soon("4 the leader stays, the key is still there", goes_on)
 
     def end(self) -> None:
-        """All leave in order: the client, then servers one by one."""
+        """Make all agents leave: first the client, then the servers one by one."""
         running = [CLIENT, *(name for name in SERVERS if name in self.at.running())]
         for name in running:
             stopped = self.at.stop(name, "TERM")

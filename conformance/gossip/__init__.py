@@ -1,1 +1,1 @@
-"""Checks of gossip in pools shared with real Consul and serf agents."""
+"""Gossip tests in pools shared with real Consul and serf agents."""

@@ -1,6 +1,6 @@
-"""How agents of either make join, give up joining, and take their keys, side by side; and `rc_tm` between ours.
+"""Compares how pyconsul and Consul join, give up joining and load keys. Also tests `rc_tm` between pyconsul agents.
 
-What a real agent does is not written down here: both are started alike, and ours must end as theirs does.
+Consul's behavior is not hard-coded here. Both agents are started the same way, and must have the same outcome.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests.support.waiting import wait_for
 
 SERVER = ("-server", "-bootstrap-expect=1")
 NOBODY = "nobody"
-"""Stands for an address at which nobody listens."""
+"""A placeholder for an address on which nothing is listening."""
 GIVE_UP = {
     "retry-join with retry-max": ([f"-retry-join={NOBODY}", "-retry-interval=1s", "-retry-max=2"], "max join LAN", 3),
     "retry-join-wan with retry-max-wan": (
@@ -26,13 +26,13 @@ GIVE_UP = {
     "join-wan": ([*SERVER, f"-join-wan={NOBODY}"], "", 0),
     "join-wan of a client": ([f"-join-wan={NOBODY}"], "", 0),
 }  # fmt: skip
-"""Name -> (options, what is said, how many attempts are made)."""
+"""Maps each case to its options, the expected output and the number of join attempts."""
 SHORT = '-hcl=advertise_reconnect_timeout = "1s"'
 REAPED_S = 45.0
 
 
 def joining(real: Program, net: str) -> None:
-    """All of it."""
+    """Run all the join scenarios."""
     with cluster() as start:
         lines = give_up_begin(start, real, net)
         late = patient(start, real, net)
@@ -52,7 +52,7 @@ def joining(real: Program, net: str) -> None:
 
 
 def give_up_begin(start: Start, real: Program, net: str) -> list[tuple[str, Agent, Agent]]:
-    """Pairs of agents that cannot join."""
+    """Start pairs of agents that cannot join."""
     pairs = []
     for number, (step, (words, _, _)) in enumerate(GIVE_UP.items()):
         options = [word.replace(NOBODY, f"{net}.254") for word in words]
@@ -63,7 +63,7 @@ def give_up_begin(start: Start, real: Program, net: str) -> list[tuple[str, Agen
 
 
 def give_up_end(pairs: list[tuple[str, Agent, Agent]]) -> None:
-    """They end alike."""
+    """Check that both agents in each pair exit in the same way."""
     for step, ours, theirs in pairs:
         code = theirs.ended()
         assert ours.ended() == code, f"{step}: ours ends with the real one's exit code"
@@ -81,7 +81,7 @@ def give_up_end(pairs: list[tuple[str, Agent, Agent]]) -> None:
 
 
 def patient(start: Start, real: Program, net: str) -> tuple[Agent, Agent]:
-    """(ours, theirs): each waits for the other make, which starts a little later."""
+    """Start a pyconsul and a Consul agent. Each retries joining the other implementation, which starts later."""
     retry = ("-retry-interval=1s", FAST)
     ours = start(OURS, "late-ours2", f"{net}.2", f"-retry-join={net}.3", *retry)
     theirs = start(real, "late-real2", f"{net}.4", f"-retry-join={net}.5", *retry)
@@ -92,12 +92,12 @@ def patient(start: Start, real: Program, net: str) -> tuple[Agent, Agent]:
 
 
 def sees(agent: Agent, name: str) -> bool:
-    """Whether it has that member alive."""
+    """Return whether the agent sees the member as alive."""
     return member_status(agent, name) == "alive"
 
 
 def reconnect_timeout(start: Start, net: str) -> tuple[Agent, str]:
-    """A client that wants to be forgotten early is killed; (who watches, its name)."""
+    """Kill a client that advertises a short reconnect timeout. Return the observing agent and the client's name."""
     watcher = start(OURS, "watcher", f"{net}.6", *SERVER, FAST)
     client = start(OURS, "short", f"{net}.7", f"-retry-join={net}.6", "-retry-interval=1s", SHORT)
     all_see([watcher], "short", "alive")
@@ -112,7 +112,7 @@ def _forgot(watcher: Agent, name: str) -> bool:
 
 
 def keyring_files(start: Start, real: Program, net: str) -> None:
-    """A file that is there wins over -encrypt, and the log says so; files of the first start are alike."""
+    """Check that an existing keyring file overrides -encrypt with a log message, and that new keyring files match."""
     warning = "keyring doesn't include key provided with -encrypt, using keyring"
     texts = []
     for program, name, address in ((OURS, "keys-ours", f"{net}.8"), (real, "keys-real", f"{net}.9")):

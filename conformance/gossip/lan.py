@@ -1,7 +1,7 @@
-"""Three agents of ours and three real ones in one LAN pool, from the first join to force-leave.
+"""Runs three pyconsul and three Consul agents in one LAN pool, from the first join to force-leave.
 
-Servers ours1 and real1, clients ours2, ours3, real2, real3. With a key: the same under encryption, with keys changed
-from both sides while events flow.
+The servers are ours1 and real1, and the clients are ours2, ours3, real2 and real3. With a key, the scenario runs
+encrypted, and both sides rotate keys while events are being sent.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ KEY = base64.b64encode(bytes(range(32))).decode()
 OTHER_KEY = base64.b64encode(bytes(range(100, 116))).decode()
 PRUNED_S = 6.0
 STRANGER_S = 4.0
-"""How long strangers with a taken name may go on once their claims are heard."""
+"""How long agents with a duplicate name keep running after their claims are received."""
 
 Start = Callable[..., Agent]
 
 
 def lan(real: Program, net: str, key: str = "") -> None:
-    """All of it; `net` is the /24 that the agents live in ("127.0.40")."""
+    """Run the whole LAN scenario. `net` is the agents' /24 prefix, such as "127.0.40"."""
     secret = [f"-encrypt={key}"] if key else []
     joins = [f"-retry-join={net}.1", f"-retry-join={net}.11", "-retry-interval=1s", FAST]
     with cluster() as start:
@@ -78,7 +78,7 @@ def lan(real: Program, net: str, key: str = "") -> None:
 
 
 def strangers(start: Start, real: Program, net: str, everybody: Sequence[Agent], options: list[str]) -> None:
-    """Agents that come with a name that another living one has change nothing, whichever make they are."""
+    """Check that an agent of either implementation has no effect if it joins with a live member's name."""
     before = pool(everybody[0])
     mine = start(OURS, "stranger-ours", f"{net}.21", *options, "-node=real3")
     other = start(real, "stranger-real", f"{net}.22", *options, "-node=ours3")
@@ -100,7 +100,7 @@ def strangers(start: Start, real: Program, net: str, everybody: Sequence[Agent],
 
 
 def change_keys(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
-    """There and back, from our side and from theirs, with events all the while."""
+    """Rotate to a new key and back, once from each implementation, while events are being sent."""
     everybody, us, them = [*ours, *theirs], ours[0], theirs[0]
     with Traffic(everybody) as traffic:
         rotate(KEY, OTHER_KEY, {
@@ -123,7 +123,7 @@ def change_keys(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
 
 
 def distances(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
-    """Network coordinates of both makes can be compared, at both makes and by both commands."""
+    """Check that both implementations' network coordinates are comparable, using both agents and both CLIs."""
     for server in (ours[0], theirs[0]):
         near_each_other(server, real, "ours2", "real2")
         near_each_other(server, real, "ours2", "ours3")
@@ -131,7 +131,7 @@ def distances(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
 
 
 def leave(watchers: Sequence[Agent], leavers: Sequence[Agent]) -> None:
-    """Two leave at once and are left for all."""
+    """Make two agents leave simultaneously, and check that all watchers see them as left."""
     codes: dict[str, int | None] = {}
     took: dict[str, float] = {}
 
@@ -152,7 +152,7 @@ def leave(watchers: Sequence[Agent], leavers: Sequence[Agent]) -> None:
 
 
 def crash(watchers: Sequence[Agent], victims: Sequence[Agent]) -> None:
-    """Killed with -9; failed for all."""
+    """Kill the victims with SIGKILL, and check that all watchers see them as failed."""
     began = time.monotonic()
     for agent in victims:
         agent.kill()
@@ -168,10 +168,10 @@ def come_back(
     watchers: Sequence[Agent],
     encrypted: bool,
 ) -> list[Agent]:
-    """Started without an address to join, and without the key, which is in their keyring files."""
+    """Restart agents without a join address, and without the key, which is in their keyring files."""
     mine, other = gone
     again = []
-    # Theirs first: it looks for one member only, which should know of its death.
+    # Start Consul first. It contacts only one member, which must know that it had failed.
     for program, old in ((real, other), (OURS, mine)):
         agent = start(program, old.name, old.address, FAST)
         again.append(agent)
@@ -184,7 +184,7 @@ def come_back(
         wait_for(
             lambda a=agent: _said(a, "Re-joined to previously known node"), f"{agent.name} re-joined by its snapshot"
         )
-    # 1.8.7 looks only at its configuration for this line, later versions ask the pool.
+    # For this line, 1.8.7 checks only its configuration. Later versions check the pool.
     banners = [line for line in again[1].log_lines() if " Encrypt: Gossip:" in line]
     word = f"Gossip: {'true' if encrypted else 'false'},"
     assert word in banners[-1], (f"the screen of {mine.name} says '{word}'", banners)
@@ -192,7 +192,7 @@ def come_back(
 
 
 def force_leave(real: Program, us: Agent, them: Agent, mine: Agent, other: Agent) -> None:
-    """Of failed members of either make, from either side, with and without -prune."""
+    """Force failed members of both implementations to leave, from both sides, with and without -prune."""
     code, output = us.command(OURS, "force-leave", other.name)
     assert code == 0, (f"our force-leave of {other.name}", output)
     all_see([us, them], other.name, "left", EVENT_S)
@@ -201,7 +201,7 @@ def force_leave(real: Program, us: Agent, them: Agent, mine: Agent, other: Agent
 
 
 def prune(name: str, at: dict[Agent, Program]) -> None:
-    """Asked of the first, and again where it is still listed: who misses the word is told by nobody else."""
+    """Prune a member on the first agent, then wherever it is still listed. A missed prune is never resent."""
 
     def listed() -> list[Agent]:
         return [agent for agent in at if name in (statuses(agent) or (name,))]

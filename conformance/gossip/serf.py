@@ -1,4 +1,4 @@
-"""Three pools of ours, in this process, and three `serf` agents (Debian's) in one pool, plain or with a key."""
+"""Runs three in-process pyconsul members and three Debian `serf` agents in one pool, with or without encryption."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.waiting import eventually
 
 PORT, RPC_PORT = 7946, 7373
 STRANGER_S = 30.0
-"""Serf's own vote over a name takes a query."""
+"""The time allowed for Serf to resolve a name conflict, which requires a query."""
 TRAFFIC_S = 0.2
 PRUNED_S = 6.0
 OTHER_KEY = bytes(range(50, 82))
@@ -34,7 +34,7 @@ View = dict[str, tuple[str, str, tuple[tuple[str, str], ...]]]
 
 
 async def collect(subscription: Subscription, into: list[object], pool: GossipPool) -> None:
-    """Remember events, answer queries."""
+    """Record events and respond to queries."""
     async for event in subscription:
         into.append(event)
         if isinstance(event, QueryReceived):
@@ -53,16 +53,16 @@ class Serf:
 
     @property
     def where(self) -> str:
-        """Its gossip address."""
+        """The agent's gossip address."""
         return f"{self.host}:{PORT}"
 
     @property
     def log(self) -> Path:
-        """What it prints."""
+        """The path of the agent's log file."""
         return self.folder / f"{self.name}-{self.host}.log"
 
     async def start(self, *more: str) -> Serf:
-        """A new process with the same snapshot."""
+        """Start a new process with the same snapshot."""
         with self.log.open("ab") as log:
             self.process = await asyncio.create_subprocess_exec(
                 self.binary, "agent", f"-node={self.name}", f"-bind={self.where}", f"-rpc-addr={self.host}:{RPC_PORT}",
@@ -73,20 +73,20 @@ class Serf:
         return self
 
     async def _has_started(self) -> bool:
-        """Its RPC port opens after those of gossip; its log says "starting" before either."""
+        """Return whether the agent is ready. Its RPC port opens last, while it logs "starting" before opening any."""
         return self.has_ended or bool(await self.view())
 
     @property
     def has_ended(self) -> bool:
-        """Whether its process is over."""
+        """Whether the process has exited."""
         return self.process is None or self.process.returncode is not None
 
     def said(self, text: str) -> bool:
-        """Whether it printed that."""
+        """Return whether the agent has printed this text."""
         return self.log.exists() and text in self.log.read_text(errors="replace")
 
     async def command(self, *words: str) -> str:
-        """Output of a command of its own make against it."""
+        """Run a `serf` command against the agent and return its output."""
         process = await asyncio.create_subprocess_exec(
             self.binary, words[0], f"-rpc-addr={self.host}:{RPC_PORT}", *words[1:],
             stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT, stdin=asyncio.subprocess.DEVNULL,
@@ -95,7 +95,7 @@ class Serf:
         return output.decode(errors="replace")
 
     async def view(self) -> View:
-        """How it sees the pool."""
+        """Return the agent's view of the pool."""
         try:
             rows = json.loads(await self.command("members", "-format=json"))["members"]
         except (ValueError, KeyError, TypeError):
@@ -103,7 +103,7 @@ class Serf:
         return {row["name"]: (row["status"], row["addr"], tuple(sorted(row["tags"].items()))) for row in rows}
 
     async def kill(self) -> None:
-        """End it at once."""
+        """Kill the process."""
         if self.process is not None:
             if self.process.returncode is None:
                 self.process.kill()
@@ -112,7 +112,7 @@ class Serf:
 
 @dataclass
 class Ours:
-    """One of our pools, and what it has heard."""
+    """An in-process pyconsul member, and the events that it has received."""
 
     env: Env
     name: str
@@ -125,11 +125,11 @@ class Ours:
 
     @property
     def where(self) -> str:
-        """Its gossip address."""
+        """The member's gossip address."""
         return f"{self.host}:{PORT}"
 
     async def start(self) -> Ours:
-        """A new pool with the same snapshot."""
+        """Start a new pool instance with the same snapshot."""
         options = GossipOptions(
             name=self.name, tags={"role": "web"}, bind_host=self.host, bind_port=PORT, swim=LAN,
             serf=SerfConfig(leave_propagate_delay_s=1.0), keyring=Keyring((self.key,)) if self.key else None,
@@ -141,17 +141,17 @@ class Ours:
         return self
 
     async def view(self) -> View:
-        """How it sees the pool."""
+        """Return the member's view of the pool."""
         return {
             m.name: (m.status.word, f"{m.address}:{m.port}", tuple(sorted(m.tags.items()))) for m in self.pool.members()
         }
 
     def has_heard(self, name: str) -> bool:
-        """Whether that user event came."""
+        """Return whether the user event with this name has arrived."""
         return any(isinstance(event, UserEvent) and event.name == name for event in self.heard)
 
     async def kill(self) -> None:
-        """Stop without a word."""
+        """Stop without leaving the pool."""
         await self.pool.stop()
         if self.collector is not None:
             await self.collector
@@ -159,18 +159,18 @@ class Ours:
 
 @dataclass
 class Scene:
-    """All six."""
+    """The six members of the scenario."""
 
     ours: list[Ours]
     theirs: list[Serf]
 
     @property
     def everybody(self) -> list[Ours | Serf]:
-        """Ours first."""
+        """All members, with the pyconsul members first."""
         return [*self.ours, *self.theirs]
 
     async def agree(self, step: str, look: Callable[[View], bool], who: list[Ours | Serf], timeout_s: float) -> None:
-        """Assert that something holds in everybody's view."""
+        """Assert that a condition becomes true in every member's view."""
 
         async def holds() -> bool:
             return all([look(await member.view()) for member in who])
@@ -179,7 +179,7 @@ class Scene:
         assert good, (step, "" if good else [(m.name, await m.view()) for m in who])
 
     async def status(self, name: str, status: str, who: list[Ours | Serf], timeout_s: float = FAILURE_S) -> None:
-        """Assert that a member gets that status for all of `who`."""
+        """Assert that all members in `who` eventually report this status for a member."""
         await self.agree(
             f"{name} is {status} for {', '.join(m.name for m in who)}",
             lambda view: view.get(name, ("",))[0] == status, who, timeout_s,
@@ -187,7 +187,7 @@ class Scene:
 
 
 async def serf(binary: str, net: str, key: bytes | None) -> None:
-    """All of it; `net` is the /24 that the members live in."""
+    """Run the whole serf scenario. `net` is the members' /24 prefix."""
     with tempfile.TemporaryDirectory(prefix="conformance-") as name:
         async with AsyncExitStack() as stack:
             folder, env = Path(name), real_env()
@@ -209,7 +209,7 @@ async def serf(binary: str, net: str, key: bytes | None) -> None:
 
 
 async def live(scene: Scene, secret: list[str]) -> None:
-    """Join in all ways, tags, events, queries, distances."""
+    """Test each way of joining, then tags, events, queries and distances."""
     ours, theirs = scene.ours, scene.theirs
     await theirs[0].start(*secret, "-tag", "role=db")
     await ours[0].pool.join([theirs[0].where])
@@ -242,7 +242,7 @@ async def live(scene: Scene, secret: list[str]) -> None:
 
 
 async def distances(mine: Ours, other: Serf) -> None:
-    """Each learns the other's coordinate when it is that one's turn to be probed."""
+    """Check that each member learns the other's coordinate when it probes that member."""
 
     async def knows() -> bool:
         rtt = await other.command("rtt", mine.name, other.name)
@@ -254,7 +254,7 @@ async def distances(mine: Ours, other: Serf) -> None:
 
 
 async def queries(scene: Scene) -> None:
-    """Asked by either side, answered by both, also by way of others. One that missed a member is repeated."""
+    """Send queries from both sides and check the responses, including relayed ones. Retry if a member is missed."""
     for relay in ("0", "2"):
         output = ""
         for _ in range(KEY_ATTEMPTS):
@@ -275,7 +275,7 @@ async def queries(scene: Scene) -> None:
 
 
 async def change_keys(scene: Scene, key: bytes) -> None:
-    """There from our side, back from theirs, while events flow."""
+    """Rotate the key from pyconsul and back from serf, while events are being sent."""
     us, them = scene.ours[0].pool, scene.theirs[0]
     over, fired = asyncio.Event(), 0
 
@@ -319,7 +319,7 @@ async def change_keys(scene: Scene, key: bytes) -> None:
 
 
 async def stranger(scene: Scene, newcomer: Serf, secret: list[str]) -> None:
-    """A serf with the name of one of ours asks who is right, is told, and ends."""
+    """Check that a serf agent with a pyconsul member's name loses the name conflict query and exits."""
     await newcomer.start(*secret, f"-join={scene.theirs[0].where}")
     gone = await eventually(lambda: newcomer.has_ended or newcomer.said("minority in name conflict"), STRANGER_S)
     assert gone, "a serf with a taken name is outvoted and ends"
@@ -332,12 +332,12 @@ async def stranger(scene: Scene, newcomer: Serf, secret: list[str]) -> None:
 
 
 async def part(scene: Scene, secret: list[str]) -> None:
-    """Crash, return by snapshot, crash, force-leave and prune, leave. Four are always there to find out."""
+    """Test crashes, rejoining from a snapshot, force-leave, prune and leave. Four members always remain to observe."""
     ours, theirs = scene.ours, scene.theirs
     left: list[Ours | Serf] = [ours[0], theirs[0]]
     await crash(scene, [ours[1], theirs[1]], [*left, ours[2], theirs[2]])
     back: list[Ours | Serf] = [*left, ours[1], theirs[1]]
-    await theirs[1].start(*secret)  # before ours: it looks for one member only, which should know of its death
+    await theirs[1].start(*secret)  # start serf first: it contacts only one member, which must know that it had failed
     await scene.status("serf2", "alive", [*left, theirs[1]])
     await ours[1].start()
     await scene.status("ours2", "alive", back)
@@ -355,7 +355,7 @@ async def part(scene: Scene, secret: list[str]) -> None:
 
 
 async def crash(scene: Scene, victims: list[Ours | Serf], watchers: list[Ours | Serf]) -> None:
-    """Two end without a word."""
+    """Kill two members without letting them leave."""
     for member in victims:
         await member.kill()
     for member in victims:
@@ -363,7 +363,7 @@ async def crash(scene: Scene, victims: list[Ours | Serf], watchers: list[Ours | 
 
 
 async def prune(scene: Scene, name: str, watchers: list[Ours | Serf]) -> None:
-    """Asked by ours or serf, and again where it is still listed: who misses the word is told by nobody else."""
+    """Prune a member from pyconsul or serf, then wherever it is still listed. A missed prune is never resent."""
     order = watchers if name.startswith("serf") else watchers[::-1]
     for _ in range(KEY_ATTEMPTS):
         asked = [member for member in order if name in await member.view()][:1]

@@ -1,8 +1,8 @@
-"""Encryption is brought into a running cluster: every pair of encrypt_verify_incoming/outgoing, and the way in steps.
+"""Tests enabling gossip encryption in a running cluster, using encrypt_verify_incoming and encrypt_verify_outgoing.
 
-`verify_matrix`: a pool of ours and a real agent, each with one of the four combinations, join each other or do not, as
-the options say. `upgrade`: two of ours and two real agents go from plain to encrypted, one restart after the other, and
-nobody is ever taken for failed.
+`verify_matrix` checks whether a pyconsul member and a Consul agent can join, for each combination of the options.
+`upgrade` moves two pyconsul and two Consul agents to encryption with rolling restarts, and checks that no agent is ever
+marked as failed.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from tests.support.processes import LAN_PORT, OURS
 from tests.support.waiting import until, wait_for
 
 COMBINATIONS = tuple(product((True, False), repeat=2))
-"""(verify_incoming, verify_outgoing)."""
+"""All combinations of (verify_incoming, verify_outgoing)."""
 QUICK_S = 3.0
-"""A restart that nobody notices: a suspicion alone takes longer to become a failure."""
+"""A restart this fast goes unnoticed, because a suspicion takes longer to become a failure."""
 STEPS = ((False, False), (False, True), (True, True))
 
 
 def flags(incoming: bool, outgoing: bool) -> list[str]:
-    """An agent's options for a combination."""
+    """Return an agent's flags for a combination."""
     text = f"encrypt_verify_incoming = {incoming} encrypt_verify_outgoing = {outgoing}".lower()
     return [f"-encrypt={KEY}", f"-hcl={text}"]
 
 
 def word(incoming: bool, outgoing: bool) -> str:
-    """A combination for the text of a step."""
+    """Describe a combination, for use in a step's title."""
     return f"in={incoming:d},out={outgoing:d}"
 
 
@@ -47,7 +47,7 @@ def word(incoming: bool, outgoing: bool) -> str:
 
 
 def verify_matrix(real: Program, net: str) -> None:
-    """All sixteen pairs, asked from either side."""
+    """Try all sixteen pairs of combinations, joining from each side."""
     with cluster() as start:
         agents = {
             pair: start(real, f"real-{pair[0]:d}{pair[1]:d}", f"{net}.{30 + number}", *flags(*pair))
@@ -87,7 +87,7 @@ async def _pairs(net: str, agents: dict[tuple[bool, bool], Agent]) -> None:
 
 
 def _understand(listener: tuple[bool, bool], speaker: tuple[bool, bool]) -> bool:
-    """Whether `listener` takes what `speaker` sends: it is encrypted, or need not be."""
+    """Return whether `listener` accepts messages from `speaker`: they are encrypted, or do not have to be."""
     return speaker[1] or not listener[0]
 
 
@@ -99,7 +99,7 @@ def _id(number: int) -> str:
 
 
 def upgrade(real: Program, net: str) -> None:
-    """Plain, then a key that is neither sent nor wanted, then sent, then wanted."""
+    """Start unencrypted, add a key, then encrypt outgoing messages, and finally require encryption."""
     with cluster() as start:
         makes = {"ours": (OURS, 0), "real": (real, 10)}
 
@@ -118,7 +118,7 @@ def upgrade(real: Program, net: str) -> None:
                 agents[name].kill()
                 agents[name] = agent(name, *flags(*step))
                 until(lambda n=name: agents[n].peek("/v1/agent/self"), START_S)
-                if time.monotonic() - began > QUICK_S:  # on a busy machine; then the others are right
+                if time.monotonic() - began > QUICK_S:  # after a slow restart, the others are right to see a failure
                     print(f"the restart of {name} took {time.monotonic() - began:.1f} s")
                     slow.append(name)
                 all_see(list(agents.values()), name, "alive")

@@ -1,4 +1,4 @@
-"""What agents of either make say of their pools, and the small steps that gossip scenarios share."""
+"""Reads agents' views of their pools, and provides the steps that the gossip scenarios share."""
 
 from __future__ import annotations
 
@@ -16,22 +16,24 @@ FAST = "-hcl=performance { raft_multiplier = 1 }"
 WORDS = {1: "alive", 2: "leaving", 3: "left", 4: "failed"}
 SPREAD_S, FAILURE_S = 40.0, 90.0
 START_S = 120.0
-"""Dozens of agents start at once, each with a second of work for a processor that is perhaps not theirs alone."""
+"""The startup timeout. Dozens of agents start together, and each needs a second on a possibly shared CPU."""
 EVENT_S = 70.0
-"""An event is sent four times by each who hears it, to whomever chance picks; who is missed gets it by push/pull, up to
-a minute later. About one run in thirty needs that.
+"""The time allowed for an event to reach every member.
+
+Each recipient forwards an event four times, to random members. A member that is missed receives it by push/pull, up to
+a minute later. This happens in about one run in thirty.
 """
 _RTT = re.compile(r"rtt: ([0-9.]+) ms")
 
 
 ARRIVAL_S, MISSED_MAX = 5.0, 3
-"""Of some dozens of events fired in a row, so many may wait for that push/pull."""
+"""Of a few dozen consecutive events, at most MISSED_MAX may take longer than ARRIVAL_S and wait for push/pull."""
 HIDDEN_TAGS = ("pyconsul", "pyconsul_can")
-"""Our own tags, which only Consul shows."""
+"""pyconsul's own tags, which only Consul agents display."""
 
 
 def pool(agent: Agent, *, wan: bool = False) -> dict[str, Member]:
-    """Name -> (status, address, tags) as an agent sees its LAN or WAN pool; empty when it does not answer."""
+    """Map each member that the agent sees to its status, address and tags. Empty if the agent does not respond."""
     rows = agent.peek("/v1/agent/members?wan=1" if wan else "/v1/agent/members") or ()
     return {
         row["Name"]: (
@@ -44,12 +46,12 @@ def pool(agent: Agent, *, wan: bool = False) -> dict[str, Member]:
 
 
 def statuses(agent: Agent, *, wan: bool = False) -> dict[str, str]:
-    """Name -> status."""
+    """Map each member that the agent sees to its status."""
     return {name: member[0] for name, member in pool(agent, wan=wan).items()}
 
 
 def all_see(agents: Sequence[Agent], name: str, status: str, timeout_s: float = START_S) -> bool:
-    """Assert that a LAN member gets that status everywhere."""
+    """Assert that all agents eventually report this status for a LAN member."""
 
     def look() -> bool:
         return all(member_status(agent, name) == status for agent in agents)
@@ -61,7 +63,7 @@ def all_see(agents: Sequence[Agent], name: str, status: str, timeout_s: float = 
 
 
 def one_view(agents: Sequence[Agent], wanted: Sequence[str], *, wan: bool = False) -> None:
-    """Assert that all agree on the members, who are all alive, their addresses and tags."""
+    """Assert that all agents see the same members as alive, with the same addresses and tags."""
 
     def look() -> bool:
         views = [pool(agent, wan=wan) for agent in agents]
@@ -79,12 +81,12 @@ def one_view(agents: Sequence[Agent], wanted: Sequence[str], *, wan: bool = Fals
 
 
 def have_leader(agents: Sequence[Agent]) -> None:
-    """Assert that all know a leader."""
+    """Assert that all agents report a leader."""
     wait_for(lambda: all(leader_known(agent) for agent in agents), f"{names(agents)} have a leader", timeout_s=START_S)
 
 
 def names(agents: Sequence[Agent]) -> str:
-    """For the text of a step."""
+    """Join the agents' names, for use in a step's title."""
     return ", ".join(agent.name for agent in agents)
 
 
@@ -92,12 +94,12 @@ def names(agents: Sequence[Agent]) -> str:
 
 
 def event_names(agent: Agent) -> set[str]:
-    """The user events that an agent remembers."""
+    """Return the names of the user events that an agent has stored."""
     return {row["Name"] for row in agent.peek("/v1/event/list") or ()}
 
 
 def events_reach_all(agents: Sequence[Agent]) -> None:
-    """Each fires one event with a payload; all hear all."""
+    """Fire an event with a payload from each agent, and assert that every agent receives all of them."""
     fired = set()
     for agent in agents:
         answer = agent.request("PUT", f"/v1/event/fire/from-{agent.name}", b"payload of " + agent.name.encode())
@@ -113,7 +115,7 @@ def events_reach_all(agents: Sequence[Agent]) -> None:
 
 
 class Traffic:
-    """Events fired in turn through several agents, until the end of the block."""
+    """Fires events through several agents in turn, for the duration of the block."""
 
     PERIOD_S = 0.25
 
@@ -148,7 +150,7 @@ class Traffic:
         self._thread.join()
 
     def arrived(self, agents: Sequence[Agent]) -> None:
-        """Assert that each event that was taken is everywhere (agents remember the last 256)."""
+        """Assert that every accepted event reached all agents. Agents keep the last 256 events."""
         assert self.errors == [], "every event was taken while keys changed"
         recent = set(sorted(self.fired, key=lambda name: int(name.partition("-")[2]))[-200:])
         for agent in agents:
@@ -157,13 +159,13 @@ class Traffic:
 
 
 def few_missed(name: str, fired: set[str], heard: set[str]) -> None:
-    """Assert that nearly all of many events came at once; who cannot read a key misses them in a row."""
+    """Assert that nearly all events arrived promptly. A member that lacks a key misses many in a row."""
     missed = sorted(fired - heard)
     assert len(missed) <= MISSED_MAX, (f"{name} has the {len(fired)} events fired meanwhile, or nearly", missed)
 
 
 def never_failed(agents: Sequence[Agent], when: str, besides: Sequence[str] = ()) -> None:
-    """Assert that nobody has taken anybody, `besides` apart, for failed until now."""
+    """Assert that no member other than `besides` has been marked as failed so far."""
     lines = [f"{a.name}: {line}" for a in agents for line in a.log_lines() if "EventMemberFailed" in line]
     lines = [line for line in lines if not any(f"EventMemberFailed: {name} " in line for name in besides)]
     assert lines == [], f"nobody was taken for failed {when}"
@@ -173,11 +175,11 @@ def never_failed(agents: Sequence[Agent], when: str, besides: Sequence[str] = ()
 
 
 KEY_ATTEMPTS = 3
-"""A query too can miss a member (see EVENT_S); then the operation says so, and an operator repeats it."""
+"""Attempts per key operation. A query can miss a member (see EVENT_S), and an operator would retry on that error."""
 
 
 def keys_of(agent: Agent, local_only: bool = False) -> dict[str, dict[str, int]]:
-    """Pool ("LAN dc1", "WAN dc1") -> key -> number of members that have it; asked again if a member was missed."""
+    """Count the members that have each key, per pool ("LAN dc1", "WAN dc1"). Retry if a member was missed."""
     rows = None
     for _ in range(KEY_ATTEMPTS):
         rows = rows or agent.peek("/v1/operator/keyring" + ("?local-only=1" if local_only else ""))
@@ -192,7 +194,7 @@ KeyChange = Callable[[str, str], tuple[bool, object]]
 
 
 def key_by_http(agent: Agent) -> KeyChange:
-    """Key operations over an agent's HTTP API."""
+    """Return a function that runs key operations through an agent's HTTP API."""
     verbs = {"install": "POST", "use": "PUT", "remove": "DELETE"}
 
     def change(operation: str, key: str) -> tuple[bool, object]:
@@ -203,7 +205,7 @@ def key_by_http(agent: Agent) -> KeyChange:
 
 
 def key_by_command(agent: Agent, program: Program) -> KeyChange:
-    """Key operations by a make's command line against an agent."""
+    """Return a function that runs key operations on an agent through the given program's CLI."""
 
     def change(operation: str, key: str) -> tuple[bool, object]:
         code, output = agent.command(program, "keyring", f"-{operation}={key}")
@@ -213,7 +215,7 @@ def key_by_command(agent: Agent, program: Program) -> KeyChange:
 
 
 def rotate(old: str, new: str, ways: dict[str, KeyChange]) -> None:
-    """Install, use and remove, each by its way."""
+    """Install the new key, use it and remove the old one, each with the corresponding function in `ways`."""
     for operation, key in (("install", new), ("use", new), ("remove", old)):
         good, detail = False, None
         for _ in range(KEY_ATTEMPTS):
@@ -229,7 +231,7 @@ def rotate(old: str, new: str, ways: dict[str, KeyChange]) -> None:
 
 
 def near_each_other(agent: Agent, program: Program, a: str, b: str, *, wan: bool = False) -> None:
-    """`rtt` of two nodes on one machine is known and small."""
+    """Assert that `rtt` reports a small round-trip time between two nodes on this machine."""
     words = ["rtt", *(["-wan"] if wan else []), a, b]
     last = until(lambda: _RTT.search(agent.command(program, *words)[1]), START_S)
     made = "ours" if program == OURS else "the real one's"

@@ -1,7 +1,7 @@
-"""Two datacenters: three servers of ours in dc1, three real ones in dc2, one pool of all in the WAN.
+"""Runs three pyconsul servers in dc1 and three Consul servers in dc2, all in one WAN pool.
 
-Only one server of dc1 is told of one of dc2; flooding brings in the rest. With a key: the same under encryption, with
-keys changed in all pools from both sides.
+Only one dc1 server is joined to a dc2 server, and join flooding adds the rest. With a key, the scenario runs encrypted,
+and both sides rotate the keys in all pools.
 """
 
 from __future__ import annotations
@@ -41,15 +41,15 @@ from tests.support.waiting import wait_for
 
 WAN_PORT = 8302
 QUICK_WAN = '-hcl=gossip_wan { probe_interval = "1s" probe_timeout = "500ms" }'
-"""A failure in the WAN takes half a minute and more by default."""
+"""Faster WAN timings. By default, detecting a failure takes half a minute or more."""
 MISSED_S = 130.0
-"""Who missed the word of a leave hears of it by push/pull, each minute and in the first two."""
+"""Time for a member that missed a leave to learn of it. Push/pull runs every minute, starting within two minutes."""
 REFUSED_S = 4.0
-"""How long those go on who may not come in, once they were heard."""
+"""How long rejected agents keep running after their join attempts are received."""
 
 
 def wan(real: Program, net: str, key: str = "") -> None:
-    """All of it; `net` is the /24 that the agents live in."""
+    """Run the whole WAN scenario. `net` is the agents' /24 prefix."""
     options = [*([f"-encrypt={key}"] if key else []), "-retry-interval=1s", "-retry-interval-wan=1s", FAST, QUICK_WAN]
     with cluster() as start:
 
@@ -84,12 +84,12 @@ def wan(real: Program, net: str, key: str = "") -> None:
 
 
 def wan_name(agent: Agent) -> str:
-    """Of an agent of these scenarios."""
+    """Return an agent's name in the WAN pool."""
     return f"{agent.name}.dc{ {'ours4': 3, 'real4': 4}.get(agent.name, 1 if agent.name.startswith('ours') else 2) }"
 
 
 def all_see(watchers: list[Agent], name: str, status: str, timeout_s: float = MISSED_S) -> None:
-    """Assert that a WAN member gets that status everywhere."""
+    """Assert that all watchers eventually report this status for a WAN member."""
     wait_for(
         lambda: all(statuses(agent, wan=True).get(name) == status for agent in watchers),
         f"{name} is {status} in the WAN of {names(watchers)}",
@@ -99,7 +99,7 @@ def all_see(watchers: list[Agent], name: str, status: str, timeout_s: float = MI
 
 
 def tags(agent: Agent) -> None:
-    """Of our servers in the WAN pool: those of the LAN, but for the port of the WAN."""
+    """Check that pyconsul servers have the same tags in the WAN as in the LAN, except for the WAN port tag."""
     _, address, found = pool(agent, wan=True)[wan_name(agent)]
     lan_tags = dict(pool(agent)[agent.name][2])
     assert address == f"{agent.address}:{WAN_PORT}", f"{agent.name} is in the WAN at its WAN port"
@@ -108,7 +108,7 @@ def tags(agent: Agent) -> None:
 
 
 def between_datacenters(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
-    """Catalog, keys and commands reach the other datacenter from each server."""
+    """Check that catalog requests, KV requests and commands reach the other datacenter from each server."""
     for agent in (*ours, *theirs):
         wait_for(
             lambda a=agent: sorted(a.peek("/v1/catalog/datacenters") or ()) == ["dc1", "dc2"],
@@ -125,7 +125,7 @@ def between_datacenters(real: Program, ours: list[Agent], theirs: list[Agent]) -
 
 
 def change_keys(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
-    """One operation changes LAN, WAN and the other datacenter's LAN, asked here or there."""
+    """Check that a key operation in either datacenter changes the WAN pool and both LAN pools."""
     us, them, everybody = ours[0], theirs[0], [*ours, *theirs]
 
     def listed(agent: Agent, datacenter: str, key: str) -> None:
@@ -151,7 +151,7 @@ def change_keys(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
 
 
 def refused(start: Start, real: Program, net: str, everybody: list[Agent], options: list[str], key: str) -> None:
-    """Servers of another datacenter in the LAN, and a client in the WAN, are kept out by both makes."""
+    """Check that both implementations keep other datacenters' servers out of the LAN, and clients out of the WAN."""
     before = [(pool(agent), pool(agent, wan=True)) for agent in everybody]
     lan_only = ("-server", "-bootstrap-expect=3", "-serf-wan-port=-1", *options, "-datacenter=dc9")
     intruders = [
@@ -182,7 +182,7 @@ def refused(start: Start, real: Program, net: str, everybody: list[Agent], optio
 
 
 async def client_in_wan(host: str, addresses: list[str], keyring: Keyring | None) -> int:
-    """A pool that comes to the WAN with a client's tags and checks nothing itself; how many answered."""
+    """Try to join the WAN with a client's tags and no local checks. Return the number of servers that responded."""
     env = real_env()
     tags = client_tags(AgentTags(datacenter="dc1", node_id="9f3b1c9e-0000-4000-8000-000000000001", build="1.10.11:"))
     options = GossipOptions(
@@ -205,7 +205,7 @@ async def client_in_wan(host: str, addresses: list[str], keyring: Keyring | None
 
 
 def leave(leavers: list[Agent], watchers: list[Agent]) -> None:
-    """Servers that leave are left in the WAN too, for both makes; two of them came by -join-wan."""
+    """Check that both implementations see departing servers as left in the WAN. Two of them joined with -join-wan."""
     for guest in leavers[:2]:
         all_see(watchers, wan_name(guest), "alive", START_S)
         have_leader([guest])
@@ -232,7 +232,7 @@ def crash_and_return(
     mine: Agent,
     other: Agent,
 ) -> None:
-    """Failed in the WAN; one comes back by its snapshots alone, the other is forced to leave."""
+    """Crash two WAN members. One rejoins using only its snapshots, and the other is forced to leave."""
     for agent in (mine, other):
         agent.kill()
     for agent in (mine, other):

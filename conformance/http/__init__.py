@@ -1,1 +1,1 @@
-"""Checks of the HTTP API: recorded scenarios, and filters beside a real Consul."""
+"""HTTP API tests: recorded scenarios, and filters compared with Consul's."""

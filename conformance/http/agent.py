@@ -1,7 +1,7 @@
-"""The agents of a recorded scenario: their configuration, ports and processes, and one HTTP exchange with them.
+"""Configures and runs the agents of a recorded scenario, and sends HTTP requests to them.
 
-Every agent gets its own directory, configuration file and block of ports on loopback. Nothing here knows what the
-answers should be.
+Each agent has its own directory, configuration file and block of loopback ports. This module does not check the
+responses.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ DEFAULTS: dict[str, Any] = {
     "skip_leave_on_interrupt": True,
 }
 
-# Recorded requests hold characters that the client library would refuse to send.
+# Recorded requests contain characters that the client library would refuse to send.
 http.client._contains_disallowed_url_pchar_re = re.compile("[\x00-\x20]")  # type: ignore[attr-defined]
 
 
 class NotReady(Exception):
-    """An agent ended, or did not become useful in time."""
+    """An agent exited, or did not become ready in time."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What came back. `status` is a number, or the whole status line of a raw exchange."""
+    """An HTTP response. `status` is a number or, for a raw exchange, the whole status line."""
 
     status: int | str
     headers: dict[str, str]
@@ -58,7 +58,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """What to send. `raw` goes out as it is; `stream_s` ends an endless answer after that many seconds."""
+    """A request to send. `raw` is sent verbatim, and `stream_s` limits how long a streaming response is read."""
 
     method: str = "GET"
     path: str = "/"
@@ -71,7 +71,7 @@ class Exchange:
 
 
 def combine(base: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
-    """`over` laid over `base`, objects key by key; None takes a key away."""
+    """Merge `over` into `base` recursively. A value of None removes the key."""
     out = dict(base)
     for key, value in over.items():
         mine = out.get(key)
@@ -80,7 +80,7 @@ def combine(base: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def fill(text: str, values: Mapping[str, Any]) -> str:
-    """`${name}` and `${name+1}` replaced by what was captured; unknown names stay as they are."""
+    """Replace `${name}` and `${name+1}` with captured values. Unknown names are left unchanged."""
 
     def one(found: re.Match[str]) -> str:
         name, plus = found[1], found[2]
@@ -92,12 +92,12 @@ def fill(text: str, values: Mapping[str, Any]) -> str:
 
 
 def ports_of(place: int, port_base: int) -> dict[str, int]:
-    """The ports of a scenario's agent with this number."""
+    """Return the ports of the scenario's agent with this number."""
     return {port: port_base + place * PORTS_PER_AGENT + at for at, port in enumerate(PORTS)}
 
 
 def configuration(name: str, place: int, spec: Mapping[str, Any], directory: Path, port_base: int) -> dict[str, Any]:
-    """The configuration of a scenario's agent, with its placeholders."""
+    """Return an agent's configuration, with its placeholders still in place."""
     own = {
         "node_name": f"node-{name}",
         "node_id": f"{place + 1:08d}-1111-2222-3333-444444444444",
@@ -108,7 +108,7 @@ def configuration(name: str, place: int, spec: Mapping[str, Any], directory: Pat
 
 
 def probes(spec: Mapping[str, Any], node: str) -> list[tuple[str, bytes]]:
-    """Paths, each with a text that its answer holds once the agent is ready."""
+    """Return the readiness probes: paths, each with the text that its response contains once the agent is ready."""
     wanted = spec.get(
         "ready", [[f"/v1/catalog/node/{node}", "consul-network-segment"], [f"/v1/health/node/{node}", "serfHealth"]]
     )
@@ -130,11 +130,11 @@ class ScenarioAgent(AgentProcess):
 
     @property
     def endpoint(self) -> tuple[str, int]:
-        """Where its HTTP interface listens."""
+        """The address of the agent's HTTP interface."""
         return self.address, self.http_port
 
     def launch(self, command: str, values: Mapping[str, Any]) -> None:
-        """Write its files and start it."""
+        """Write the agent's files and start it."""
         path = self.directory / "config.json"
         path.write_text(fill(json.dumps(self._config, indent=1), values))
         for name, content in self.spec.get("files", {}).items():
@@ -144,11 +144,11 @@ class ScenarioAgent(AgentProcess):
         self.start()
 
     def write(self, name: str, content: str) -> None:
-        """Write a file in its directory."""
+        """Write a file in the agent's directory."""
         (self.directory / name).write_text(content)
 
     def wait_ready(self, token: str) -> None:
-        """Wait for a leader and for what the agent itself has to write to the catalog. Raises NotReady."""
+        """Wait until there is a leader and the agent has registered itself in the catalog. Raises NotReady."""
         headers = {"X-Consul-Token": token} if token else {}
         deadline = time.monotonic() + READY_TIMEOUT_S
         for path, text in probes(self.spec, self._config["node_name"]):
@@ -168,7 +168,7 @@ class ScenarioAgent(AgentProcess):
 
 
 def send(address: tuple[str, int], exchange: Exchange) -> Answer:
-    """One exchange on a connection of its own."""
+    """Send one request on a new connection and return the response."""
     if exchange.raw is not None:
         return _send_raw(address, exchange.raw, exchange.timeout_s)
     headers = dict(exchange.headers or {})
@@ -182,7 +182,8 @@ def send(address: tuple[str, int], exchange: Exchange) -> Answer:
                 connection.putheader("Transfer-Encoding", "chunked")
             elif "Content-Length" not in headers:
                 connection.putheader("Content-Length", str(len(body or b"")))
-        # Head and body leave together: Go closes at a head that it refuses, and a later body resets the connection.
+        # Send the headers and body together. Go closes the connection when it rejects the headers, and a body sent
+        # after that causes a reset.
         connection.connect()
         connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
         connection.endheaders(body or None, encode_chunked=exchange.chunked and bool(body))
@@ -193,7 +194,7 @@ def send(address: tuple[str, int], exchange: Exchange) -> Answer:
 
 
 def answer_of(response: http.client.HTTPResponse, body: bytes) -> Answer:
-    """The answer with this head and body; repeated headers are joined."""
+    """Build an `Answer` from a response and its body, joining repeated headers."""
     found: dict[str, str] = {}
     for name, value in response.getheaders():
         found[name] = f"{found[name]}, {value}" if name in found else value
@@ -212,7 +213,7 @@ def _read_for(connection: http.client.HTTPConnection, response: http.client.HTTP
 
 
 def _send_raw(address: tuple[str, int], data: bytes, timeout_s: float) -> Answer:
-    """Bytes as they are; the answer is everything until the server closes."""
+    """Send raw bytes, and read the response until the server closes the connection."""
     received = b""
     with socket.create_connection(address, timeout=timeout_s) as connection:
         connection.sendall(data)
@@ -223,7 +224,7 @@ def _send_raw(address: tuple[str, int], data: bytes, timeout_s: float) -> Answer
 
 
 def raw_answer(received: bytes) -> Answer:
-    """Everything that came back from a raw exchange."""
+    """Build an `Answer` from the bytes received in a raw exchange."""
     head, _, body = received.partition(b"\r\n\r\n")
     first, *rest = head.decode("latin-1").split("\r\n")
     return Answer(first, dict(line.split(": ", 1) for line in rest if ": " in line), body)

@@ -1,8 +1,8 @@
-"""Whether what an agent answered is what was recorded, as far as two runs can be equal.
+"""Compares an agent's responses with a recording, allowing for values that vary between runs.
 
-Status, headers, and bodies are compared value by value, with key order and formatting. What must differ between runs
-is matched: raft indexes keep their order over the scenario, identities map one to one, times need only be times.
-A step's own `match` rules come first.
+Statuses, headers and bodies are compared value by value, including key order and formatting. Raft indexes must keep
+their relative order throughout the scenario, IDs must map one to one, and timestamps need only be valid. A step's own
+`match` rules take precedence.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from typing import Any
 from conformance.http.agent import Answer
 
 LARGE = 16 * 1024
-"""Transcripts keep longer bodies that are not JSON as length and hash."""
+"""Transcripts store only the length and hash of a non-JSON body that is longer than this."""
 
 UUID = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
 _UUID = re.compile(UUID)
 _STAMP = r"\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d)"
 _CHANGING = re.compile(rf"({UUID}|(?<=index )\d+|(?<=reset index: )\d+|{_STAMP})")
-"""What may differ inside a text."""
+"""Matches the parts of a string that may differ between runs."""
 _TIME = re.compile(rf"{_STAMP}$|\w{{3}}, \d\d \w{{3}} \d{{4}} [\d:]{{8}} GMT$")
 _GO_TYPE = re.compile(r"(json: cannot unmarshal \w+)( \S+)? into Go .*", re.S)
 
@@ -50,7 +50,7 @@ FRAMING = {"Content-Length", "Transfer-Encoding", "Connection", "Keep-Alive"}
 
 
 class RawNumber(float):
-    """A JSON number that remembers its spelling."""
+    """A JSON number that preserves its original text."""
 
     text: str
 
@@ -61,7 +61,7 @@ class RawNumber(float):
 
 
 def parse_json(text: str) -> Any:
-    """JSON with the spelling of fractions kept."""
+    """Parse JSON, preserving the original text of floating-point numbers."""
     return json.loads(text, parse_float=RawNumber)
 
 
@@ -70,7 +70,7 @@ def parse_json(text: str) -> Any:
 
 @dataclass(slots=True)
 class Observed:
-    """An answer as it is compared: `body` is None, or has `json` and `style`, `text`, `base64` or `sha256`."""
+    """A response in comparable form. `body` is None, or has `json` and `style`, `text`, `base64` or `sha256`."""
 
     status: int | str = 0
     headers: dict[str, str] = field(default_factory=dict)
@@ -80,7 +80,7 @@ class Observed:
     failed: str = ""
 
     def pick(self, path: str) -> Any:
-        """`@Header`, or a dotted path into the JSON body; None where there is none."""
+        """Return the value of `@Header` or of a dotted path in the JSON body, or None if it is absent."""
         if path.startswith("@"):
             return self.headers.get(path[1:])
         value = (self.body or {}).get("json")
@@ -93,7 +93,7 @@ class Observed:
 
 
 def observe(answer: Answer, renamed: Mapping[str, str], took: str) -> Observed:
-    """An answer with this run's ports and folders replaced by the recorded ones."""
+    """Normalize a response by replacing this run's ports and directories with the recorded ones."""
 
     def canonical(text: str) -> str:
         for mine, recorded in renamed.items():
@@ -127,8 +127,8 @@ def _body(raw: bytes, is_json: bool, canonical: Any) -> dict[str, Any] | None:
 
 
 def style_of(text: str, value: Any) -> str:
-    """How Go would have to be asked to write `value` as `text`: compact, pretty, or not at all ("other")."""
-    # Releases of Go spell these three differently; either will do.
+    """Return the Go JSON style that renders `value` as `text`: "compact", "pretty", or "other" if neither does."""
+    # Go releases encode these three characters differently. Accept either form.
     for old, new in (("\\ufffd", "\ufffd"), ("\\u0008", "\\b"), ("\\u000c", "\\f")):
         text = text.replace(old, new)
     for name, indent, end in (("compact", 0, ""), ("compact-newline", 0, "\n"), ("pretty", 4, "\n")):
@@ -138,7 +138,7 @@ def style_of(text: str, value: Any) -> str:
 
 
 def go_json(value: Any, indent: int, level: int = 1) -> str:
-    """JSON as Go prints it."""
+    """Format a value as JSON the way Go does."""
     if isinstance(value, RawNumber):
         return value.text
     if isinstance(value, str):
@@ -168,7 +168,7 @@ def _go_text(text: str) -> str:
 
 
 class Comparison:
-    """One scenario against its transcript. `ordered`: whether the order of indexes is judged."""
+    """Compares one scenario with its transcript. If `ordered` is true, the order of indexes is checked too."""
 
     def __init__(
         self, scenario: dict[str, Any], transcript: dict[str, Any], watermark: int, *, ordered: bool = True
@@ -187,7 +187,7 @@ class Comparison:
         self._unordered: list[re.Pattern[str]] = []
 
     def problems(self, observed: Sequence[Observed | None]) -> list[str]:
-        """Every difference, in words."""
+        """Describe every difference."""
         steps = zip(self._scenario["steps"], self._transcript["steps"], observed, strict=True)
         for number, (step, want, got) in enumerate(steps):
             if want is None or got is None:
@@ -324,7 +324,7 @@ class Comparison:
                 self._differ(path, want, got)
 
     def _same(self, path: str, want: str, got: str) -> None:
-        """Identities: one of theirs is always the same one of ours."""
+        """Check that a recorded ID always corresponds to the same ID in this run."""
         known = self._theirs.setdefault(want, got)
         back = self._ours.setdefault(got, want)
         if known != got or back != want or (str(want).startswith("00000000-0000-") and want != got):
@@ -337,7 +337,7 @@ class Comparison:
         self._indexes.append((int(want), int(got), f"{self._where} {path}"))
 
     def _order(self) -> None:
-        """Indexes are equal, smaller, larger where the recorded ones are; those of the start-up only as a group."""
+        """Check that indexes have the same relative order as in the recording. Startup indexes form a single group."""
         later = []
         for want, got, where in self._indexes:
             if want <= 1 or got <= 1:
@@ -358,7 +358,7 @@ class Comparison:
 
 
 def _holds(rule: str, want: Any, got: Any) -> bool:
-    """The rules that need no memory."""
+    """Evaluate a match rule that does not depend on earlier values."""
     if rule == "int":
         return isinstance(want, str) == isinstance(got, str) and bool(re.match(r"-?\d+$", str(got)))
     if rule == "number":
@@ -378,7 +378,7 @@ def _holds(rule: str, want: Any, got: Any) -> bool:
 
 
 def _sort_key(value: Any, known: Mapping[str, str]) -> str:
-    """A value without what may differ between runs; identities that were matched before count."""
+    """Return a sort key that ignores run-specific values, except for IDs that have already been matched."""
     text = json.dumps(value, sort_keys=True)
     bare = re.sub(rf'"({"|".join(RULES)})": ("[^"]*"|[^,}}\]]*)', "", text)
     return _CHANGING.sub("*", bare) + "".join(known.get(identity, "*") for identity in _UUID.findall(text))
@@ -394,7 +394,7 @@ def _short(value: object, limit: int = 300) -> str:
 
 
 def _pattern(path: str) -> re.Pattern[str]:
-    """`*` is one element of a path, `**` any number; headers begin with `@`."""
+    """Compile a path pattern. `*` matches one element, `**` matches any number, and headers start with `@`."""
     if path.startswith("@"):
         return re.compile(re.escape(path.title()) + "$")
     return re.compile(re.escape(path).replace(r"\*\*", ".*").replace(r"\*", "[^.]+") + "$")

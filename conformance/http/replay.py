@@ -1,4 +1,4 @@
-"""Replays a recorded HTTP scenario against agents of ours, and compares their answers with its transcript."""
+"""Replays a recorded HTTP scenario against pyconsul agents, and compares the responses with its transcript."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ LATER_VERSION = "1.16.4"
 FOLDERS = {CONSUL_VERSION: GOLDEN / "http", LATER_VERSION: GOLDEN / "1.16" / "http"}
 PORT_BASE = 24000
 RECORDED_PORTS = 18000
-"""The transcripts show ports of this block."""
+"""The start of the port range that appears in the transcripts."""
 SETTLE_S = 0.3
 UNTIL_TIMEOUT_S = 20.0
 
 
 class Run:
-    """The agents of one scenario and what their steps gave."""
+    """One scenario's agents and the results of its steps."""
 
     def __init__(
         self, scenario: dict[str, Any], command: str, port_base: int, stage: Processes | Simulation | None = None
@@ -69,7 +69,7 @@ class Run:
         self._stage.close()
 
     def _last_index(self) -> int:
-        """The newest index of the start-up phase; 0 where that is not told."""
+        """Return the last index of the startup phase, or 0 if the agent does not report it."""
         headers = {"X-Consul-Token": self._token} if self._token else {}
         try:
             answer = self._stage.send(
@@ -80,7 +80,7 @@ class Run:
             return 0
 
     def steps(self) -> Iterator[Observed | None]:
-        """Do the steps, in order."""
+        """Run the steps in order."""
         for step in self._scenario["steps"]:
             try:
                 observed = self._step(step)
@@ -112,7 +112,7 @@ class Run:
         return None
 
     def _request(self, step: dict[str, Any]) -> Observed:
-        """Send, again and again where the step says until when."""
+        """Send a step's request, and repeat it until the step's `until` condition is met, if it has one."""
         began = self._stage.now()
         limit_s = step.get("timeout", UNTIL_TIMEOUT_S)
         address, exchange = self._address(step), self._exchange(step)
@@ -142,7 +142,7 @@ class Run:
         return self._agents[step.get("agent", self._first)].endpoint
 
     def _exchange(self, step: dict[str, Any]) -> Exchange:
-        """Everything is filled in now: a started request does not see later captures."""
+        """Build a step's request. Placeholders are filled in now, so a started request does not see later captures."""
         timeout_s = step.get("timeout", UNTIL_TIMEOUT_S) + 15
         if "raw" in step:
             return Exchange(raw=fill(step["raw"], self._values).encode("latin-1"), timeout_s=timeout_s)
@@ -191,13 +191,13 @@ OURS: dict[str, tuple[str, ...]] = {
     "kv/blocking-prefix": ("step 15 (r) duration", "indexes: recorded 12 and 12,"),
     "txn/kv-errors": ("step 31 ", "step 32 "),
 }
-"""Scenario -> words in the names of steps whose answers are ours by intent.
+"""Maps each scenario to words that identify the steps where pyconsul intentionally responds differently.
 
-The web interface has its own headers and says when it is off; a transaction takes the largest value of a key;
-a failed look-up of a token is not remembered as an unknown token, as in 1.16; a rule with two levels is refused,
-as is a subset's filter that cannot be parsed.
-Hidden rows count as absent, also for indexes and refusals; a nameless query takes a permission (docs/internals/acl.md).
-A changed answer has a higher index and wakes its watchers, also where Consul's sleep (docs/internals/rpc.md#indexes).
+The web UI has its own headers, and reports when it is disabled. A transaction accepts a value of the maximum size for a
+key. A failed token lookup is not cached as an unknown token, as in 1.16. A rule with two access levels is rejected, as
+is a subset filter that cannot be parsed. Hidden rows are treated as absent, including in indexes and denials, and an
+unnamed query requires a permission (docs/internals/acl.md). A changed response always has a higher index and wakes its
+watchers, even where Consul's stay blocked (docs/internals/rpc.md#indexes).
 """
 OURS_LATER: dict[str, tuple[str, ...]] = {
     "acl/captured-token": ("step 23 ", "step 29 ", "step 30 ", "step 32 ", "indexes: recorded 30 and 33,"),
@@ -210,12 +210,11 @@ OURS_LATER: dict[str, tuple[str, ...]] = {
     "kv/blocking-prefix": ("step 15 (r) duration", "indexes: recorded 22 and 22,"),
     "kv/sizes": ("step 5 ", "step 6 "),
 }
-"""Scenario -> words in the names of steps whose answers are ours by intent.
-docs/reference/versions.md gives the reasons."""
+"""The intentionally different steps for later versions, in the format of OURS. See docs/reference/versions.md."""
 
 
 def satisfied(until: dict[str, Any] | None, answer: Answer) -> bool:
-    """Whether an answer is the one that a step waits for."""
+    """Return whether a response meets a step's `until` condition."""
     if not until:
         return True
     text = answer.body.decode("utf-8", "replace")
@@ -228,12 +227,12 @@ def satisfied(until: dict[str, Any] | None, answer: Answer) -> bool:
 
 
 def names(version: str) -> list[str]:
-    """Every scenario that was recorded of a version."""
+    """List the scenarios that were recorded for a version."""
     return sorted(f"{path.parent.name}/{path.stem}" for path in FOLDERS[version].glob("scenarios/*/*.json"))
 
 
 def differences(version: str, name: str, stage: Processes | Simulation) -> list[str]:
-    """Run one scenario; what differs from its transcript, but for what is ours by intent."""
+    """Run one scenario and return its differences from the transcript, except for the intentional ones."""
     scenario = json.loads((FOLDERS[version] / "scenarios" / f"{name}.json").read_text())
     transcript = parse_json((FOLDERS[version] / "transcripts" / f"{name}.json").read_text())
     with Run(scenario, shlex.join(processes.OURS), PORT_BASE, stage) as run:

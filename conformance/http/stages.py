@@ -1,4 +1,4 @@
-"""Where a recorded scenario runs: in processes on the loopback interface, or simulated in virtual time."""
+"""Environments for running a recorded scenario: loopback processes, or a simulation in virtual time."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ Address = tuple[str, int]
 
 
 class Pending:
-    """A request under way in a thread, to be joined by a later step."""
+    """A request running in a background thread, which a later step joins."""
 
     def __init__(self, address: tuple[str, int], exchange: Exchange) -> None:
         self._address = address
@@ -63,7 +63,7 @@ class Pending:
         self._took_s = time.monotonic() - self._began
 
     def result(self, timeout_s: float) -> tuple[Answer, float]:
-        """The answer and how long it took. Raises what the exchange raised, or TimeoutError."""
+        """Return the response and its duration. Raises the request's exception, or TimeoutError."""
         self._thread.join(timeout_s)
         if self._error is not None:
             raise self._error
@@ -73,7 +73,7 @@ class Pending:
 
 
 class Processes:
-    """Agents as processes, in real time."""
+    """Runs agents as processes, in real time."""
 
     now = staticmethod(time.monotonic)
     sleep = staticmethod(time.sleep)
@@ -122,7 +122,7 @@ class Simulation:
 
 
 class SimulatedRequest:
-    """A request under way in the simulation, on a connection of its own."""
+    """A simulated request in flight, on its own connection."""
 
     def __init__(self, stage: Simulation, address: Address, exchange: Exchange) -> None:
         self._stage = stage
@@ -146,7 +146,7 @@ class SimulatedRequest:
         return self._stage.now() - self._began
 
     def result(self, timeout_s: float) -> tuple[Answer, float]:
-        """The answer and how long it took. Raises OSError or HTTPException."""
+        """Return the response and its duration. Raises OSError or HTTPException."""
         took_s = self._stage.world.run(asyncio.wait_for(self._task, timeout_s))
         if self._exchange.raw is not None:
             return raw_answer(self._received), took_s
@@ -160,7 +160,7 @@ class SimulatedRequest:
             return answer_of(response, cut.partial), took_s
 
     def makefile(self, mode: str) -> io.BytesIO:
-        """What was received, as `http.client` asks a socket for it."""
+        """Return the received data as a file, so that `http.client` can use this object as a socket."""
         return io.BytesIO(self._received)
 
 
@@ -217,7 +217,7 @@ class SimulatedAgent:
         self._stage.world.run(self._node.stop())
 
     def wait_ready(self, token: str) -> None:
-        """Raises NotReady."""
+        """Wait until the agent is ready. Raises NotReady."""
         deadline = self._stage.now() + READY_TIMEOUT_S
         for path, text in probes(self.spec, self._config["node_name"]):
             asked = Exchange(path=path, headers={"X-Consul-Token": token} if token else {})

@@ -1,1 +1,1 @@
-"""Checks of the service mesh: real Envoys, proxies, and the CA."""
+"""Service mesh tests: Envoy, proxies and the CA."""

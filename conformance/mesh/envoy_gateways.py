@@ -1,4 +1,4 @@
-"""The steps of conformance/mesh for gateways, exposed checks and users' own Envoy JSON."""
+"""Mesh test steps for gateways, exposed checks and custom Envoy JSON."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ ENVOY = "type.googleapis.com/envoy."
 
 
 class Gateways:
-    """`edge` leads to `api` in the mesh, and through `egress` to `shop` by address and `vault` by name with TLS."""
+    """The gateway scenario.
+
+    `edge` routes to `api` in the mesh, and through `egress` to `shop` (by address) and `vault` (by name, with TLS).
+    """
 
     def __init__(self, mesh: Mesh) -> None:
         self.mesh = mesh
 
     def gives(self, step: str, wanted: str, port: int, host: str = "any", path: str = "/", **headers: str) -> None:
-        """Soon the ingress gateway's answer has this text."""
+        """Wait until the ingress gateway's response contains the wanted text."""
         seen = [""]
 
         def look() -> bool:
@@ -32,7 +35,7 @@ class Gateways:
         wait_for(look, step, detail=lambda: seen[0])
 
     def intend(self, name: str, **source: Any) -> None:
-        """Replace the intentions of a service by one from `edge`."""
+        """Replace a service's intentions with a single intention from `edge`."""
         self.mesh.entry("service-intentions", name, Sources=[{"Name": "edge", **source}])
 
     def link(self, sni: str) -> None:
@@ -41,7 +44,7 @@ class Gateways:
         self.mesh.entry("terminating-gateway", "egress", Services=[{"Name": "shop"}, secure, {"Name": "absent"}])
 
     def walk(self) -> None:
-        """All steps."""
+        """Run all steps."""
         self.start()
         self.ingress()
         self.terminating()
@@ -51,7 +54,7 @@ class Gateways:
         assert not any(counts.values()), ("the gateways have rejected nothing and call nothing deprecated", counts)
 
     def start(self) -> None:
-        """The external services, the entries and both gateways."""
+        """Start the external services, write the config entries and start both gateways."""
         mesh, host = self.mesh, self.mesh.next_host()
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         tls.load_cert_chain(mesh.certs / "server.pem", mesh.certs / "server-key.pem")
@@ -79,7 +82,7 @@ class Gateways:
             mesh.run_envoy(mesh.client, name, [name, *others], *flags)
 
     def ingress(self) -> None:
-        """Hosts, wildcards, headers."""
+        """Check the ingress gateway's handling of hosts, wildcards and headers."""
         self.gives("an ingress gateway needs an intention", "403", HTTP, "api.ingress.consul")
         self.intend("api", Action="allow")
         self.gives("a wildcard serves a service by its name", "/x", HTTP, f"api.ingress.dc1.consul:{HTTP}", "/x")
@@ -93,7 +96,7 @@ class Gateways:
         wait_for(lambda: "logged 200" in self.mesh.envoys["edge"].log(), "requests are logged")
 
     def terminating(self) -> None:
-        """Intentions, and TLS on both sides."""
+        """Check the terminating gateway's intentions, and TLS on both of its sides."""
         self.gives("a terminating gateway applies the default", "403", HTTP, "shop.ingress.consul")
         self.intend("shop", Permissions=[{"Action": "allow", "HTTP": {"PathRegex": "/[a-z0-9_-]{1,64}"}}])
         self.gives("and permissions, with a service by address", "shop/cart", HTTP, "shop.ingress.consul", "/cart")
@@ -118,7 +121,7 @@ class Gateways:
             return connection.getresponse().read().decode()
 
     def overrides(self) -> None:
-        """A sidecar with a public listener and a local cluster of the user's, and an exposed check."""
+        """Check a sidecar with a custom public listener, a custom local cluster and an exposed check."""
         mesh, host = self.mesh, self.mesh.next_host()
         mesh.serve(host, APP_PORT, "own")
         lua = {

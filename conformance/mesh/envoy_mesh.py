@@ -25,7 +25,10 @@ REFUSED = "refused"
 
 
 class Mesh:
-    """The server offers xDS in clear, the client over mutual TLS. Each service has an address of its own."""
+    """A test mesh.
+
+    The server offers unencrypted xDS, and the client uses mutual TLS. Each service has its own address.
+    """
 
     def __init__(self, envoy: str, net: str, folder: Path, start: Callable[..., Agent], stack: ExitStack) -> None:
         self._envoy, self._net, self._folder, self._stack = envoy, net, folder, stack
@@ -51,7 +54,7 @@ class Mesh:
         self.api("PUT /v1/acl/policy", {"Name": "self", "Rules": 'agent_prefix "" { policy = "read" }'})
 
     def api(self, line: str, body: object = b"", *, at: Agent | None = None) -> Any:
-        """The answer to `METHOD path`. Raises ValueError unless it is a success."""
+        """Send `METHOD path` and return the response. Raises ValueError if the request fails."""
         method, path = line.split()
         answer = (at or self.server).request(method, path, body, Authorization=f"Bearer {MANAGEMENT}")
         if answer.status != 200:
@@ -63,7 +66,7 @@ class Mesh:
         self.api("PUT /v1/config", {"Kind": kind, "Name": name, **fields})
 
     def add(self, agent: Agent, name: str, identity: str, upstreams: list[dict[str, Any]]) -> None:
-        """Start an instance, register it, and run its Envoy with a token of that service."""
+        """Start an instance, register it, and run its Envoy with a token for that service."""
         host = self.next_host()
         self.serve(host, APP_PORT, identity)
         proxy = {
@@ -77,11 +80,11 @@ class Mesh:
         self.run_envoy(agent, identity, [name], f"-sidecar-for={identity}")
 
     def next_host(self) -> str:
-        """The address of the next Envoy."""
+        """Return the address for the next Envoy."""
         return f"{self._net}.{10 + len(self.envoys)}"
 
     def run_envoy(self, agent: Agent, identity: str, names: list[str], *flags: str) -> None:
-        """With a token of these services."""
+        """Run an Envoy with a token for the named services."""
         host = self.next_host()
         rights = {"ServiceIdentities": [{"ServiceName": name} for name in names], "Policies": [{"Name": "self"}]}
         environ = {
@@ -101,7 +104,7 @@ class Mesh:
         self._stack.callback(envoy.kill)
 
     def serve(self, host: str, port: int, identity: str, tls: ssl.SSLContext | None = None) -> None:
-        """An application that answers with its ID and the path, or under /header/ with that header."""
+        """Run an application that responds with its ID and the path or, under /header/, with the named header."""
 
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
@@ -124,7 +127,7 @@ class Mesh:
         self._stack.callback(server.shutdown)
 
     def ask(self, identity: str, port: int, path: str = "/", method: str = "GET", **headers: str) -> str:
-        """At a port of an Envoy: the body of a success, else the status, else REFUSED."""
+        """Send a request to an Envoy's port. Return the body on success, and otherwise the status or REFUSED."""
         connection = http.client.HTTPConnection(self.envoys[identity].address, port, timeout=PATIENCE_S)
         try:
             connection.request(method, path, headers=headers)
@@ -136,6 +139,6 @@ class Mesh:
             connection.close()
 
     def count(self, identity: str, pattern: str) -> int:
-        """The sum of the counters of an Envoy whose names match."""
+        """Return the sum of an Envoy's counters whose names match the pattern."""
         rows = json.loads(self.ask(identity, ADMIN_PORT, f"/stats?format=json&filter={pattern}"))["stats"]
         return sum(row.get("value", 0) for row in rows)

@@ -1,4 +1,4 @@
-"""The root is rotated while services call each other through their proxies, which all share this process."""
+"""Rotates the CA root while services call each other through proxies that all run in this process."""
 
 from __future__ import annotations
 
@@ -17,13 +17,19 @@ from tests.support.waiting import SLOWNESS
 
 CALLERS = 4
 WATCHES = 4
-"""For each proxy. Real ones have a process each, and so never share the limit above which watches poll."""
+"""The number of watches per proxy.
+
+Real proxies run in separate processes, so they do not share the limit above which watches fall back to polling.
+"""
 PUBLIC_PORTS, UPSTREAM_PORTS = 22000, 23000
 LIMIT_S = 170 * SLOWNESS
 
 
 async def rotate_under_traffic(url: str, host: str, count: int, pause: Callable[[], Awaitable[object]]) -> Counter[str]:
-    """Connections by outcome: `refused`, or which leaves met. Each service calls the next, until all have renewed."""
+    """Rotate the root while each service calls the next, until all have renewed their certificates.
+
+    Return the connection counts by outcome: `refused`, or the pair of leaf certificates that was used.
+    """
     client = Consul(url, limits=Limits(watches=WATCHES * count))
     async with timeout(LIMIT_S), client as consul, serving(host) as local, contextlib.AsyncExitStack() as stack:
         caller, proxies = Caller(consul), []

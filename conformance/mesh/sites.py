@@ -1,4 +1,4 @@
-"""Clusters with ACLs that deny, a mesh gateway, and real Envoys as sidecars. Each agent can be ours or Consul's."""
+"""Clusters with default-deny ACLs, a mesh gateway and Envoy sidecars. Each agent can run pyconsul or Consul."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ NO_EJECTION = {
         "layers": [{"name": "test", "static_layer": {"outlier_detection.enforcing_consecutive_5xx": 0}}]
     }
 }
-"""A test calls before everything is up. After five such failures, Envoy would avoid the endpoint for 30 s."""
+"""Disables outlier ejection. Tests call before everything is up, and five failures would eject an endpoint for 30 s."""
 
 
 @dataclass
 class Lab:
-    """What the sites of one test share."""
+    """The resources that the sites in one test share."""
 
     envoy: str
     net: str
@@ -105,7 +105,7 @@ class Site:
         return response.body
 
     def entry(self, kind: str, name: str, **fields: Any) -> None:
-        """Write a config entry. A new leader of Consul refuses intentions for a moment."""
+        """Write a config entry, with retries because a new Consul leader briefly rejects intentions."""
         body = {"Kind": kind, **({} if kind == "mesh" else {"Name": name}), **fields}
         wait_for(lambda: self.api("PUT /v1/config", body), f"{kind} {name}")
 
@@ -124,10 +124,10 @@ class Site:
         )
 
     def peer_with(self, dialer: Site) -> None:
-        """Make a peering in which each site is known by its name."""
+        """Create a peering in which each site is known by its name."""
         token = wait_for(lambda: self.api("POST /v1/peering/token", {"PeerName": dialer.name}), "a token")
         asked = {"PeerName": self.name, "PeeringToken": token["PeeringToken"]}
-        # A gateway may still lack its route, and a new server of Consul its certificate.
+        # A gateway may not have its route yet, and a new Consul server may not have its certificate.
         wait_for(lambda: dialer.api("POST /v1/peering/establish", asked) is not None, "a peering", timeout_s=PATIENCE_S)
 
     def add_gateway(self) -> None:
@@ -218,7 +218,10 @@ class Site:
 def fetch(
     host: str, port: int, path: str = "/", *, tls: tuple[Path, str] | None = None, headers: dict[str, str] | None = None
 ) -> str:
-    """Return the body of a success, else the status, else CLOSED. `tls` is a certificate with its key, and an SNI."""
+    """Return the body on success, and otherwise the status or CLOSED.
+
+    `tls` is a certificate with its key, and an SNI.
+    """
     connection = http.client.HTTPConnection(host, port, timeout=10)
     try:
         if tls is not None:
@@ -237,7 +240,7 @@ def fetch(
 
 
 def settles(what: str, look: Callable[[], object], wanted: object) -> None:
-    """Wait until three results in a row are the wanted one."""
+    """Wait until `look` returns the wanted result three times in a row."""
     seen: list[object] = []
 
     def holds() -> bool:

@@ -1,1 +1,1 @@
-"""Mixed clusters of real Consul agents and ours; matrix.py runs them."""
+"""Tests of clusters that mix Consul and pyconsul agents."""

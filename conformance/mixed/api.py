@@ -1,12 +1,12 @@
-"""The whole HTTP API and DNS of a real client on our servers, compared with a real client on real servers.
+"""Compares the API of a Consul client on pyconsul servers with that of a Consul client on Consul servers.
 
-Two clusters stand side by side: three of our servers with a real client, and the same with real servers. Each recorded
-scenario that needs no special configuration (`golden/http/scenarios`) is played to both clients at the same time, and
-what our side answers must be what the real side answers; where versions of servers differ, what was recorded of 1.10.11
-will do as well. Identities, indexes and times are matched as in `http_compare`. The order of indexes is not judged
-here: agents write by themselves in between, and conformance/http judges it.
+Two clusters run side by side, each with three servers and a Consul client. Every recorded scenario that needs no
+special configuration (`golden/http/scenarios`) is sent to both clients concurrently, and the responses must match.
+Where server versions differ, the recorded 1.10.11 response is also accepted. IDs, indexes and times are matched as in
+`conformance.http.compare`. Index order is left to conformance/http, because the agents here also write in the
+background.
 
-After each scenario both clusters are cleared over HTTP, so that the same ones can be played again and again.
+Both clusters are cleared over HTTP after each scenario, so the scenarios can be repeated.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ TRANSCRIPTS = replay.FOLDERS[CONSUL_VERSION] / "transcripts"
 CLIENT = "node-a"
 """The node name that the scenarios use."""
 SPECIAL = ("config", "agents", "flags", "files", "token", "ready", "skip_leader")
-"""What a scenario has that wants another agent than a client with defaults."""
+"""Scenario keys that indicate a need for more than a client with default settings."""
 ACTIONS = ("launch", "restart", "write_file")
 STALE = re.compile(r"[?&](?:stale|cached)")
 BEHIND_S = 0.25
-"""A follower hears of a commit with the next heartbeat; which server answers a stale read is chance."""
+"""How far a stale read may lag. Any server may handle it, and a follower learns of a commit at the next heartbeat."""
 LATE_FACTOR, LATE_EXTRA_S = 3.0, 5.0
-"""Both clusters share a machine with whatever else is tested: only a blocked or spinning agent is late."""
+"""Generous time limits, because the machine is shared with other tests. Only a hung agent should exceed them."""
 WAN_PORT = 8302
 USUAL_PORTS = (HTTP_PORT, SERVER_PORT, LAN_PORT, WAN_PORT, DNS_PORT)
 UNORDERED = {
@@ -50,7 +50,7 @@ UNORDERED = {
     "GET /v1/operator/autopilot/state": ("Voters",),
     "GET /v1/internal/ui/gateway-services-nodes/none": ("",),
 }
-"""What comes in an order of its own, by request."""
+"""The parts of each request's response whose order is unspecified."""
 ROOT_IDS = {"ActiveRootID": "string", "Roots.*.ID": "string"}
 LOOSE = {
     "GET /v1/agent/connect/ca/roots": ROOT_IDS,
@@ -61,7 +61,7 @@ LOOSE = {
     "GET /v1/coordinate/datacenters": {"0.Coordinates.*.Node": "string"},
     "GET /v1/health/service/consul": {"*.Service.Meta": "type"},
 }
-"""What differs by nature: distances, and what servers of different versions say of themselves."""
+"""Fields that inherently differ: distances, and what servers of different versions report about themselves."""
 TAIL = {
     "steps": [
         {
@@ -122,26 +122,26 @@ TAIL = {
         {"do": "GET /v1/catalog/service/web", "until": {"lacks": ["web"]}},
     ]
 }
-"""What the recorded scenarios do not ask of such a client, or not with servers beside it."""
+"""Extra steps for requests that the recorded scenarios do not send to a client with servers."""
 LASTING = {"event/fire-list": ("deploy", "nopayload", "another")}
-"""Words of scenarios that name what nobody can delete."""
+"""The names of objects in each scenario that cannot be deleted."""
 STRETCHED = {
     "kv/locks": {'"LockDelay": "1s"': '"LockDelay": "5s"', '"sleep": 1.3': '"sleep": 5.3'},
     "kv/blocking-prefix": {"&wait=1s": "&wait=20s"},
     "agent/service-blocking": {"&wait=3s": "&wait=20s"},
 }
-"""Timers that must not run out between two steps of a scenario, and what they are set to here."""
+"""Longer values for timers that must not expire between two steps of a scenario."""
 WOKEN = {"kv/blocking-prefix": "step 15 (r) duration"}
-"""Watchers that a change wakes here, and that sleep at real servers (docs/internals/rpc.md#indexes)."""
+"""Watchers that wake on pyconsul servers but stay blocked on Consul servers (docs/internals/rpc.md#indexes)."""
 HOP = "rpc error making call: "
 KINDS = ("service-defaults", "proxy-defaults", "service-resolver", "service-router", "service-splitter",
          "ingress-gateway", "terminating-gateway", "service-intentions", "mesh")  # fmt: skip
 
 
 class Client:
-    """A client of one cluster, as the scenarios see an agent. `http_agent.ScenarioAgent` without its life.
+    """Presents a running client to the scenarios, like `ScenarioAgent` but without starting or stopping it.
 
-    `servers` in the order in which they stand for those of the other cluster.
+    `servers` are in the same order as their counterparts in the other cluster.
     """
 
     def __init__(self, agent: Agent, servers: Sequence[Agent]) -> None:
@@ -153,7 +153,7 @@ class Client:
 
 
 class Play(replay.Run):
-    """A scenario played to a client that is there already."""
+    """Runs a scenario against a client that is already running."""
 
     def __init__(self, scenario: dict[str, Any], client: Client) -> None:
         self._stage = Processes()
@@ -185,7 +185,7 @@ class Play(replay.Run):
 
 
 def names() -> list[str]:
-    """The scenarios for a client with defaults."""
+    """List the scenarios that work on a client with default settings."""
     return [*(name for name in replay.names(CONSUL_VERSION) if _plain(name)), "tail"]
 
 
@@ -197,9 +197,9 @@ def _plain(name: str) -> bool:
 
 
 def compared(name: str, ours: Client, real: Client, turn: int = 1) -> tuple[int, list[str]]:
-    """Play a scenario to both for the `turn`th time; how many answers were compared, and what differs, in words.
+    """Run round `turn` of a scenario on both clients. Return the number of responses compared and the differences.
 
-    A step's status and body may also be those recorded; headers come from the client itself and are always compared.
+    A step's status and body may also match the recording. Headers come from the client itself, and are always compared.
     """
     scenario = steps_of(name, turn)
     with ThreadPoolExecutor(2) as both:
@@ -220,7 +220,7 @@ def compared(name: str, ours: Client, real: Client, turn: int = 1) -> tuple[int,
 
 
 def steps_of(name: str, turn: int = 1) -> dict[str, Any]:
-    """A scenario, made anew for each who plays it; what agents do not forget has another name in each turn."""
+    """Return a fresh copy of a scenario. Objects that cannot be deleted get a new name in each round."""
     text = json.dumps(TAIL) if name == "tail" else (SCENARIOS / f"{name}.json").read_text()
     for word in LASTING.get(name, ()) if turn > 1 else ():
         text = text.replace(word, f"{word}-{turn}")
@@ -231,7 +231,7 @@ def steps_of(name: str, turn: int = 1) -> dict[str, Any]:
 
 
 def hops(one: Observed, most: int) -> Observed:
-    """An error without the prefixes of hops beyond `most`, and a list of errors sorted: both come by chance."""
+    """Normalize the random parts of an error: keep at most `most` RPC hop prefixes, and sort error lists."""
     text = (one.body or {}).get("text")
     if text is None:
         return one
@@ -242,7 +242,7 @@ def hops(one: Observed, most: int) -> Observed:
 
 
 def as_recorded(one: Observed | None) -> dict[str, Any] | None:
-    """An answer in the form of a transcript's; None, which is not compared, when it was not had in the step's time."""
+    """Convert a response to transcript format. Return None, which is not compared, if the step timed out."""
     if one is None or one.took:
         return None
     return {"status": one.status, "headers": one.headers, "body": one.body, "failed": one.failed}
@@ -260,7 +260,7 @@ def _step(problem: str) -> str:
 
 
 def clear(agent: Agent) -> None:
-    """Take away all that a scenario may have left in a cluster, through its client."""
+    """Delete everything that a scenario may have left in a cluster, using its client."""
     agent.send("/v1/agent/maintenance?enable=false")
     for service in agent.peek("/v1/agent/services") or {}:
         agent.send(f"/v1/agent/service/deregister/{quote(service, safe='')}")

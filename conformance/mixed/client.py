@@ -1,8 +1,8 @@
-"""A real client on our servers, with default settings, for as long as one likes.
+"""Runs a Consul client with default settings against pyconsul servers for a configurable time.
 
-Beside it stands the same with real servers, to compare with: every answer of HTTP (`mixed_api`) and of DNS
-(`mixed_dns`), turn for turn, and in the end what the logs complain of. The life of a service, cached and blocking
-reads of health are gone through once a turn as well. When the time is over the client and a server crash.
+An equivalent cluster with Consul servers is the reference. Each round compares all HTTP and DNS responses, and
+exercises a service's lifecycle and cached and blocking health reads. At the end, the logged warnings are compared, and
+the client and one server are crashed.
 """
 
 from __future__ import annotations
@@ -26,38 +26,43 @@ from tests.support.processes import OURS
 from tests.support.waiting import PATIENCE_S, SLOWNESS, until, wait_for
 
 REST_S = 30.0
-"""Between two turns, so that the machine is left to others as well."""
+"""The pause between rounds, which leaves CPU time for other tests."""
 PROBLEMS_SHOWN = 5
 AT_STALE = re.compile(rf"^step \d+ \([^)]*{mixed_api.STALE.pattern}")
-"""Reads that any server may answer as it was a moment ago, ours and real ones alike."""
+"""Matches stale reads, for which both pyconsul and Consul servers may return slightly old data."""
 FLAP = re.compile(r"EventMemberFailed|[Mm]arking \S+ as failed|marking as failed")
 BUSY = (
     r"memberlist: (?:Refuting|Suspect|Was able to connect|Failed fallback (?:TCP )?ping)|"
     r"Error getting server health from server: .*context deadline exceeded"
 )
-"""What a busy machine raises: suspicions that were refuted, a server that did not tell its health within 2 s."""
+"""Log lines caused by a busy machine: refuted suspicions, and a server that did not report its health within 2 s."""
 BUSY_LINES, BUSY_A_SECOND = 10, 0.2
-"""So many of those an agent may log, and so many more in each second. Pings that one make does not understand of the
-other are a suspicion in every second, or in every third for who has two peers of its own make.
+"""How many BUSY lines an agent may log: a fixed allowance, plus a rate per second.
+
+Incompatible pings would cause one suspicion per second, or one every three seconds on an agent that has two peers of
+its own implementation.
 """
 LOUD = re.compile(r"\[(?:WARN|ERROR?)\]")
 BY_ITSELF = "Coordinate.Update|Catalog.NodeServiceList|Status.Ping"
-"""What a client calls and users do not, or both clusters' users alike."""
+"""RPC methods that a client calls in the background. Their failures are not tolerated in its log."""
 CLIENT_MAY_SAY = re.compile(
     rf"RPC failed to server: method=(?!{BY_ITSELF})|Request error|Connect must be enabled|errors? occurred:$|"
     rf"No servers available|No known Consul servers|agent: Check |{BUSY}"
 )
-"""Refusals of what was asked over HTTP, whose answers were compared; definitions that 1.10 judges more strictly than
-the client's version; its first moment, before it knows a server; checks of services that are not there."""
+"""The warnings that the client is allowed to log.
+
+These are rejected HTTP requests whose responses were compared, definitions that 1.10 validates more strictly than the
+client's version, startup errors before it knows a server, and checks for missing services.
+"""
 SERVERS_MAY_SAY = re.compile(
     rf"bootstrap = true: do not enable|server\.serf\.\w+: |server\.snapshot: |"
     rf"starting election: last-leader=$|Election timeout reached|a snapshot is being restored|{BUSY}"
 )
-"""The first election, joins of nobody, and the archives that a scenario restores."""
+"""The warnings that servers may log: the first election, failed joins and snapshots that a scenario restores."""
 
 
 def busy(real: Program, minutes: float, net: str) -> None:
-    """Turn after turn until `minutes` are over, at least one."""
+    """Run rounds until `minutes` have passed. At least one round is run."""
     with ExitStack() as stack:
         start = stack.enter_context(cluster())
         ours = stand(start, OURS, real, net, 2)
@@ -76,7 +81,7 @@ def busy(real: Program, minutes: float, net: str) -> None:
 
 
 def stand(start: Any, program: Program, real: Program, net: str, first: int) -> Client:
-    """Three servers, the first of which leads and has the others join one by one, and a real client of them."""
+    """Start a leader, join two more servers to it one by one, and add a Consul client."""
     servers: list[Agent] = [start(program, "server1", f"{net}.{first}", "-server", "-bootstrap", steps.PATIENT)]
     steps.settle(servers)
     for number in (1, 2):
@@ -92,7 +97,7 @@ def stand(start: Any, program: Program, real: Program, net: str, first: int) -> 
 
 
 def one_turn(turn: int, ours: Client, theirs: Client) -> None:
-    """The whole interface once."""
+    """Exercise the whole API once on both clusters."""
     for name in mixed_api.names():
         count, problems = mixed_api.compared(name, ours, theirs, turn)
         if problems and all(AT_STALE.search(problem) for problem in problems):
@@ -106,18 +111,18 @@ def one_turn(turn: int, ours: Client, theirs: Client) -> None:
             mixed_api.clear(side.agent)
     resolves(turn, ours, theirs)
     service_life.all_of(ours.agent, ours.servers[turn % len(ours.servers)])
-    theirs.agent.send("/v1/event/fire/deploy", b"v2")  # that both sides go on with the same list of events
+    theirs.agent.send("/v1/event/fire/deploy", b"v2")  # keep both sides' event lists the same
     watched(ours.agent, ours.servers[0])
 
 
 def resolves(turn: int, ours: Client, theirs: Client) -> None:
-    """Every question by UDP and TCP."""
+    """Compare every DNS query over UDP and TCP."""
     for side in (ours, theirs):
         mixed_dns.fill(side.agent)
     different: list[str] = []
     questions = mixed_dns.questions()
     for question in questions:
-        # A stale read may come from a server that is not yet there.
+        # A stale read may come from a server that has not caught up yet.
         same = until(lambda q=question: not differ(q, ours, theirs), 0 if len(different) > PROBLEMS_SHOWN else 30)
         if not same:
             different.append(f"{question}: {differ(question, ours, theirs)}")
@@ -128,7 +133,7 @@ def resolves(turn: int, ours: Client, theirs: Client) -> None:
 
 
 def differ(question: tuple[str, str, bool], ours: Client, theirs: Client) -> str:
-    """What is different in the answers to a question, in words; nothing if they are equal."""
+    """Describe how the two clusters' answers to a query differ. The result is empty if they match."""
     views = []
     for side in (ours, theirs):
         try:
@@ -139,7 +144,7 @@ def differ(question: tuple[str, str, bool], ours: Client, theirs: Client) -> str
 
 
 def watched(client: Agent, server: Agent) -> None:
-    """Health by cache and by index, which newer clients take from subscriptions."""
+    """Check cached and blocking health reads, which newer clients serve from subscriptions."""
     body = {"Node": "far", "Address": "10.0.0.9", "Service": {"ID": "w", "Service": "watched", "Port": 80}}
     server.send("/v1/catalog/register", body)
     first = until(lambda: client.request("GET", "/v1/health/service/watched?cached").body, PATIENCE_S)
@@ -158,7 +163,7 @@ def watched(client: Agent, server: Agent) -> None:
 
 
 def calm(ours: Client, theirs: Client, seconds: float) -> None:
-    """Nobody was taken for failed in so long, and nobody complains of what is fine beside real servers."""
+    """Assert that no member was marked as failed, and that no warning appears only with pyconsul servers."""
     agents = [*ours.servers, ours.agent]
     flaps = [f"{agent.name}: {line}" for agent in agents for line in agent.log_lines() if FLAP.search(line)]
     assert flaps[:PROBLEMS_SHOWN] == [], "no membership flapped"
@@ -177,7 +182,7 @@ def calm(ours: Client, theirs: Client, seconds: float) -> None:
 
 
 def complaints(agent: Agent) -> dict[str, str]:
-    """Shape -> the first such line of the warnings and errors in a log; a shape has no numbers and no identities."""
+    """Group a log's warnings and errors, ignoring numbers and IDs, and return the first line of each group."""
     found: dict[str, str] = {}
     for line in agent.log_lines():
         if LOUD.search(line):

@@ -1,4 +1,4 @@
-"""What a client of a cluster answers by DNS, in a form that two clusters can be compared in."""
+"""Collects a client agent's DNS answers in a form that can be compared between two clusters."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.processes import DNS_PORT
 
 TIMEOUT_S = 5.0
 MANY = 40
-"""Instances of a service that do not fit a datagram of 512 octets."""
+"""A number of service instances that does not fit in a 512-byte datagram."""
 NODES: tuple[dict[str, Any], ...] = (
     {"Node": "ext", "Address": "10.1.1.1", "NodeMeta": {"rack": "r1", "rfc1035-note": "plain"},
      "Service": {"Service": "db", "Port": 5432, "Tags": ["primary", "v1"]}},
@@ -44,12 +44,12 @@ NAMES = (
     "1.1.1.10.in-addr.arpa",
 )  # fmt: skip
 DRAWN = "many.service.consul"
-"""Of its instances chance draws those that a datagram has room for."""
+"""A name whose UDP answer is a random subset of its instances."""
 KINDS = ("A", "AAAA", "SRV", "ANY", "TXT", "NS", "SOA")
 
 
 def fill(agent: Agent) -> None:
-    """Register what is asked for."""
+    """Register the nodes and services that the queries look up."""
     for node in NODES:
         agent.send("/v1/catalog/register", node)
     for query in QUERIES:
@@ -57,16 +57,15 @@ def fill(agent: Agent) -> None:
 
 
 def questions() -> list[tuple[str, str, bool]]:
-    """(name, type, over TCP) of each."""
+    """List the queries as (name, type, whether to use TCP)."""
     asked = [(name, kind, tcp) for name in NAMES for kind in KINDS for tcp in (False, True)]
     return [*asked, ("1.1.1.10.in-addr.arpa", "PTR", False), ("9.9.9.9.in-addr.arpa", "PTR", False)]
 
 
 def view(agent: Agent, question: tuple[str, str, bool], servers: Sequence[Agent]) -> Mapping[str, Any]:
-    """An answer: code, flags, and the sorted records of each section; of one that is cut or drawn only their
-    number.
+    """Return a reply's code, flags and sorted records. For a truncated or random answer, only count the records.
 
-    Raises OSError without an answer, and what dnslib raises for a bad one.
+    Raises OSError if there is no reply, and a dnslib error if the reply is malformed.
     """
     name, kind, tcp = question
     packet = DNSRecord.question(name, kind).send(agent.address, DNS_PORT, tcp=tcp, timeout=TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Real processes of either kind that can be peered."""
+"""Helpers for starting and peering pyconsul and Consul processes."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ def export(agent: Agent, service: str, *peers: str) -> None:
 
 
 def peer(acceptor: Agent, dialer: Agent, name: str, *addresses: str) -> None:
-    """Make a peering that has the same name at both ends."""
+    """Create a peering that has the same name at both ends."""
     asked = {"PeerName": name, "ServerExternalAddresses": addresses}
     token = ok(acceptor, "POST", "/v1/peering/token", asked)["PeeringToken"]
     asked = {"PeerName": name, "PeeringToken": token}
 
     def establishes() -> bool:
-        """A new server of Consul generates tokens some seconds before it has its certificate."""
+        """Try to establish the peering. A new Consul server issues tokens seconds before it has its certificate."""
         response = dialer.request("POST", "/v1/peering/establish", asked)
         if "unrecognized name" in str(response.body).replace("_", " ").lower():
             return False

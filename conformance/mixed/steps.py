@@ -1,4 +1,4 @@
-"""The steps that clusters of both makes share: joining, crashing, leaving, voting."""
+"""Steps shared by the mixed-cluster tests: joining, crashing, leaving and voting."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.support.waiting import PATIENCE_S, Calm, becomes, until, wait_for
 CALM_S = 10.0
 SUSPICION = "uspect.*failed|failed.*uspect"
 SYNC_S = 5.0
-"""A real agent registers itself again within 3 s of a new leader; a leave before that is undone by it."""
+"""The wait before a leave. Consul re-registers itself within 3 s of a new leader, which would undo an earlier leave."""
 PATIENT = '-hcl=autopilot { last_contact_threshold = "5s" }'
-"""By default each stall of 200 ms makes a new server wait anew for its vote."""
+"""A relaxed autopilot threshold. By default, every 200 ms stall restarts a new server's wait to become a voter."""
 
 
 def servers(start: Any, program: Program, addresses: list[str], prefix: str, *more: str) -> list[Agent]:
-    """Servers of one make that wait for each other."""
+    """Start servers of one implementation that wait for each other to bootstrap."""
     more = ("-retry-interval=1s", *more)
     agents = []
     for number, address in enumerate(addresses, 1):
@@ -30,13 +30,13 @@ def servers(start: Any, program: Program, addresses: list[str], prefix: str, *mo
 
 
 def settle(agents: list[Agent]) -> None:
-    """Wait until all know a leader."""
+    """Wait until all agents report a leader."""
     names = ", ".join(agent.name for agent in agents)
     wait_for(lambda: all(leader_known(agent) for agent in agents), f"{names} have a leader")
 
 
 def client_joins(client: Agent, cluster_servers: list[Agent]) -> None:
-    """A client is a member everywhere and healthy in the catalog."""
+    """Assert that all servers see the client as a member, and that it is healthy in the catalog."""
     for server in cluster_servers:
         wait_for(lambda s=server: member_status(s, client.name) == "alive", f"{server.name} sees {client.name} alive")
         wait_for(
@@ -52,7 +52,7 @@ def client_joins(client: Agent, cluster_servers: list[Agent]) -> None:
 
 
 def stays_calm(agents: list[Agent]) -> None:
-    """Nobody suspects anybody for a while, which begins anew if a process stalls; nobody is ever taken for failed."""
+    """Assert that a period passes without suspicions, and that no member fails. A stall restarts the period."""
 
     def said(pattern: str) -> list[str]:
         return [f"{a.name}: {line}" for a in agents for line in a.log_lines() if re.search(pattern, line)]
@@ -64,7 +64,7 @@ def stays_calm(agents: list[Agent]) -> None:
 
 
 def client_leaves(client: Agent, watchers: list[Agent]) -> None:
-    """A leave shows as left and takes the node out of the catalog."""
+    """Make the client leave, and assert that it is shown as left and removed from the catalog."""
     assert client.interrupt() == 0, f"{client.name} leaves with exit code 0"
     for server in watchers:
         wait_for(lambda s=server: member_status(s, client.name) == "left", f"{server.name} sees it left")
@@ -77,7 +77,7 @@ def client_leaves(client: Agent, watchers: list[Agent]) -> None:
 
 
 def crashes(start: Any, real: Program, client: Agent, ours: list[Agent]) -> None:
-    """The client crashes and comes back, the leader crashes, the client leaves."""
+    """Crash and restart the client, crash the leader, then make the client leave."""
     again = comes_back(start, real, client, ours[0])
     living = leader_change(again, ours)
     time.sleep(SYNC_S)
@@ -85,7 +85,7 @@ def crashes(start: Any, real: Program, client: Agent, ours: list[Agent]) -> None
 
 
 def comes_back(start: Any, real: Program, client: Agent, server: Agent) -> Agent:
-    """The client crashes, is seen failed, and comes back as a new process."""
+    """Crash the client, wait until it is marked as failed, and restart it."""
     client.kill()
     wait_for(lambda: member_status(server, client.name) == "failed", "its crash is seen as failed")
     wait_for(lambda: serf_health(server, client.name) == "critical", "its serfHealth is critical")
@@ -96,14 +96,14 @@ def comes_back(start: Any, real: Program, client: Agent, server: Agent) -> Agent
 
 
 def leader_of(agents: list[Agent]) -> Agent:
-    """Which of them leads, as the first one says."""
+    """Return the agent that the first agent reports as the leader."""
     by_address = {f"{agent.address}:{SERVER_PORT}": agent for agent in agents}
     leader: Agent = wait_for(lambda: by_address[leader_known(agents[0])], timeout_s=PATIENCE_S, what="a leader")
     return leader
 
 
 def leader_change(client: Agent, cluster_servers: list[Agent]) -> list[Agent]:
-    """The leader crashes and the client goes on with another; the servers that live."""
+    """Crash the leader, check that the client keeps working, and return the surviving servers."""
     old = leader_of(cluster_servers)
     old.kill()
     started = time.monotonic()
@@ -114,18 +114,18 @@ def leader_change(client: Agent, cluster_servers: list[Agent]) -> list[Agent]:
 
 
 def raft_ids(agent: Agent) -> dict[str, Any]:
-    """Name -> row of the raft configuration."""
+    """Return the rows of the Raft configuration, keyed by node name."""
     document = agent.peek("/v1/operator/raft/configuration") or {"Servers": []}
     return {row["Node"]: row for row in document["Servers"]}
 
 
 def is_voter(agent: Agent, name: str) -> bool:
-    """Whether `agent` sees `name` as a voter."""
+    """Return whether `agent` sees `name` as a voter."""
     return bool(raft_ids(agent).get(name, {}).get("Voter"))
 
 
 def joins_raft(newcomer: Agent, others: list[Agent]) -> None:
-    """A server of the other make becomes a voter and has the data."""
+    """Assert that a server of the other implementation becomes a voter and receives the data."""
     asked = others[0]
     wait_for(lambda: newcomer.name in raft_ids(asked), f"{newcomer.name} is a raft peer")
     wait_for(lambda: is_voter(asked, newcomer.name), f"{newcomer.name} is promoted")
@@ -136,7 +136,7 @@ def joins_raft(newcomer: Agent, others: list[Agent]) -> None:
 
 
 def survives(left: list[Agent]) -> None:
-    """Two of three go on: a new leader, writes through both."""
+    """Assert that the two remaining servers elect a leader and both accept writes."""
     for agent in left:
         wrote = until(lambda a=agent: leader_known(a) and a.send(f"/v1/kv/{a.name}", b"after") is True, PATIENCE_S)
         assert wrote, f"{agent.name} writes after the leader's crash"
@@ -145,10 +145,10 @@ def survives(left: list[Agent]) -> None:
 
 
 def of(path: str, datacenter: str) -> str:
-    """The path with `?dc=`."""
+    """Return the path with `?dc=` added."""
     return f"{path}{'&' if '?' in path else '?'}dc={datacenter}"
 
 
 def alive(agent: Agent) -> set[str]:
-    """Names of the live members of the WAN pool."""
+    """Return the names of the live members of the WAN pool."""
     return {row["Name"] for row in agent.peek("/v1/agent/members?wan=1") or () if row["Status"] == 1}

@@ -1,1 +1,1 @@
-"""The recipes of the manual, word for word, on the cluster that its production page builds."""
+"""Tests that run the manual's recipes verbatim, on the cluster from the production guide."""

@@ -5,12 +5,12 @@ from conformance.stack.recipes import Recipe
 
 
 def role_of(machine: Machine) -> str:
-    """`server` or `client`, by its name."""
+    """Return `server` or `client`, based on the machine's name."""
     return "server" if machine.name.startswith("s") else "client"
 
 
 def set_up(page: Recipe, machine: Machine) -> Machine:
-    """Configure and start its agent, with the secrets that the page's first step has made."""
+    """Configure and start the machine's agent, using the secrets created in the guide's first step."""
     machine.add_unit("pyconsul", "pyconsul", "agent", "-config-dir=/etc/pyconsul.d", "-data-dir=/var/lib/pyconsul")
     page.run("useradd", machine, {"$ROLE": role_of(machine)})
     page.write("/etc/pyconsul.d/agent.hcl", machine)

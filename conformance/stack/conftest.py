@@ -11,14 +11,14 @@ from conformance.stack.machines import Lan, lan_in
 
 @pytest.fixture
 def lan(tmp_path: Path) -> Iterator[Lan]:
-    """A network without machines."""
+    """Provide a network with no machines yet."""
     with lan_in(tmp_path) as made:
         yield made
 
 
 @pytest.fixture
 def enrolled(lan: Lan) -> EnrolledCluster:
-    """The cluster of the production page, with three voters and no finding."""
+    """Provide the cluster from the production guide, with three voters and no findings."""
     cluster = EnrolledCluster(lan)
     cluster.until_well()
     return cluster

@@ -21,14 +21,15 @@ WRITE_EVERY_S = 0.1
 class EnrolledCluster:
     """The servers s1 to s3 at 10.0.0.1 to 10.0.0.3, and the client c1 at 10.0.0.11.
 
-    Each has passed `install`; `until_well` waits for the rest. `config` is a file of every agent.
+    `install` has completed on each machine. Call `until_well` to wait for the cluster to be healthy. `config` is
+    written to a configuration file for every agent.
     """
 
     def __init__(self, lan: Lan, config: str = "", *, with_client: bool = True) -> None:
         self.lan = lan
         self.production = Recipe("production")
         self.servers = [lan.add(f"s{number}", f"10.0.0.{number}") for number in (1, 2, 3)]
-        """A test that replaces one changes this list."""
+        """The current servers. A test that replaces a server must update this list."""
         self.client = lan.add("c1", "10.0.0.11")
         for machine in lan.machines if config else ():
             machine.write("/etc/pyconsul.d/test.hcl", config)
@@ -45,12 +46,12 @@ class EnrolledCluster:
                 joined.result()
 
     def join_token(self, role: str) -> str:
-        """A new one for a `server` or a `client`."""
+        """Create a join token for the `server` or `client` role."""
         body = {"Subject": role, "TTL": 3600}
         return str(wait_for(lambda: self.api("POST /v1/operator/enrollment/tokens", body), "a join token")["Token"])
 
     def join(self, machine: Machine, token: str) -> None:
-        """By the page's command for the token's role. Raises ValueError."""
+        """Join a machine using the guide's command for the token's role. Raises ValueError."""
         placeholder = f"PYC1-{token.split('-')[1]}-..."
         self.production.run(placeholder, machine, {placeholder: token})
 
@@ -64,7 +65,7 @@ class EnrolledCluster:
         return self._server.path(ADMIN_TOKEN).read_text().strip()
 
     def api(self, line: str, body: object = None, *, at: Machine | None = None) -> Any:
-        """The JSON that answers `METHOD path`, by default at a server. Raises ValueError and OSError."""
+        """Send `METHOD path`, by default to a server, and return the JSON response. Raises ValueError or OSError."""
         data = None if body is None else json.dumps(body).encode()
         reply = (at or self._server).call(line, data, token=self.admin)
         if reply.status != 200:
@@ -72,12 +73,12 @@ class EnrolledCluster:
         return reply.json() if reply.body else None
 
     def leader(self) -> Machine:
-        """As soon as there is one."""
+        """Wait for a leader and return it."""
         address = wait_for(lambda: self.api("GET /v1/status/leader"), "a leader")
         return next(each for each in self.servers if address == f"{each.address}:8300")
 
     def until_well(self) -> None:
-        """Until exactly `servers` vote, and `troubleshoot` finds nothing on any of them or on the client."""
+        """Wait until the voters are exactly `servers`, and `troubleshoot` finds nothing on them or the client."""
 
         def voters() -> set[str]:
             return {
@@ -92,7 +93,7 @@ class EnrolledCluster:
         wait_for(lambda: not findings(), "nothing is found", every_s=0.5, detail=findings)
 
     def restart_servers(self, page: Recipe) -> None:
-        """By the page of the rolling restart."""
+        """Restart the servers by following the rolling restart guide."""
         leader = self.leader()
         for server in sorted(self.servers, key=lambda each: each is leader):
             page.run("list-peers", server)
@@ -101,13 +102,13 @@ class EnrolledCluster:
             page.run("systemctl restart", server)
 
     def application_token(self) -> str:
-        """That of the page's application `web`, which may write keys below web/. It is also in the file web.token."""
+        """Return the token for the guide's `web` application, which can write under web/. It is also in web.token."""
         self.production.run("> web.token", self._server)
         return self._server.path("web.token").read_text().strip()
 
     @contextmanager
     def writes(self, token: str) -> Iterator[Counter[str]]:
-        """Counts the answers to an application that writes through the client agent meanwhile; `true` is success."""
+        """Write through the client agent while the block runs, and count the responses. `true` means success."""
         answers: Counter[str] = Counter()
         ended = threading.Event()
 

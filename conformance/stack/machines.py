@@ -1,8 +1,8 @@
-"""Machines on a network without a way out, each made of Linux namespaces.
+"""Test machines on an isolated network, built from Linux namespaces.
 
-A machine has its own address, loopback, host name, processes, /etc, /run and /var/lib, so the manual's commands run on
-it unchanged. The folder `commands` stands in for sudo, systemctl and `pyconsul install`. All machines work in one
-folder, which stands in for copying a file from one to another.
+Each machine has its own address, loopback interface, host name, processes, /etc, /run and /var/lib, so the manual's
+commands run on it unchanged. The `commands` directory has stand-ins for sudo, systemctl and `pyconsul install`. All
+machines share one working directory, so files need not be copied between them.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ read -r  # until the test closes the pipe or ends; all processes of the machine 
 
 
 class Machine:
-    """It runs from its creation. Raises Missing."""
+    """A machine, which starts as soon as it is created. Raises Missing."""
 
     def __init__(self, name: str, address: str, folder: Path, environ: Mapping[str, str]) -> None:
         self.name, self.address, self._folder, self._environ = name, address, folder, environ
@@ -61,16 +61,16 @@ class Machine:
 
     @property
     def is_on(self) -> bool:
-        """Until `power_off`."""
+        """Whether the machine is running, which it is until `power_off`."""
         return self._init.returncode is None
 
     def power_off(self) -> None:
-        """End its processes at once; its address and files go with them. Idempotent."""
+        """Kill the machine's processes, which also removes its address and files. Idempotent."""
         if self.is_on:
             self._init.communicate()
 
     def run(self, script: str) -> str:
-        """What commands of a root shell print. Raises ValueError at the first that fails."""
+        """Run commands in a root shell and return their output. Raises ValueError on the first failure."""
         spaces = {"net": "net", "mount": "mnt", "uts": "uts", "pid": "pid_for_children"}
         enter = ["nsenter", *(f"--{flag}=/proc/{self.pid}/ns/{name}" for flag, name in spaces.items())]
         done = subprocess.run(
@@ -82,21 +82,21 @@ class Machine:
         return done.stdout
 
     def path(self, name: str) -> Path:
-        """One of its files, as the test reaches it. A relative name is in the folder that all machines share."""
+        """Return the path at which the test can access a machine's file. Relative names are in the shared directory."""
         return Path(f"/proc/{self.pid}/root{name}") if name.startswith("/") else self._folder / name
 
     def write(self, name: str, text: str) -> None:
-        """Make a file, and its folder."""
+        """Write a file, creating its directory if necessary."""
         self.path(name).parent.mkdir(parents=True, exist_ok=True)
         self.path(name).write_text(text)
 
     def install(self, folder: Path) -> None:
-        """Make `pyconsul` the package in this folder. An agent that runs keeps its old one."""
-        # Nomad runs it with none of our variables.
+        """Point the `pyconsul` command at the package in this directory. A running agent keeps its old code."""
+        # Nomad runs the command without our environment variables.
         self.write("/run/pyconsul", f'PYTHONPATH={shlex.quote(str(folder))} exec {shlex.join(OURS)} "$@"\n')
 
     def add_unit(self, unit: str, *words: str, token: str = "") -> None:
-        """Let `systemctl` know a program. The secret in the file `token` is its CONSUL_HTTP_TOKEN."""
+        """Register a program with `systemctl`. Its CONSUL_HTTP_TOKEN is read from the file `token`."""
         variable = f'export CONSUL_HTTP_TOKEN="$(cat {token})"\n' if token else ""
         self.write(f"/run/units/{unit}", f"{variable}exec {shlex.join(words)}\n")
 
@@ -106,22 +106,22 @@ class Machine:
         self.run(f"systemctl start {unit}")
 
     def log(self, unit: str = "pyconsul") -> str:
-        """What a unit has printed in all its lives."""
+        """Return a unit's output, across all restarts."""
         return (self._folder / f"{self.name}-{unit}.log").read_text(errors="replace")
 
     def inside(self) -> AbstractContextManager[None]:
-        """Sockets that this thread opens meanwhile are the machine's."""
+        """Make this thread open its sockets in the machine's network while the block runs."""
         return network.inside(f"/proc/{self.pid}/ns/net")
 
     def call(self, line: str, body: bytes | None = None, *, token: str = "", port: int = HTTP_PORT) -> Reply:
-        """The answer to `METHOD path` on its loopback. Raises OSError."""
+        """Send `METHOD path` to the machine's loopback address and return the response. Raises OSError."""
         method, path = line.split()
         with self.inside():
             return call("127.0.0.1", port, method, path, body, {"X-Consul-Token": token} if token else {})
 
 
 class Lan:
-    """A switch and the machines at it, in 10.0.0.0/24. Raises Missing."""
+    """A switch and the machines connected to it, in 10.0.0.0/24. Raises Missing."""
 
     def __init__(self, folder: Path) -> None:
         for name in ("unshare", "nsenter", "ip", "iptables", "curl"):
@@ -145,7 +145,7 @@ class Lan:
         (self.folder / "bin" / name).symlink_to(path)
 
     def add(self, name: str, address: str) -> Machine:
-        """A bare machine."""
+        """Add a machine with nothing running on it."""
         machine = Machine(name, address, self.folder, self._environ)
         self.machines.append(machine)
         machine.install(ROOT)
@@ -156,20 +156,20 @@ class Lan:
         return machine
 
     def print_logs(self) -> None:
-        """The last lines of each unit, and of what Nomad runs."""
+        """Print the last log lines of each unit and Nomad task."""
         tasks = [each.path("/run").glob("nomad*/alloc/*/alloc/logs/*.stderr.0") for each in self.machines if each.is_on]
         for log in itertools.chain(sorted(self.folder.glob("*.log")), *tasks):
             print(f"--- {log.name}", *log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:], sep="\n")
 
     def power_off(self) -> None:
-        """All machines and the switch."""
+        """Power off all machines and the switch."""
         for machine in (*self.machines, self._switch):
             machine.power_off()
 
 
 @contextmanager
 def lan_in(folder: Path) -> Iterator[Lan]:
-    """A network whose machines end with the block. Their logs are printed, which pytest shows after a failure."""
+    """Yield a network whose machines stop on exit. Their logs are printed, so pytest shows them after a failure."""
     lan = Lan(folder)
     try:
         yield lan

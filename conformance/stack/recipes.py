@@ -1,4 +1,4 @@
-"""A page of the manual, followed word for word on machines."""
+"""Runs a page of the manual verbatim on test machines."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ from tests.support.processes import ROOT
 
 
 class Recipe:
-    """docs/guides/NAME.md. A block of the kind `sh` has commands, and one after "`FILE`:" is that file.
+    """The steps in docs/guides/NAME.md.
 
-    As in a terminal that stays open, a machine keeps its variables, functions and umask from one block to the next.
-    With `sections`, only the parts under these second-level headings count.
+    An `sh` block contains commands, and a block that follows "`FILE`:" contains that file. As in an open terminal, a
+    machine keeps its variables, functions and umask between blocks. `sections` restricts the recipe to the parts under
+    those second-level headings.
     """
 
     def __init__(self, name: str, *sections: str) -> None:
@@ -31,13 +32,16 @@ class Recipe:
         """The commands that have not run yet, and the files that are not written."""
 
     def write(self, name: str, *machines: Machine) -> None:
-        """Put a file of the page on machines."""
+        """Write one of the page's files to the given machines."""
         for machine in machines:
             machine.write(name, self._files[name])
         self._note(name)
 
     def run(self, words: str, machine: Machine, fill: Mapping[str, str] | None = None) -> str:
-        """What the one block with these `words` prints. `fill` replaces its placeholders. Raises ValueError."""
+        """Run the block that contains `words` and return its output.
+
+        `fill` replaces its placeholders. Raises ValueError.
+        """
         found = [script for script in self._scripts if words in script]
         assert len(found) == 1, f"{len(found)} blocks have `{words}`"
         script = found[0]
@@ -55,7 +59,7 @@ class Recipe:
 
 @contextmanager
 def whole(name: str, *sections: str) -> Iterator[Recipe]:
-    """A page of which every command must have run, and every file be written, by the end of the block."""
+    """Yield a recipe, and assert on exit that all its commands were run and all its files were written."""
     recipe = Recipe(name, *sections)
     yield recipe
     assert recipe.left == [], f"the test leaves out a part of {name}.md"

@@ -1,4 +1,4 @@
-"""A small enrolled cluster beside that of the production page, for tests of two sites."""
+"""A second, small enrolled cluster for tests that need two sites."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""The service outside of the mesh, and requests through the whole of it."""
+"""Runs a service outside the mesh, and sends requests to it through the whole mesh."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.waiting import PATIENCE_S, until
 ANSWER = "api billing"
 PAUSE_S = 0.1
 REQUESTS_AFTER = 20
-"""A failover may be over within a few requests, and what it breaks may show only then."""
+"""Extra requests to send at the end. A failover can be over within a few requests, and its damage may show later."""
 
 
 class _Billing(BaseHTTPRequestHandler):
@@ -26,7 +26,7 @@ class _Billing(BaseHTTPRequestHandler):
 
 @contextmanager
 def billing(machine: Machine) -> Iterator[None]:
-    """Answers with its name."""
+    """Run the `billing` service, which responds with its name."""
     with machine.inside():
         server = ThreadingTCPServer((machine.address, 9000), _Billing)
     with server:
@@ -38,7 +38,7 @@ def billing(machine: Machine) -> Iterator[None]:
 
 
 def ask(machine: Machine) -> str:
-    """At the ingress gateway: the body of a success, else the status or the error."""
+    """Send a request to the ingress gateway. Return the body on success, and otherwise the status or error."""
     connection = http.client.HTTPConnection(machine.address, 8080, timeout=20)
     try:
         with machine.inside():
@@ -54,7 +54,7 @@ def ask(machine: Machine) -> str:
 
 @contextmanager
 def traffic(machine: Machine) -> Iterator[Counter[str]]:
-    """Counts the answers to a request every 0.1 s. Each makes new TLS connections to `api` and to `billing`."""
+    """Send a request every 0.1 s and count the responses. Each opens new TLS connections to `api` and `billing`."""
     answers: Counter[str] = Counter()
     ended = threading.Event()
 

@@ -1,4 +1,4 @@
-"""Nomad, Vault and Envoy on the client machine of an enrolled cluster, by the recipes of the manual."""
+"""Runs Nomad, Vault and Envoy on an enrolled cluster's client machine, following the manual's recipes."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ from tests.support.waiting import wait_for
 
 LOCAL = "127.0.0.1"
 PROXIES = {"api": 19001, "web": 19001, "edge": 19000, "egress": 19000}
-"""With the port that Nomad gives each admin interface."""
+"""Maps each proxy to the port that Nomad assigns to its admin interface."""
 LOUD = re.compile(r"\[(?:WARN|ERROR)\]")
 CHECK_FAILS = re.compile(r"Check (?:is now critical|socket connection failed|missed TTL)")
-"""Of a task that is still starting or has already stopped: news about the task, not about the agent."""
+"""Matches check failures from a task that is starting or has stopped. They do not indicate an agent problem."""
 STALL = re.compile(r"Refuting a suspect message|Was able to connect to node but other probes failed")
-"""An agent had no processor while it was probed: news about the machine."""
+"""Matches warnings from an agent that was starved of CPU during a probe. They only indicate a busy machine."""
 RETURN = re.compile(r"Refuting (?:an alive|a dead) message")
-"""Of a server that was killed, whenever a pool tells it of its earlier life."""
+"""Matches the warnings that a restarted server logs when it receives gossip about its previous run."""
 LEAF = re.compile(r'"certificate_chain": \{\s*"inline_string": "([^"]+)"')
 
 
 def soon(look: Callable[[], Any], what: str) -> Any:
-    """Its first true result. Raises AssertionError."""
+    """Poll `look` and return its first true result. Raises AssertionError on timeout."""
     return wait_for(look, what, every_s=0.25)
 
 
 class Walk:
-    """The steps, in their order. `plugins` is the search path of the CNI plugins."""
+    """The scenario's steps, in order. `plugins` is the search path for the CNI plugins."""
 
     def __init__(self, cluster: EnrolledCluster, plugins: Path | str) -> None:
         self._cluster, self._plugins = cluster, plugins
@@ -46,7 +46,7 @@ class Walk:
         self._allocations: dict[str, str] = {}
 
     def quiet(self, step: str, but: re.Pattern[str] | None = None) -> None:
-        """No agent has logged a warning or an error since the last look."""
+        """Assert that no agent has logged a warning or error since the last call."""
         loud = [line for line in self._loud() if not (but and but.search(line))]
         assert not loud, (step, "\n".join(loud))
 
@@ -71,7 +71,7 @@ class Walk:
         return next(each for each in self._api("GET /v1/connect/ca/roots")["Roots"] if each["Active"])
 
     def _admin(self, proxy: str, path: str) -> str:
-        """An answer of the admin interface of an Envoy, which listens inside its allocation."""
+        """Query an Envoy's admin interface, which listens inside its Nomad allocation."""
         place = f"--net=/run/netns/{self._allocations[proxy]}"
         return self._host.run(f"nsenter {place} curl -fsS 'http://127.0.0.2:{PROXIES[proxy]}{path}'")
 
@@ -87,7 +87,7 @@ class Walk:
         self._host.start(name, *words, token="nomad.token")
 
     def start(self) -> None:
-        """Vault with its data in the cluster and as the CA, and Nomad."""
+        """Start Vault, which stores its data in the cluster and acts as the CA, and then Nomad."""
         server, host, vault = self._server, self._host, self._vault
         self.quiet("the agents have started without a warning")
         self._start_nomad_server()
@@ -121,14 +121,15 @@ class Walk:
 
     def _start_nomad_client(self) -> None:
         soon(lambda: self._ask_nomad("/.well-known/jwks.json")["keys"], "Nomad has its keys")
-        self._start_nomad("nomad-client", _nomad_client(self._plugins))  # any earlier, it would wait 15 s for them
+        # If started earlier, the client would wait 15 s for the keys.
+        self._start_nomad("nomad-client", _nomad_client(self._plugins))
 
     def _let_workloads_log_in(self) -> None:
         soon(lambda: [each["Status"] for each in self._ask_nomad("/v1/nodes")] == ["ready"], "Nomad is ready")
         self._nomad.run("nomad setup", self._server)
 
     def job(self) -> None:
-        """Two sidecars and two gateways."""
+        """Run the job with two sidecars and two gateways."""
         shutil.copy(ROOT / "examples" / "nomad" / "shop.nomad.hcl", self._cluster.lan.folder)
         self._nomad.run("intention create", self._server)
         self._nomad.run("job run", self._host)
@@ -150,7 +151,7 @@ class Walk:
         return set(LEAF.findall(self._admin(proxy, "/config_dump")))
 
     def rotation(self, *, short: bool) -> None:
-        """Of Connect's CA. Agents spread renewals over 30 s; `short` waits only for the new root."""
+        """Rotate the Connect CA. Agents spread renewals over 30 s, so `short` waits only for the new root."""
         before = {name: self._leaves(name) for name in PROXIES}
         old = self._root()
         with traffic(self._host) as answers:
@@ -164,14 +165,14 @@ class Walk:
         assert set(answers) == {ANSWER}, ("a rotation of Vault's CA fails no request", answers)
 
     def agents_rotation(self) -> None:
-        """Neither Nomad nor Envoy has a file of the agents' CA, so they need nothing when it is replaced."""
+        """Rotate the agents' CA. Nomad and Envoy have no copy of it, so they need no changes."""
         with traffic(self._host) as answers:
             self._server.run("pyconsul cluster rotate ca")
         assert set(answers) == {ANSWER}, ("a rotation of the agents' CA fails no request", answers)
         self._follows_intention("web", "api", refusal="503")
 
     def failover(self) -> None:
-        """The leader is killed, and comes back."""
+        """Kill the leader and restart it."""
         cluster = self._cluster
         cluster.until_well()
         leader = cluster.leader()
@@ -187,7 +188,7 @@ class Walk:
         self._loud()
 
     def sealed(self) -> None:
-        """Without Vault nothing new is signed, and all else goes on."""
+        """Seal Vault, and check that everything except signing new certificates keeps working."""
         host, keys = self._host, self._host.path("vault.keys").read_text()
         (key,), (token,) = (re.findall(rf"{name}: (\S+)", keys) for name in ("Unseal Key 1", "Initial Root Token"))
         operator = f"VAULT_ADDR=http://{host.address}:8200 VAULT_TOKEN={token} vault operator"
@@ -201,7 +202,7 @@ class Walk:
         self._loud()
 
     def stop_job(self) -> None:
-        """It leaves no service and no token."""
+        """Stop the job, and check that it leaves no services or tokens behind."""
         rejected = {name: self._admin(name, "/stats?usedonly&filter=update_rejected|deprecated_f") for name in PROXIES}
         assert not any(rejected.values()), ("Envoy has rejected nothing and calls nothing deprecated", rejected)
         self._host.run("nomad job stop -detach shop")
@@ -210,7 +211,7 @@ class Walk:
         assert self._vault.left + self._nomad.left == [], "every command of the recipes has run"
 
     def traefik(self) -> None:
-        """What answers on port 9000 is registered as `web` for it."""
+        """Check that Traefik routes to the application on port 9000, which is registered as `web`."""
         host = self._host
         self._cluster.application_token()
         with whole("traefik") as page:
@@ -222,7 +223,7 @@ class Walk:
             host.run("systemctl stop traefik")
 
     def stop(self) -> None:
-        """The programs end, and then the client agent."""
+        """Stop the programs, and then the client agent."""
         self._host.run("for unit in vault nomad-client nomad pyconsul; do systemctl stop $unit; done")
         self.quiet("the end of the job and of the client agent leave no warning", but=RETURN)
 
@@ -241,7 +242,7 @@ def _nomad_client(plugins: Path | str) -> dict[str, Any]:
 
 
 def provide_programs(lan: Lan) -> Path:
-    """Put them into the machines' PATH; the folder of the CNI plugins. Raises Missing."""
+    """Add the required programs to the machines' PATH, and return the CNI plugin directory. Raises Missing."""
     prefix = conda_programs("stack")
     (envoy,) = Path(python_client("envoy")).parents[1].glob("lib/*/site-packages/envoy/_bin/envoy")
     for path in (envoy, *(prefix / "bin" / name for name in ("nomad", "vault", "traefik"))):

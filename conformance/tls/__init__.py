@@ -1,1 +1,1 @@
-"""Checks of TLS: recorded scenarios, and `auto_encrypt` with real agents."""
+"""TLS tests: recorded scenarios, and `auto_encrypt` with Consul agents."""

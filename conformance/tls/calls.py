@@ -1,4 +1,4 @@
-"""The connections that a scenario about TLS makes itself: HTTPS, and single calls on the server port."""
+"""The connections that a TLS scenario opens: HTTPS requests and single calls on the server port."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ VERSIONS = {
 
 
 def context_of(options: Mapping[str, Any], certificates: Path) -> ssl.SSLContext:
-    """`ca` and `cert` are names of files, `max` is a version, `ciphers` OpenSSL's names, `alpn` a list."""
+    """Build a TLS context from a step's options.
+
+    `ca` and `cert` are file names, `max` is a TLS version, `ciphers` uses OpenSSL's names, and `alpn` is a list.
+    """
     made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     made.load_verify_locations(certificates / f"{options.get('ca', 'ca')}.pem")
     if not options.get("verify", True):
@@ -33,7 +36,7 @@ def context_of(options: Mapping[str, Any], certificates: Path) -> ssl.SSLContext
     if "max" in options:
         made.set_ciphers("ALL:@SECLEVEL=0")
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # old versions are what is asked for
+            warnings.simplefilter("ignore", DeprecationWarning)  # the scenarios use old TLS versions on purpose
             made.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
             made.maximum_version = VERSIONS[options["max"]]
     if "ciphers" in options:
@@ -44,7 +47,7 @@ def context_of(options: Mapping[str, Any], certificates: Path) -> ssl.SSLContext
 
 
 def refusal(error: Exception) -> dict[str, str]:
-    """Only the kind is compared: which alert comes, and whether in time, is up to libraries."""
+    """Classify a refusal. Only its kind is compared, as the exact alert and its timing depend on the TLS library."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return {"error": "we do not trust the peer", "detail": error.verify_message}
     if isinstance(error, ConnectionRefusedError):
@@ -55,14 +58,14 @@ def refusal(error: Exception) -> dict[str, str]:
 
 
 class Caller:
-    """Connects to agents at one address with the certificates of one folder."""
+    """Connects to agents at one address with the certificates from one directory."""
 
     def __init__(self, address: str, certificates: Path) -> None:
         self._address = address
         self._certificates = certificates
 
     def _connect(self, port: int, tls: Mapping[str, Any] | None, first: bytes = b"") -> socket.socket:
-        """TCP, then `first` in clear, then TLS if there are options for it."""
+        """Open a TCP connection, send `first` unencrypted, then start TLS if there are TLS options."""
         plain = socket.create_connection((self._address, port), timeout=TIMEOUT_S)
         try:
             plain.sendall(first)
@@ -82,7 +85,7 @@ class Caller:
         body: str | None,
         headers: Mapping[str, str],
     ) -> tuple[dict[str, Any], str]:
-        """The answer, and the certificate that came with it. Raises OSError, HTTPException."""
+        """Send a request, and return the response and the server's certificate. Raises OSError or HTTPException."""
         with self._connect(port, tls) as sock:
             connection = http.client.HTTPConnection(self._address, port)
             connection.sock = sock
@@ -101,7 +104,10 @@ class Caller:
     def rpc(
         self, port: int, tls: Mapping[str, Any] | None, first: list[int | None], method: str, body: Any
     ) -> dict[str, Any]:
-        """One call on the server port; `first` are the bytes before and inside TLS. Raises OSError, EOFError."""
+        """Make one call on the server port.
+
+        `first` has the bytes to send before and inside TLS. Raises OSError or EOFError.
+        """
         outer, *inner = first
         with self._connect(port, tls, b"" if outer is None else bytes([outer])) as sock:
             request = netrpc.encode_request(1, method, msgpack.packb(body, use_bin_type=False))

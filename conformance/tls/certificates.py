@@ -1,4 +1,4 @@
-"""Certificates as scenarios about TLS need them, and what matters of one that somebody else has made."""
+"""Creates the certificates for the TLS scenarios, and summarizes the certificates that agents issue."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ YEARS_FROM_HOURS = 8760
 
 
 def openssl(*arguments: str, text: str = "") -> str:
-    """What the command prints; its complaints too when it fails."""
+    """Run openssl and return its output, including its error messages if it fails."""
     done = subprocess.run(["openssl", *arguments], input=text, capture_output=True, text=True)
     return done.stdout + (done.stderr if done.returncode else "")
 
 
 def make_files(folder: Path, address: str) -> None:
-    """`NAME.pem` and `NAME-key.pem` in a new folder: all signed by `ca`, but `stranger`, which is `other-ca`'s."""
+    """Write `NAME.pem` and `NAME-key.pem` files to a new directory.
+
+    `other-ca` signs `stranger`, and `ca` signs the rest.
+    """
     folder.mkdir()
     ours, other = (Authority(name, make_key=p256_key) for name in ("Test ca", "Test other-ca"))
     pairs = {
@@ -39,7 +42,7 @@ def make_files(folder: Path, address: str) -> None:
 
 
 def describe(pem: str, roots: str = "", key: str = "") -> dict[str, Any]:
-    """What matters of the first certificate in `pem`; the others must lead to `roots`, `key` must fit."""
+    """Summarize the first certificate in `pem`. The others must chain to `roots`, and `key` must match."""
     text = openssl("x509", "-noout", "-text", "-nameopt", "RFC2253", text=pem)
     if "Subject:" not in text:
         return {"error": "no certificate", "detail": pem[:200]}

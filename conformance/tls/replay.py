@@ -1,7 +1,8 @@
-"""Replays a recorded scenario about TLS: does an agent answer, refuse and complain as the recorded 1.10.11 did?
+"""Replays a recorded TLS scenario, and compares the agent's responses, refusals and errors with Consul 1.10.11's.
 
-Each step of a scenario has one of the keys `do` (HTTP), `rpc` (a call on the server port), `cert`, `csr`, `cli`, `log`,
-`sleep`, `launch`, `fails`, `install`. What differs by nature has a name in the transcripts; `detail` is not compared.
+Each step has one of the keys `do` (HTTP), `rpc` (a call on the server port), `cert`, `csr`, `cli`, `log`, `sleep`,
+`launch`, `fails` or `install`. Values that vary between runs appear as named placeholders in the transcripts. `detail`
+is not compared.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ BASE: dict[str, Any] = {
 }  # fmt: skip
 SAID = re.compile(r"(?:==> (?!Starting|Log data)|Error starting agent: error=)(.*)", re.DOTALL)
 PLACE = re.compile(r" \([^()]*config\.json:\d+[^()]*\)")
-"""Where a setting stands, which our agent adds."""
+"""Matches a setting's file position, which pyconsul adds to its messages."""
 
 Step = Mapping[str, Any]
 
 
 class Agent(AgentProcess):
-    """One agent of a scenario, with a block of ports of its own at the address that all share."""
+    """One of a scenario's agents. All agents share an address, and each has its own block of ports."""
 
     def __init__(self, name: str, place: int, spec: Step, root: Path, address: str, command: str) -> None:
         self.name, self.spec, self.place = name, spec, place
@@ -53,7 +54,7 @@ class Agent(AgentProcess):
         self._seen = 0
 
     def launch(self, changes: Step, certificates: Path, fill: Callable[[Any], Any], *, fresh: bool) -> None:
-        """Write its configuration and start it, `fresh` without what it knew."""
+        """Write the agent's configuration and start it. With `fresh`, delete its data first."""
         if fresh:
             shutil.rmtree(self.directory, ignore_errors=True)
         (self.directory / "data").mkdir(parents=True, exist_ok=True)
@@ -75,12 +76,14 @@ class Agent(AgentProcess):
         self.start()
 
     def recent(self) -> str:
-        """What it printed since its last start."""
+        """Return the agent's output since it was last started."""
         return self.log()[self._seen :]
 
     def wait_ready(self, *, registered: bool = True) -> None:
-        """Until HTTP answers, a server has `registered` itself, which it can only with a leader, and a client that
-        joins knows its server. Raises NotReady.
+        """Wait until the agent is ready. Raises NotReady.
+
+        HTTP must respond, and a joining client must know its server. With `registered`, a server must also have
+        registered itself, which requires a leader.
         """
         path, sign = "/v1/agent/self", b"{"
         if registered and self.config["server"]:
@@ -101,7 +104,7 @@ class Agent(AgentProcess):
 
 
 class Names:
-    """Gives what differs from run to run a name, the same thing always the same one."""
+    """Replaces run-specific values with placeholders. Equal values always get the same placeholder."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -111,11 +114,11 @@ class Names:
         self._pems: dict[str, str] = {}
 
     def learn(self, variables: Mapping[str, str]) -> None:
-        """Folders and ports, by the names that scenarios use."""
+        """Register directories and ports under the names that the scenarios use."""
         self._known = {value: f"<{name}>" for name, value in variables.items() if not name.startswith("pem.")}
 
     def named(self, value: Any) -> Any:
-        """`value` as a transcript has it."""
+        """Return `value` with placeholders, as it appears in a transcript."""
         if isinstance(value, dict):
             kept = (key for key in value if key != "SerialNumber")
             return {key: "<index>" if key.endswith("Index") else self.named(value[key]) for key in kept}
@@ -131,7 +134,8 @@ class Names:
             return self._digests.setdefault(value, f"<hex {len(self._digests) + 1}>")
         value = re.sub(r"\b(pri|sec)-[a-z0-9]{7,8}\.", r"\1-<uid>.", value)
         value = re.sub(r"-----BEGIN ([A-Z ]+)-----.*?-----END \1-----\n?", self._pem, value, flags=re.DOTALL)
-        for known in sorted(self._known, key=len, reverse=True):  # last: what is random may have the digits of a port
+        # Replace these last, as a random value may contain a port's digits.
+        for known in sorted(self._known, key=len, reverse=True):
             value = re.sub(rf"(?<!\d){re.escape(known)}(?!\d)", self._known[known], value)
         return re.sub(r"\b\d{30,}\b", "<number>", value.replace(self._address, "127.0.0.1"))
 
@@ -140,7 +144,7 @@ class Names:
 
 
 class Run:
-    """The agents of one scenario and what its steps gave."""
+    """One scenario's agents and the results of its steps."""
 
     def __init__(self, scenario: Step, address: str, command: str, peer_command: str) -> None:
         self._scenario = scenario
@@ -163,7 +167,7 @@ class Run:
         self._variables |= {f"pem.{file.stem}": file.read_text() for file in self._certificates.glob("*.pem")}
 
     def observe(self) -> list[Any]:
-        """Start the agents, do the steps, stop all. Raises NotReady."""
+        """Start the agents, run the steps and stop the agents. Raises NotReady."""
         now = [agent for agent in self._agents.values() if not agent.spec.get("later")]
         try:
             for agent in now:
@@ -177,7 +181,7 @@ class Run:
             shutil.rmtree(self._root, ignore_errors=True)
 
     def _fill(self, value: Any) -> Any:
-        """Variables in all texts. A text that is only a port becomes a number; the recorded address becomes ours."""
+        """Substitute variables and this run's address in all strings. A string that is only a port becomes a number."""
         if isinstance(value, dict):
             return {key: self._fill(inner) for key, inner in value.items()}
         if isinstance(value, list):
@@ -204,7 +208,7 @@ class Run:
         return {}
 
     def _ask(self, step: Step) -> dict[str, Any]:
-        """Again and again, until everything is there that the step waits for."""
+        """Repeat a request until the response contains everything that the step is waiting for."""
         agent, wanted = self._agent(step), self._fill(step.get("until", []))
         last: dict[str, Any] = {}
 
@@ -246,7 +250,7 @@ class Run:
         return {}
 
     def _refuse(self, step: Step) -> dict[str, Any]:
-        """An agent that must not start: what it says instead."""
+        """Launch an agent that must fail to start, and return its error output."""
         agent = self._agents[step["fails"]]
         agent.launch(step.get("config", {}), self._certificates, self._fill, fresh=True)
         try:
@@ -292,7 +296,10 @@ class Run:
 
 
 def _kept(step: Step, result: dict[str, Any]) -> dict[str, Any]:
-    """`match` makes texts equal that differ only behind a pattern; `keep` names the paths of a body that count."""
+    """Reduce a result to the parts that are compared.
+
+    All texts that contain the `match` pattern count as equal, and `keep` selects paths in the body.
+    """
     for field in ("body", "stderr"):
         if "match" in step and re.search(step["match"], str(result.get(field))):
             result["detail"], result[field] = result[field], f"like {step['match']}"
@@ -313,7 +320,7 @@ def _at(value: Any, path: str) -> Any:
 
 
 def differences(recorded: Any, seen: Any, path: str = "") -> list[str]:
-    """Where `seen` is not what was recorded."""
+    """Find the places where `seen` differs from the recording."""
     if isinstance(recorded, dict) and isinstance(seen, dict):
         keys = [key for key in {**recorded, **seen} if key != "detail"]
         pairs = ((f"{path}.{key}", recorded.get(key, "(absent)"), seen.get(key, "(absent)")) for key in keys)
@@ -324,7 +331,7 @@ def differences(recorded: Any, seen: Any, path: str = "") -> list[str]:
 
 
 def names() -> list[str]:
-    """Every scenario."""
+    """List all scenarios."""
     folder = FOLDER / "scenarios"
     return sorted(str(path.relative_to(folder).with_suffix("")) for path in folder.rglob("*.json"))
 
@@ -341,7 +348,7 @@ HASHICORP_NAME = ",O=HashiCorp Inc.,postalCode=94105,street=101 Second Street,L=
 
 
 def replay(name: str, address: str, command: str, peer_command: str) -> list[str]:
-    """Run one scenario; what differs from its transcript."""
+    """Run one scenario and return its differences from the transcript."""
     scenario = json.loads((FOLDER / "scenarios" / f"{name}.json").read_text())
     recorded = json.loads((FOLDER / "transcripts" / f"{name}.json").read_text().replace(HASHICORP_NAME, ""))
     try:

@@ -1,1 +1,1 @@
-"""Recorded bytes of gossip, RPC and raft, and their checks; replay.py runs them."""
+"""Recorded gossip, RPC and Raft bytes, and the checks that compare pyconsul with them."""

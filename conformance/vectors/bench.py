@@ -44,24 +44,24 @@ from pyconsul_agent.state.store import Store
 
 
 class Silent:
-    """A log that nobody reads; an error is one of the comparison."""
+    """A logger that discards everything except errors, which fail the comparison."""
 
     def event(self, name: str, /, **fields: object) -> None:
-        """Not kept."""
+        """Discard the event."""
 
     trace = debug = info = warn = event
 
     def error(self, message: str, /, **pairs: object) -> None:
-        """An internal error."""
+        """Fail the comparison because of an internal error."""
         raise AssertionError(f"{message}: {pairs}")
 
     def named(self, name: str) -> Silent:
-        """Itself."""
+        """Return this same logger."""
         return self
 
 
 class Leading:
-    """Leads for ever."""
+    """A leadership stub that is always the leader."""
 
     is_leader = True
     leader_address = "127.0.0.1:8300"
@@ -69,11 +69,11 @@ class Leading:
     lease_valid = True
 
     async def verify(self) -> None:
-        """Always."""
+        """Confirm leadership unconditionally."""
 
 
 class Proposals:
-    """Takes down what would be written; `commit` then says what came of it."""
+    """Records proposed writes instead of replicating them. `commit` provides their results."""
 
     is_leader = True
 
@@ -82,16 +82,16 @@ class Proposals:
         self.commit: Callable[[], Any] = lambda: None
 
     async def apply(self, kind: int, body: bytes) -> Any:
-        """The recorded result."""
+        """Record a proposal and return the result from the recording."""
         self.made.append(bytes([kind]) + body)
         return self.commit()
 
     async def barrier(self) -> None:
-        """Nothing to wait for."""
+        """Return immediately, since no writes are pending."""
 
 
 class Bench:
-    """HTTP down to a store, in one process."""
+    """The stack from the HTTP handlers down to the store, in one process."""
 
     def __init__(
         self, datacenter: str, *, connect_enabled: bool, node: str = "s1", session_ttl_min_s: float = 10.0
@@ -165,21 +165,21 @@ class Bench:
         )  # fmt: skip
 
     def uuid(self) -> str:
-        """The ID that the recording has, or one that is never used again."""
+        """Return the ID from the recording, or else a new unique ID."""
         return self.next_id or f"00000000-0000-0000-0000-{next(self.ids):012d}"
 
     async def call(self, method: Any, request: Any) -> Any:
-        """A call of the agent above."""
+        """Handle an RPC from the HTTP layer."""
         return await unguarded(self._endpoints[method.name])(request)
 
     def body_limit(self, path: str) -> tuple[int, str]:
-        """How large a body sent there may be, in bytes, and the setting that says so."""
+        """Return the body size limit for a path in bytes, and the setting that controls it."""
         located = self._pipeline.locate(path, "PUT")
         assert isinstance(located, Target) and located.route is not None and located.route.body_bytes_max is not None
         return located.route.body_bytes_max, located.route.body_setting
 
     def ask(self, method: str, path: str, body: bytes = b"", token: str = "") -> tuple[int, dict[str, str], bytes]:
-        """Status, headers and body of an HTTP call."""
+        """Make an HTTP call and return its status, headers and body."""
         located = self._pipeline.locate(path, method)
         assert isinstance(located, Target), path
         headers = {"x-consul-token": token} if token else {}
@@ -190,7 +190,7 @@ class Bench:
 
 
 class Recorded:
-    """The recorded log, applied up to the call at hand."""
+    """The recorded log, applied up to the current call."""
 
     def __init__(self, folder: Path) -> None:
         self.bench = Bench("dc1", connect_enabled=True, node="s3", session_ttl_min_s=1.0)
@@ -198,7 +198,7 @@ class Recorded:
         self._applied = 0
 
     def up_to(self, index: int) -> Any:
-        """Apply what is missing; returns the last result."""
+        """Apply the remaining entries up to `index`, and return the last result."""
         result = None
         while self._applied < index:
             self._applied += 1
@@ -207,5 +207,5 @@ class Recorded:
         return result
 
     def data(self, after: int, up_to: int) -> bytes:
-        """The command that entries hold, in pieces or not."""
+        """Return the command in a range of entries, reassembling it if it was chunked."""
         return b"".join(self._entries[index].data or b"" for index in range(after + 1, up_to + 1))

@@ -1,7 +1,4 @@
-"""What a check of recorded bytes is: a named case that passes or raises, or the name of a message that has no code yet.
-
-Nothing here knows what is compared.
-"""
+"""Generic building blocks for vector checks: named cases, and skips for messages that are not implemented."""
 
 from __future__ import annotations
 
@@ -16,12 +13,12 @@ SHOWN_CHARACTERS = 400
 
 
 class Mismatch(AssertionError):
-    """Ours is not what was recorded."""
+    """pyconsul's result differs from the recording."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """A check by name. `check` returns when all is equal and raises otherwise."""
+    """A named check. `check` returns if everything matches, and raises otherwise."""
 
     name: str
     check: Callable[[], None]
@@ -29,7 +26,7 @@ class Case:
 
 @dataclass(frozen=True)
 class Skip:
-    """A vector that cannot be compared because `message` has no code yet."""
+    """A vector that cannot be compared because `message` is not implemented."""
 
     name: str
     message: str
@@ -48,18 +45,18 @@ def holds(condition: object, what: str) -> None:
 
 
 def short(value: object) -> str:
-    """A value for a message."""
+    """Abbreviate a value for use in an error message."""
     text = value.hex() if isinstance(value, bytes) else repr(value)
     return text if len(text) <= SHOWN_CHARACTERS else f"{text[:SHOWN_CHARACTERS]}... ({len(text)} characters)"
 
 
 def load(folder: Path, name: str) -> Any:
-    """The JSON file `name` (without its ending) of an area's folder."""
+    """Load the JSON file `name`, given without its extension, from a vector directory."""
     return json.loads((folder / f"{name}.json").read_text())
 
 
 def data_of(value: dict[str, Any] | None) -> bytes | None:
-    """The data of a recorded log entry: all of it, or its long run described."""
+    """Return a recorded log entry's data, expanding a run-length description if necessary."""
     if value is None:
         return None
     if "hex" in value:

@@ -1,7 +1,7 @@
-"""What a real server's HTTP API answered of a state, asked of ours: from restored snapshots, and call by call of a log.
+"""Compares pyconsul's HTTP responses with Consul's, on restored snapshots and for each call in a recorded log.
 
-Everything runs in this process, without network or time: the HTTP handlers call the endpoints, the endpoints read the
-restored store, and what they propose is taken down instead of replicated.
+Everything runs in this process, without a network or clock. The HTTP handlers call the endpoints, the endpoints read
+the restored store, and their proposals are recorded instead of replicated.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go import gojson
 
 SNAPSHOTS = {"snapA": "dc1", "snapB": "dc-x"}
-"""By datacenter. (A real server refuses the third one: its nodes are spelled in two ways.)"""
+"""Maps each snapshot to its datacenter. Consul rejects the third snapshot, which spells a node name in two ways."""
 NOT_OF_THE_STATE = ("/v1/operator/raft/", "/v1/catalog/datacenters")
-"""Answered from raft's own configuration and from gossip."""
+"""Paths that are served from the Raft configuration or from gossip instead of the state store."""
 TOKEN = "aaaaaaaa-bbbb-cccc-dddd-eeeeeeeeeeee"
-"""What the recorded calls carried."""
+"""The token used in the recorded calls."""
 
 
 # --- restored snapshots -------------------------------------------------------------------------------------------
 
 
 def restored(folder: Path, name: str) -> Bench:
-    """A bench over a recorded snapshot."""
+    """Return a `Bench` with a recorded snapshot restored."""
     bench = Bench(SNAPSHOTS[name], connect_enabled=name == "snapA")
     with tarfile.open(folder / f"{name}.snap") as archive:
         file = archive.extractfile("state.bin")
@@ -44,7 +44,7 @@ def restored(folder: Path, name: str) -> Bench:
 
 
 def answered(bench: Bench, path: str, recorded: dict[str, Any]) -> None:
-    """An answer is the recorded one: status, index and body."""
+    """Check that a response's status, index and body match the recording."""
     status, headers, body = bench.ask("GET", path)
     same(status, recorded["status"], f"status of {body[:200]!r}")
     if recorded["index"] is not None:
@@ -55,14 +55,14 @@ def answered(bench: Bench, path: str, recorded: dict[str, Any]) -> None:
 
 
 def without_order(value: Any, path: str) -> Any:
-    """Tags of services come in any order, and so do instances of the same name."""
+    """Sort service tags and instances with the same name, whose order is unspecified."""
     if path == "/v1/catalog/services" and isinstance(value, dict):
         return {name: sorted(tags) for name, tags in value.items()}
     return value
 
 
 def acl_rows(bench: Bench, path: str) -> Any:
-    """What an ACL path would show, if ACLs were on: the rows themselves, since no endpoint serves them yet."""
+    """Return the rows that an ACL path would show if ACLs were enabled, reading them directly from the store."""
     tables = bench.store.tables
     what, _, wanted = path.removeprefix("/v1/acl/").partition("/")
     if what == "token":
@@ -81,12 +81,12 @@ def acl_rows(bench: Bench, path: str) -> Any:
 
 
 def stub(form: Any, row: Any, **more: Any) -> Any:
-    """A row as lists show it: some of its fields."""
+    """Reduce a row to the fields that appear in list responses."""
     return form(**{name: getattr(row, name) for name in form.__struct_fields__ if hasattr(row, name)}, **more)
 
 
 def acl_shown(bench: Bench, path: str, recorded: dict[str, Any]) -> None:
-    """The rows of an ACL table, and the table's index."""
+    """Check an ACL table's rows and index against the recording."""
     same(json.loads(gojson.encode(acl_rows(bench, path))), recorded["body"], "body")
     kind = path.split("/")[3]
     table = f"acl-{kind if kind.endswith('s') else {'policy': 'policies'}.get(kind, kind + 's')}"
@@ -94,7 +94,7 @@ def acl_shown(bench: Bench, path: str, recorded: dict[str, Any]) -> None:
 
 
 def snapshot_cases(folder: Path) -> Iterator[Case]:
-    """Every recorded answer of two snapshots."""
+    """Yield a case for each response recorded from the two snapshots."""
     for name in SNAPSHOTS:
         bench = restored(folder, name)
         for path, recorded in load(folder, f"{name}.api")["api"].items():
@@ -110,7 +110,7 @@ TIMES = (b"LegacyCreateTime", b"LegacyUpdateTime", b"CreatedAt", b"UpdatedAt")
 
 
 def body_of(op: dict[str, Any]) -> bytes:
-    """What was sent."""
+    """Return a recorded call's request body."""
     if "body_hex" in op:
         return bytes.fromhex(op["body_hex"])
     if "body_fill" in op:
@@ -119,21 +119,21 @@ def body_of(op: dict[str, Any]) -> bytes:
 
 
 def same_command(ours: bytes, theirs: bytes) -> None:
-    """The same command but for times."""
+    """Check that two commands are equal, ignoring timestamps."""
     same(ours[0], theirs[0], "command")
     for path, mine, recorded in differences(shape(ours), shape(theirs), ""):
         same(mine, recorded, path)
 
 
 def shape(command: bytes) -> Any:
-    """What a command holds; the one for config entries has a form of its own inside."""
+    """Decode a command for comparison. Config entry commands have their own nested encoding."""
     if command[0] == CommandType.CONFIG_ENTRY:
         return msgpack.decode(ConfigEntryRequest, command[1:])
     return msgpack.unpack(command[1:])
 
 
 def id_made(command: bytes) -> str:
-    """The ID that the server chose for what it creates; empty if there is none."""
+    """Return the ID that the server generated for a new object, or an empty string."""
     found: Any = b""
     if command[:1] == bytes([CommandType.SESSION]):
         found = msgpack.unpack(command[1:])[b"Session"][b"ID"]
@@ -146,7 +146,7 @@ def id_made(command: bytes) -> str:
 
 
 def differences(ours: Any, theirs: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
-    """Paths at which two values differ, but for times."""
+    """Find the paths at which two values differ, ignoring timestamps."""
     if isinstance(ours, dict) and isinstance(theirs, dict) and ours.keys() == theirs.keys():
         for name, value in ours.items():
             if name not in TIMES:
@@ -159,7 +159,7 @@ def differences(ours: Any, theirs: Any, path: str) -> Iterator[tuple[str, Any, A
 
 
 def replayed(recorded: Recorded, op: dict[str, Any]) -> None:
-    """A call before whose command the log stands: the command and the answer."""
+    """Replay a call on the state just before its log entry, and compare the command and the response."""
     before, after = op["raft_index_before"], op["raft_index_after"]
     recorded.up_to(before)
     bench = recorded.bench
@@ -176,7 +176,7 @@ def replayed(recorded: Recorded, op: dict[str, Any]) -> None:
 
 
 def op_cases(folder: Path) -> Iterator[Case]:
-    """Every call of the recorded cluster, one after the other."""
+    """Yield a case for each call to the recorded cluster, in order."""
     recorded = Recorded(folder)
     for op in load(folder, "http_ops_c1"):
         title = f"http_ops_c1 {op['raft_index_before']} {op['label']}"
@@ -184,6 +184,6 @@ def op_cases(folder: Path) -> Iterator[Case]:
 
 
 def cases(folder: Path) -> Iterator[Case]:
-    """Every comparison over HTTP."""
+    """Yield all HTTP cases."""
     yield from snapshot_cases(folder)
     yield from op_cases(folder)

@@ -1,8 +1,8 @@
-"""Calls of the recorded log whose requests no endpoint here turns into commands, judged from the command on.
+"""Checks the recorded calls that the bench cannot replay from their requests, starting from their log entries.
 
-ACLs and the CA have no endpoints yet, and an agent's own calls reach the log by way of its gossip and anti-entropy.
-What was answered is told by the state before and after the entries that the call left: rows as they were shown, what is
-gone, what never was. A call that left none must have had a reason that the state confirms.
+The bench does not handle ACL and CA writes, and agent-local calls reach the log through gossip and anti-entropy. So
+each recorded response is checked against the state before and after the call's entries. If a call wrote no entry, the
+state must confirm the reason.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ from pyconsul_agent.structs.acl import ACL
 from pyconsul_agent.wire.go import gojson
 
 NODE = "s3"
-"""The agent that was asked."""
+"""The agent that received the calls."""
 Op = dict[str, Any]
 Check = Callable[[Recorded, Op], None]
 
 
 def json_of(value: Any) -> Any:
-    """A row as the API shows it."""
+    """Return a row as the API presents it."""
     return json.loads(gojson.encode(value))
 
 
 def shown(bench: Bench, path: str) -> Any:
-    """What our own API answers."""
+    """Return pyconsul's response for a path."""
     status, _, body = bench.ask("GET", path)
     same(status, 200, f"status of {path}")
     return json.loads(body)
@@ -50,7 +50,7 @@ def shown(bench: Bench, path: str) -> Any:
 
 
 def acl_row(bench: Bench, kind: str, key: str) -> Any:
-    """A row of an ACL table by its identity, or None."""
+    """Return the ACL row with this ID, or None."""
     tables = bench.store.tables
     rows, identity = {
         "token": (tables.acl_tokens, "accessor_id"),
@@ -63,7 +63,7 @@ def acl_row(bench: Bench, kind: str, key: str) -> Any:
 
 
 def acl_put(recorded: Recorded, op: Op) -> None:
-    """What was created or changed is the row, field for field, and holds what was asked for."""
+    """Check that the created or updated row matches both the response and the request."""
     recorded.up_to(op["raft_index_after"])
     answer, kind = json.loads(op["response"]), op["path"].split("/")[3]
     key = answer[{"token": "AccessorID", "auth-method": "Name"}.get(kind, "ID")]
@@ -76,7 +76,7 @@ def acl_put(recorded: Recorded, op: Op) -> None:
 
 
 def acl_delete(recorded: Recorded, op: Op) -> None:
-    """What was deleted was there, and is gone."""
+    """Check that the deleted row existed before the call and is gone afterwards."""
     kind, key = op["path"].split("/")[3:5]
     recorded.up_to(op["raft_index_before"])
     holds(acl_row(recorded.bench, kind, key) is not None, f"{kind} {key} was there")
@@ -86,7 +86,7 @@ def acl_delete(recorded: Recorded, op: Op) -> None:
 
 
 def acl_bootstrap_again(recorded: Recorded, op: Op) -> None:
-    """The bootstrap was over: the index that would reset it is the one of the answer."""
+    """Check that a repeated bootstrap reported the reset index that is in the state."""
     recorded.up_to(op["raft_index_before"])
     index = recorded.bench.store.index("acl-token-bootstrap")
     text = f"Permission denied: ACL bootstrap no longer allowed (reset index: {index})"
@@ -94,12 +94,12 @@ def acl_bootstrap_again(recorded: Recorded, op: Op) -> None:
 
 
 def secret(bench: Bench, secret_id: str) -> Any:
-    """The token with that secret, or None."""
+    """Return the token with this secret, or None."""
     return next((row for row in bench.store.tables.acl_tokens.scan() if row.secret_id == secret_id), None)
 
 
 def legacy(row: Any) -> Any:
-    """A token in the form of before 1.4."""
+    """Convert a token to the format used before Consul 1.4."""
     return json_of(
         ACL(
             id=row.secret_id, name=row.description, type=row.type, rules=row.rules,
@@ -109,14 +109,14 @@ def legacy(row: Any) -> Any:
 
 
 def legacy_create(recorded: Recorded, op: Op) -> None:
-    """A token of the old kind is there under the ID of the answer."""
+    """Check that a legacy token exists with the ID from the response."""
     recorded.up_to(op["raft_index_after"])
     row = legacy(secret(recorded.bench, json.loads(op["response"])["ID"]))
     same({name: row[name] for name in ("Name", "Type", "Rules")}, json.loads(op["body"]), "token")
 
 
 def legacy_list(recorded: Recorded, op: Op) -> None:
-    """The tokens of the old kind."""
+    """Check the list of legacy tokens."""
     recorded.up_to(op["raft_index_after"])
     rows = [legacy(row) for row in recorded.bench.store.tables.acl_tokens.scan() if row.type]
     by_id = sorted(rows, key=lambda row: str(row["ID"]))
@@ -124,7 +124,7 @@ def legacy_list(recorded: Recorded, op: Op) -> None:
 
 
 def legacy_destroy(recorded: Recorded, op: Op) -> None:
-    """The token with that secret was there, and is gone."""
+    """Check that the legacy token existed before the call and is gone afterwards."""
     key = op["path"].rpartition("/")[2]
     recorded.up_to(op["raft_index_before"])
     holds(secret(recorded.bench, key) is not None, "it was there")
@@ -136,12 +136,12 @@ def legacy_destroy(recorded: Recorded, op: Op) -> None:
 
 
 def checks(bench: Bench) -> dict[str, Any]:
-    """The checks of the node by ID."""
+    """Return the node's checks, keyed by ID."""
     return {row["CheckID"]: row for row in shown(bench, f"/v1/health/node/{NODE}")}
 
 
 def service_registered(recorded: Recorded, op: Op) -> None:
-    """The service and its check came into the catalog."""
+    """Verify that the service and its check were added to the catalog."""
     recorded.up_to(op["raft_index_after"])
     asked = json.loads(op["body"])
     service = shown(recorded.bench, f"/v1/catalog/node/{NODE}")["Services"][asked["Name"]]
@@ -151,7 +151,7 @@ def service_registered(recorded: Recorded, op: Op) -> None:
 
 
 def check_passed(recorded: Recorded, op: Op) -> None:
-    """The check's status and output came into the catalog."""
+    """Verify that the check's status and output reached the catalog."""
     recorded.up_to(op["raft_index_after"])
     url = urlsplit(op["path"])
     check = checks(recorded.bench)[url.path.rpartition("/")[2]]
@@ -159,7 +159,7 @@ def check_passed(recorded: Recorded, op: Op) -> None:
 
 
 def service_gone(recorded: Recorded, op: Op) -> None:
-    """The service left the catalog, with its check."""
+    """Verify that the service and its check were removed from the catalog."""
     name = op["path"].rpartition("/")[2]
     recorded.up_to(op["raft_index_after"])
     holds(name not in shown(recorded.bench, f"/v1/catalog/node/{NODE}")["Services"], "no such service")
@@ -167,7 +167,7 @@ def service_gone(recorded: Recorded, op: Op) -> None:
 
 
 def maintenance(recorded: Recorded, op: Op) -> None:
-    """The check of a node in maintenance came or went."""
+    """Verify that the node's maintenance check was added or removed."""
     recorded.up_to(op["raft_index_after"])
     query = parse_qs(urlsplit(op["path"]).query)
     check = checks(recorded.bench).get("_node_maintenance")
@@ -179,16 +179,16 @@ def maintenance(recorded: Recorded, op: Op) -> None:
 
 
 def leaf(recorded: Recorded, op: Op) -> None:
-    """A certificate's number is the one that the log gave out last."""
+    """Check that a certificate has the serial number most recently allocated in the log."""
     recorded.up_to(op["raft_index_after"])
     given = recorded.bench.store.index("connect-ca-builtin-serial")
-    # The answer is cut off before its end, so only its beginning can be read.
+    # The recorded response is truncated, so only its beginning can be read.
     number = op["response"].split('"SerialNumber":"', 1)[1].split('"', 1)[0]
     same(given, int(number, 16), "serial number")
 
 
 def ca_configured(recorded: Recorded, op: Op) -> None:
-    """The configuration of the CA is what was sent."""
+    """Check that the CA configuration matches the request."""
     recorded.up_to(op["raft_index_after"])
     config = connect_ca.config(recorded.bench.store, WatchSet())[1]
     if config is None:
@@ -201,14 +201,14 @@ def ca_configured(recorded: Recorded, op: Op) -> None:
 
 
 def left_nothing(recorded: Recorded, op: Op) -> Bench:
-    """The state at a call that left no entry."""
+    """Return the state at the time of a call that wrote no log entry."""
     same(op["raft_index_after"], op["raft_index_before"], "index after")
     recorded.up_to(op["raft_index_before"])
     return recorded.bench
 
 
 def unknown_service(recorded: Recorded, op: Op) -> None:
-    """A check for a service that the node does not have; ACLs were on, so the endpoint looked before it wrote."""
+    """Verify the rejection of a check for a missing service. With ACLs on, Consul rejected it before writing."""
     bench, asked = left_nothing(recorded, op), json.loads(op["body"])
     check = asked["Check"]
     services = shown(bench, f"/v1/catalog/node/{asked['Node']}")["Services"]
@@ -217,7 +217,7 @@ def unknown_service(recorded: Recorded, op: Op) -> None:
 
 
 def unknown_session(recorded: Recorded, op: Op) -> None:
-    """A session that is not there; ACLs were on, so the endpoint looked before it wrote. Ours answers the same."""
+    """Check that an unknown session gets the recorded response. With ACLs on, Consul looked it up before writing."""
     bench = left_nothing(recorded, op)
     same(shown(bench, f"/v1/session/info/{op['path'].rpartition('/')[2]}"), [], "sessions")
     bench.proposals.commit = lambda: None
@@ -226,7 +226,7 @@ def unknown_session(recorded: Recorded, op: Op) -> None:
 
 
 def unknown_member(recorded: Recorded, op: Op) -> None:
-    """A node that nobody knows cannot be forced to leave: our server refuses it in the recorded words."""
+    """Check that force-leave of an unknown node fails with the recorded message."""
     bench, name = left_nothing(recorded, op), op["path"].rpartition("/")[2]
     known = [row["Node"] for row in shown(bench, "/v1/catalog/nodes")]
     holds(known and name not in known, "no such node")
@@ -241,7 +241,10 @@ def unknown_member(recorded: Recorded, op: Op) -> None:
 
 
 def lock_refused(recorded: Recorded, op: Op) -> None:
-    """Another holds the lock. The original lets its state machine refuse; we refuse before the log (see KeyValues)."""
+    """Check that a held lock is refused.
+
+    Consul does this in its state machine, and pyconsul before the log (see KeyValues).
+    """
     before, after = op["raft_index_before"], op["raft_index_after"]
     recorded.up_to(before)
     bench = recorded.bench
@@ -255,7 +258,7 @@ def lock_refused(recorded: Recorded, op: Op) -> None:
 
 
 def event_fired(recorded: Recorded, op: Op) -> None:
-    """An event goes out by gossip: our handler's answer is the recorded one, and nothing is written."""
+    """Check that firing an event returns the recorded response and writes nothing, since events use gossip."""
     left_nothing(recorded, op)
     answer, sent = json.loads(op["response"]), []
 
@@ -275,7 +278,7 @@ def event_fired(recorded: Recorded, op: Op) -> None:
 
 
 def too_big(recorded: Recorded, op: Op) -> None:
-    """A body above the limit is refused by its declared length."""
+    """Check that an oversized body is rejected based on its declared length."""
     bench = left_nothing(recorded, op)
     limit, setting = bench.body_limit(op["path"])
     holds(op["body_len"] > limit, "the limit is below")
@@ -284,7 +287,7 @@ def too_big(recorded: Recorded, op: Op) -> None:
 
 
 def coordinate_sent(recorded: Recorded, op: Op) -> None:
-    """The command with the coordinate comes with the next batch."""
+    """Check that the coordinate appears in the next batch update."""
     before, after = op["raft_index_before"], op["raft_index_after"]
     recorded.up_to(before)
     bench = recorded.bench
@@ -325,7 +328,7 @@ BY_LABEL: dict[str, Check] = {
 
 
 def check_of(op: Op) -> Check | None:
-    """How a call is judged here; None for those that are replayed from the request on."""
+    """Return the check for a call, or None if the call is replayed from its request."""
     if known := BY_LABEL.get(op["label"]):
         return known
     if op["path"].startswith(tuple(f"/v1/acl/{kind}" for kind in ACL_PUTS)):

@@ -1,4 +1,4 @@
-"""Every entry of a real cluster's log, applied: results and indexes must be those of the real state machine."""
+"""Applies every entry in a Consul cluster's log, and compares the results and indexes with Consul's state machine."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from pyconsul_agent.wire.msgpack import plain
 
 
 def log(folder: Path) -> Iterator[tuple[LogEntry, str | None]]:
-    """(entry, name of its command) of the recorded log."""
+    """Yield each entry in the recorded log with the name of its command."""
     for row in load(folder, "log_c1"):
         extensions = bytes.fromhex(row["extensions_hex"]) if row["extensions_hex"] else None
         entry = LogEntry(
@@ -45,7 +45,7 @@ def log(folder: Path) -> Iterator[tuple[LogEntry, str | None]]:
 
 
 def query(store: Store, name: str) -> str:
-    """What a read of the state says, as the recording shows it."""
+    """Run a state store query and return the result in the recording's format."""
     kind, _, argument = name.partition(" ")
     argument = json.loads(argument) if argument.startswith('"') else argument
     watch = WatchSet()
@@ -97,17 +97,17 @@ ACL_LISTS = {
 
 
 def acl_rows(store: Store, name: str) -> tuple[int, Any]:
-    """A table of ACLs with its index."""
+    """Return an ACL table's rows and index."""
     return store.index(name), next(table for table in store.tables.all() if table.name == name)
 
 
 def counted(answer: tuple[int, Any]) -> tuple[int, list[Any]]:
-    """One row or none as a list."""
+    """Convert a result with an optional row to a result with a list of rows."""
     return answer[0], [] if answer[1] is None else [answer[1]]
 
 
 def shown(store: Store, name: str) -> str | None:
-    """An index row or a read by its recorded name."""
+    """Return the value of the index row or query with this recorded name."""
     if name.startswith("table:"):
         value = store.tables.index.get(name.removeprefix("table:").encode())
         return None if value is None else str(value)
@@ -115,7 +115,7 @@ def shown(store: Store, name: str) -> str | None:
 
 
 def result_matches(result: Any, expected: Any) -> bool:
-    """Whether a command's result is the recorded one."""
+    """Return whether a command's result matches the recording."""
     if expected is None or expected.get("nil"):
         return result is None
     if "error" in expected:
@@ -127,7 +127,7 @@ def result_matches(result: Any, expected: Any) -> bool:
 
 
 def same_json(ours: Any, theirs: Any) -> bool:
-    """Compare what the recording shows; Go's JSON leaves zero values out and shows bytes as base64."""
+    """Compare the recorded fields. Go's JSON omits zero values and encodes bytes as base64."""
     if isinstance(theirs, dict):
         return ours is not None and all(
             same_json(ours.get(key), value) for key, value in theirs.items() if key not in ("Definition",)
@@ -140,12 +140,12 @@ def same_json(ours: Any, theirs: Any) -> bool:
 
 
 def machine() -> StateMachine:
-    """An empty one."""
+    """Return an empty state machine."""
     return StateMachine(Store(), lambda: 0.0)
 
 
 class Replay:
-    """The log applied once, when the first result is asked for. `wrong` and `compared` are by index."""
+    """Applies the log once, when the first result is needed. `wrong` and `compared` are keyed by index."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -154,7 +154,7 @@ class Replay:
         self._done = False
 
     def at(self, index: int) -> None:
-        """Raise Mismatch unless all that was compared after the entry at `index` is equal."""
+        """Raise Mismatch if any comparison after the entry at `index` failed."""
         if not self._done:
             self._apply()
             self._done = True
@@ -182,7 +182,7 @@ class Replay:
 
 
 def cases(folder: Path) -> Iterator[Case]:
-    """A case for every entry: its result, and all indexes and reads after it."""
+    """Yield a case for each entry, covering its result and all indexes and queries after it."""
     replay = Replay(folder)
     for entry, _ in log(folder):
         yield Case(f"state after entry {entry.index}", partial(replay.at, entry.index))

@@ -1,4 +1,4 @@
-"""The gossip vectors against `wire`: messages, wrappers, encryption, compression, captured datagrams and streams."""
+"""Checks `wire` against the gossip vectors: messages, wrappers, encryption, compression and captured traffic."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ LZW_BYTES_MAX = 1 << 24
 
 
 class Gcm:
-    """The AES step that drivers inject."""
+    """The AES-GCM implementation that the caller injects into the wire code."""
 
     def __init__(self, key: bytes) -> None:
         self._aes = AESGCM(key)
 
     def seal(self, nonce: bytes, plain: bytes, aad: bytes) -> bytes:
-        """Ciphertext and tag."""
+        """Encrypt the data, and return the ciphertext and tag."""
         return self._aes.encrypt(nonce, plain, aad)
 
     def open(self, nonce: bytes, sealed: bytes, aad: bytes) -> bytes | None:
-        """The plain text, None if the key does not fit."""
+        """Return the plaintext, or None if the key is wrong."""
         try:
             return self._aes.decrypt(nonce, sealed, aad)
         except InvalidTag:
@@ -53,7 +53,7 @@ class Gcm:
 
 
 def as_json(value: Any) -> Any:
-    """Plain wire values as the vectors write them: bytes as {"hex": ..}, Vsn as a list of numbers."""
+    """Convert wire values to the vector format: bytes become {"hex": ..}, and Vsn becomes a list of numbers."""
     if isinstance(value, bytes):
         return {"hex": value.hex()}
     if isinstance(value, dict):
@@ -64,7 +64,7 @@ def as_json(value: Any) -> Any:
 
 
 def fields_of(message: Any) -> Any:
-    """The fields of one of our messages in the shape of the vectors."""
+    """Return a message's fields in the vector format."""
     if isinstance(message, UserMessage):
         return {"data": message.data.hex()}
     if isinstance(message, PushPull):
@@ -79,7 +79,7 @@ def fields_of(message: Any) -> Any:
 
 
 def normal(value: Any) -> Any:
-    """A vector's value with Vsn as numbers and without what is not a field (tags, coordinate)."""
+    """Normalize a vector's value: convert Vsn to numbers, and drop derived entries (tags, coordinate)."""
     if isinstance(value, dict):
         result = {}
         for key, item in value.items():
@@ -95,7 +95,7 @@ def normal(value: Any) -> Any:
 
 
 def read_stream(data: bytes, *keys: bytes, **options: Any) -> Any:
-    """The message in `data`, fed in three pieces."""
+    """Decode the message in `data`, feeding it to the decoder in three pieces."""
     reader = StreamReader([Gcm(key) for key in keys], **options)
     third = max(1, len(data) // 3)
     message = None
@@ -109,7 +109,7 @@ def read_stream(data: bytes, *keys: bytes, **options: Any) -> Any:
 
 
 def single_message(vector: Vector) -> None:
-    """A message without wrappers, both ways."""
+    """Round-trip a message without wrappers."""
     data = bytes.fromhex(vector["hex"])
     message = decode_message(data)
     same(fields_of(message), normal(vector["decoded"]), "decoded")
@@ -117,7 +117,7 @@ def single_message(vector: Vector) -> None:
 
 
 def compound(vector: Vector) -> None:
-    """Several messages in one packet, both ways."""
+    """Round-trip a packet that contains several messages."""
     data = bytes.fromhex(vector["hex"])
     parts = [bytes.fromhex(part) for part in vector["decoded"]["parts"]]
     same(unpack_compound(data), (parts, 0), "parts")
@@ -125,7 +125,7 @@ def compound(vector: Vector) -> None:
 
 
 def checksum(vector: Vector) -> None:
-    """A CRC in front, both ways; a wrong one is refused."""
+    """Round-trip a packet with a CRC, and check that a wrong CRC is rejected."""
     data = bytes.fromhex(vector["hex"])
     if vector["decoded"].get("drop"):
         refused(lambda: open_packet_body(data))
@@ -136,14 +136,14 @@ def checksum(vector: Vector) -> None:
 
 
 def compressed(vector: Vector) -> None:
-    """A compressed packet, both ways."""
+    """Round-trip a compressed packet."""
     data, inner = bytes.fromhex(vector["hex"]), bytes.fromhex(vector["decoded"]["inner"])
     same(compress_message(inner), data, "compressed")
     same(open_packet_body(data).messages, unpack_compound(inner)[0], "inside")
 
 
 def labelled(vector: Vector) -> None:
-    """A label in front, both ways; another label is refused."""
+    """Round-trip a labeled packet, and check that a different label is rejected."""
     data, decoded = bytes.fromhex(vector["hex"]), vector["decoded"]
     label, inner = decoded["label"].encode(), bytes.fromhex(decoded["inner"])
     same(split_label(data), (label, inner), "split")
@@ -153,7 +153,7 @@ def labelled(vector: Vector) -> None:
 
 
 def push_pull(vector: Vector) -> None:
-    """A push/pull stream, plain or compressed, both ways."""
+    """Round-trip a plain or compressed push/pull stream."""
     data, decoded = bytes.fromhex(vector["hex"]), vector["decoded"]
     message = read_stream(data)
     if decoded["type"] == MessageType.COMPRESS:
@@ -175,12 +175,12 @@ WRAPPERS: dict[str, Callable[[Vector], None]] = {
 
 
 def check_of(vector: Vector) -> Callable[[Vector], None]:
-    """Which comparison a vector of messages.json needs: by the first word of its name."""
+    """Select the check for a vector in messages.json, based on the first word of its name."""
     return WRAPPERS.get(vector["name"].partition("-")[0], single_message)
 
 
 def refused(action: Callable[[], object]) -> None:
-    """The action must raise DecodeError."""
+    """Assert that the action raises DecodeError."""
     try:
         action()
     except DecodeError:
@@ -192,7 +192,7 @@ def refused(action: Callable[[], object]) -> None:
 
 
 def sealed(vector: Vector) -> None:
-    """An encrypted packet or stream, both ways."""
+    """Round-trip an encrypted packet or stream."""
     decoded, data, cipher = vector["decoded"], bytes.fromhex(vector["hex"]), Gcm(bytes.fromhex(vector["key"]))
     inner, nonce, label = bytes.fromhex(decoded["inner"]), bytes.fromhex(decoded["nonce"]), decoded["label"].encode()
     if vector["layer"] == "packet":
@@ -205,14 +205,14 @@ def sealed(vector: Vector) -> None:
 
 
 def lzw(vector: Vector) -> None:
-    """Plain to compressed and back."""
+    """Check LZW compression and decompression."""
     inner, packed = bytes.fromhex(vector["decoded"]["plain_hex"]), bytes.fromhex(vector["hex"])
     same(compress(inner), packed, "compressed")
     same(decompress(packed, LZW_BYTES_MAX), inner, "plain")
 
 
 def error_answer(vector: Vector) -> None:
-    """What a real agent answered to a stream under the wrong key: we read it, and answer the same."""
+    """Decode a real agent's reply to a stream with the wrong key, and check that pyconsul sends the same reply."""
     keys = [bytes.fromhex(vector["key"])] if vector["key"] else []
     answer = read_stream(bytes.fromhex(vector["hex"]), *keys, opened=True)
     same(answer, ErrorReply(vector["decoded"]["fields"]["Error"]), "answer")
@@ -228,7 +228,7 @@ def error_answer(vector: Vector) -> None:
 
 
 def captured(vector: Vector, keys: list[bytes]) -> None:
-    """A datagram or stream of a real agent: read, and its single messages written again."""
+    """Decode a captured datagram or stream, and re-encode each of its messages."""
     data, expected = bytes.fromhex(vector["hex"]), vector["decoded"]
     if vector["layer"] == "stream":
         captured_stream(read_stream(data, *keys), expected)
@@ -249,7 +249,7 @@ def captured(vector: Vector, keys: list[bytes]) -> None:
 
 
 def captured_stream(message: Any, expected: Vector) -> None:
-    """The message of a captured stream."""
+    """Check the message in a captured stream."""
     if expected["name"] != "push-pull":
         same(fields_of(message), normal(expected["fields"]), "fields")
         return
@@ -260,7 +260,7 @@ def captured_stream(message: Any, expected: Vector) -> None:
 
 
 def captures(folder: Path) -> Iterator[tuple[Vector, list[bytes]]]:
-    """Every captured vector with the keys of its file."""
+    """Yield each captured vector with the keys from its file."""
     for name in CAPTURES:
         document = load(folder, name)
         keys = [bytes.fromhex(key) for key in document.get("keys", ())]
@@ -269,7 +269,7 @@ def captures(folder: Path) -> Iterator[tuple[Vector, list[bytes]]]:
 
 
 def cases(folder: Path) -> Iterator[Case | Skip]:
-    """Every vector of the wire."""
+    """Yield a case for each wire format vector."""
     for vector in load(folder, "messages")["vectors"]:
         if vector["layer"] in ("packet", "stream"):
             yield Case(vector["name"], partial(check_of(vector), vector))

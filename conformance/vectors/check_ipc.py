@@ -1,6 +1,6 @@
-"""The recorded conversations of the legacy RPC (port 8400), message by message, both ways in their types.
+"""Round-trips each message in the recorded legacy RPC conversations (port 8400) through its type.
 
-What a hand-made client sent (cases with a note) is only read: it is not written as any client writes it.
+Messages from the custom client (cases with a note) are only decoded, because no real client encodes them that way.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ ANSWERS: dict[str, Any] = {
 
 
 def message(recorded: dict[str, Any], handmade: bool) -> None:
-    """One header or body."""
+    """Check one header or body."""
     data = bytes.fromhex(recorded["hex"])
     from_client = recorded["dir"] == "c2s"
     if recorded["kind"] == "header":
@@ -54,7 +54,7 @@ def message(recorded: dict[str, Any], handmade: bool) -> None:
         if from_client and b"Token" not in unpack(data):  # before 0.6
             ours = OldRequestHeader(command=ours.command, seq=ours.seq)
     elif recorded["of"] == "stats":
-        # Only read: 0.7 wrote its long texts there in the newer spec.
+        # Decode only: 0.7 encoded these long strings with the newer msgpack spec.
         same(decode(Mapping[str, Mapping[str, str]], data), recorded["value"], "stats")  # type: ignore[type-abstract]
         return
     else:
@@ -67,7 +67,7 @@ def message(recorded: dict[str, Any], handmade: bool) -> None:
 
 
 def conversation(case: dict[str, Any]) -> None:
-    """All messages of a case, alone and cut out of their stream."""
+    """Check all messages in a case, both individually and as split from their stream."""
     for connection in case["connections"]:
         typed = [m for m in connection["messages"] if m["kind"] in ("header", "body")]
         for recorded in typed:
@@ -84,7 +84,7 @@ def conversation(case: dict[str, Any]) -> None:
 
 
 def cases(folder: Path) -> Iterator[Case | Skip]:
-    """Every recorded conversation of every version."""
+    """Yield a case for each recorded conversation, for all versions."""
     for path in sorted(folder.glob("consul-*.json")):
         document = load(folder, path.stem)
         for case in document["cases"]:

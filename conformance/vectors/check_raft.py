@@ -1,4 +1,4 @@
-"""The raft vectors: its RPCs, log entries, commands and snapshots, byte for byte; the state machine is vectors_fsm."""
+"""Checks Raft RPCs, log entries, commands and snapshots byte for byte. `check_fsm` covers the state machine."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ RECORDS: dict[int, Any] = {
 
 
 def decode_all(data: bytes, step: int | None = None) -> tuple[list[Any], raft.RequestDecoder]:
-    """Every request of `data`, fed `step` bytes at a time, and the decoder after it."""
+    """Decode `data`, `step` bytes at a time, and return the requests and the decoder."""
     decoder = raft.RequestDecoder()
     requests = []
     for at in range(0, len(data), step or len(data)):
@@ -125,7 +125,7 @@ def decode_all(data: bytes, step: int | None = None) -> tuple[list[Any], raft.Re
 
 
 def decode_reply(data: bytes, request: Any, step: int | None = None) -> Any:
-    """(error, response) of the reply `data` to a request of that type."""
+    """Decode the reply to a request of the given type, and return (error, response)."""
     decoder = raft.ReplyDecoder()
     reply = None
     for at in range(0, len(data), step or len(data)):
@@ -137,7 +137,7 @@ def decode_reply(data: bytes, request: Any, step: int | None = None) -> Any:
 
 
 def transport_request(case: Vector, step: int | None) -> None:
-    """A request from fixed structs, both ways."""
+    """Round-trip a request that was encoded from fixed structs."""
     data, fields = bytes.fromhex(case["hex"]), case["go_struct"]
     (request,), decoder = decode_all(data, step)
     holds(not decoder.pending, "bytes are left")
@@ -150,7 +150,7 @@ def transport_request(case: Vector, step: int | None) -> None:
 
 
 def transport_response(case: Vector, step: int | None) -> None:
-    """A reply from fixed structs, both ways."""
+    """Round-trip a reply that was encoded from fixed structs."""
     data = bytes.fromhex(case["hex"])
     error, response = decode_reply(data, raft.REQUEST_TYPES[REQUEST_BY_RESPONSE[case["name"].split()[0]]], step)
     same(error, case["error"], "error")
@@ -158,7 +158,7 @@ def transport_response(case: Vector, step: int | None) -> None:
 
 
 def transport_snapshot(case: Vector) -> None:
-    """The bytes behind an InstallSnapshot request are handed over, and no more."""
+    """Check that the decoder returns exactly the snapshot bytes that follow an InstallSnapshot request."""
     stream = bytes.fromhex(case["stream_after_hex"])
     decoder = raft.RequestDecoder()
     decoder.feed(bytes.fromhex(case["hex"]) + stream[:5])
@@ -174,7 +174,7 @@ def transport_snapshot(case: Vector) -> None:
 
 
 def conversation(messages: list[Vector]) -> None:
-    """A recorded connection: every request and reply, both ways, with the snapshots between them."""
+    """Round-trip every request and reply on a recorded connection, including the snapshots between them."""
     decoder = raft.RequestDecoder()
     for message in messages:
         decoder.feed(bytes.fromhex(message["request_hex"]))
@@ -194,7 +194,7 @@ def conversation(messages: list[Vector]) -> None:
 
 
 def rpc_cases(folder: Path) -> Iterator[Case]:
-    """Raft's own messages."""
+    """Yield the cases for Raft's RPC messages."""
     for case in load(folder, "transport"):
         check = transport_request if case["direction"] == "request" else transport_response
         for step in STEPS:
@@ -209,7 +209,7 @@ def rpc_cases(folder: Path) -> Iterator[Case]:
 
 
 def log_entry(row: Vector) -> None:
-    """An entry of a real log, both ways."""
+    """Round-trip an entry from a Consul log."""
     data = data_of(row["data"])
     packed = msgpack.pack(
         {
@@ -232,12 +232,12 @@ def log_entry(row: Vector) -> None:
 
 
 def command(data: bytes) -> None:
-    """A command of the state machine, both ways in its type."""
+    """Round-trip a state machine command through its type."""
     both_ways(COMMANDS[data[0] & ~IGNORE_UNKNOWN], data[1:], "command")
 
 
 def log_cases(folder: Path) -> Iterator[Case | Skip]:
-    """Entries of the log and the commands in them."""
+    """Yield the cases for log entries and their commands."""
     for row in load(folder, "log_c1"):
         name = f"log entry {row['index']}"
         yield Case(name, partial(log_entry, row))
@@ -257,7 +257,7 @@ def log_cases(folder: Path) -> Iterator[Case | Skip]:
 
 
 def chunk_info(case: Vector) -> None:
-    """The description of a piece of a large command, both ways."""
+    """Round-trip the metadata for one chunk of a large command."""
     data = bytes.fromhex(case["hex"])
     info = raft.ChunkInfo(
         int(case["op_num"]), case["sequence_num"], case["num_chunks"], bytes.fromhex(case["next_extensions_hex"])
@@ -267,7 +267,7 @@ def chunk_info(case: Vector) -> None:
 
 
 def chunk_record(case: Vector) -> None:
-    """The pieces that a snapshot keeps, both ways."""
+    """Round-trip the chunks stored in a snapshot."""
     assembler = Assembler()
     assembler.restore(msgpack.unpack(bytes.fromhex(case["hex"])))
     same(msgpack.pack(assembler.plain()).hex(), case["hex"], "encoded")
@@ -277,7 +277,7 @@ def chunk_record(case: Vector) -> None:
 
 
 def members_of(archive: bytes) -> list[tuple[str, bytes]]:
-    """(name, content) of the files in a snapshot archive."""
+    """Return the name and content of each file in a snapshot archive."""
     found = []
     with tarfile.open(fileobj=io.BytesIO(gzip.decompress(archive))) as tar:
         for member in tar.getmembers():
@@ -288,7 +288,7 @@ def members_of(archive: bytes) -> list[tuple[str, bytes]]:
 
 
 def archive(data: bytes, step: int) -> None:
-    """A real archive is read in any pieces, and its tar is written again byte for byte."""
+    """Read a Consul archive in pieces of `step` bytes, and check that rewriting its tar gives identical bytes."""
     state = bytearray()
     reader = snapshot.ArchiveReader(state.extend)
     for at in range(0, len(data), step):
@@ -309,7 +309,7 @@ def archive(data: bytes, step: int) -> None:
 
 
 def record_list(stream: bytes, document: Vector) -> None:
-    """The records of a snapshot's state, one by one."""
+    """Check each record in a snapshot's state."""
     header = msgpack.pack(document["header"])
     same(stream[: len(header)], header, "header")
     rest = b"".join(bytes.fromhex(record["hex"]) for record in document["records"])
@@ -320,7 +320,7 @@ def record_list(stream: bytes, document: Vector) -> None:
 
 
 def record(vector: Vector) -> None:
-    """A record of a snapshot, both ways in its type."""
+    """Round-trip a snapshot record through its type."""
     data = bytes.fromhex(vector["hex"])
     if vector["type"] == CommandType.CHUNKING:
         chunk_record({"hex": data[1:].hex()})
@@ -329,7 +329,7 @@ def record(vector: Vector) -> None:
 
 
 def snapshot_cases(folder: Path) -> Iterator[Case | Skip]:
-    """Archives, their records one by one."""
+    """Yield the cases for archives and their individual records."""
     for name in SNAPSHOTS:
         data = (folder / f"{name}.snap").read_bytes()
         for step in (1 << 20, 13):
@@ -345,7 +345,7 @@ def snapshot_cases(folder: Path) -> Iterator[Case | Skip]:
 
 
 def cases(folder: Path) -> Iterator[Case | Skip]:
-    """Every vector of raft."""
+    """Yield a case for each Raft vector."""
     yield from rpc_cases(folder)
     yield from log_cases(folder)
     for case in load(folder, "chunking"):

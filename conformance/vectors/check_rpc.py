@@ -62,7 +62,7 @@ FLATTENED = {
     "acl.PolicyRules": "acl.Policy",
     "acl.EnterpriseRule": "acl.KeyRule",
 }
-"""Structs that travel only as part of others, each with one that it is part of."""
+"""Maps each struct that is only sent embedded to a struct that embeds it."""
 PLAIN = {"bool": bool, "string": str}
 FRAME_TYPES = {"data": 0, "window_update": 1, "ping": 2, "go_away": 3}
 FLAGS = {"SYN": SYN, "ACK": ACK, "FIN": FIN, "RST": RST}
@@ -71,7 +71,7 @@ WHOLE_SESSIONS = ("start_of_session", "one_stream_from_open_to_close_after_an_rp
 
 @cache
 def structs() -> dict[str, type]:
-    """Every struct that has code, by our name."""
+    """Return all implemented structs, keyed by their pyconsul name."""
     found = {}
     for module in pkgutil.iter_modules(pyconsul_agent.structs.__path__):
         for name, kind in inspect.getmembers(importlib.import_module(f"pyconsul_agent.structs.{module.name}")):
@@ -81,7 +81,7 @@ def structs() -> dict[str, type]:
 
 
 def struct_of(name: str) -> Any:
-    """The form that Consul calls `name`, None if it has no code."""
+    """Return the struct that Consul calls `name`, or None if it is not implemented."""
     return PLAIN.get(name) or structs().get(OUR_NAMES.get(name, name.removeprefix("acl.")))
 
 
@@ -89,12 +89,12 @@ def struct_of(name: str) -> Any:
 
 
 def raw(message: Vector) -> tuple[bytes, bytes]:
-    """(header, body) of half a pair."""
+    """Return the header and body of a recorded request or response."""
     return bytes.fromhex(message["header_hex"]), bytes.fromhex(message["body_hex"])
 
 
 def headers(pair: Vector) -> None:
-    """Both headers and bodies, both ways, as they are packed."""
+    """Round-trip the msgpack encoding of a pair's headers and bodies."""
     for kind, form in (("request", RequestHeader), ("response", ResponseHeader)):
         header_bytes, body = raw(pair[kind])
         header: Any = decode(form, header_bytes)
@@ -113,7 +113,7 @@ def headers(pair: Vector) -> None:
 
 
 def bodies(pair: Vector) -> None:
-    """Both bodies in their types, both ways; a reply to an error is empty."""
+    """Round-trip a pair's bodies through their types. An error reply has an empty body."""
     method = METHODS[pair["method"]]
     both_ways(method.request, raw(pair["request"])[1], "request")
     if not pair["response"]["header"]["Error"]:
@@ -121,7 +121,7 @@ def bodies(pair: Vector) -> None:
 
 
 def both_ways(form: Any, data: bytes, what: str) -> None:
-    """Decoding and encoding again gives the same bytes, and every field recorded is one of ours."""
+    """Check that decoding and re-encoding gives the same bytes, and that the struct has every recorded field."""
     try:
         value = decode(form, data)
     except DecodeError as error:
@@ -132,7 +132,7 @@ def both_ways(form: Any, data: bytes, what: str) -> None:
 
 
 def cut(pairs: list[Vector]) -> None:
-    """A whole conversation is cut into its messages, however it arrives."""
+    """Check that a conversation is split into the right messages, however its bytes are fragmented."""
     for kind, form in (("request", RequestHeader), ("response", ResponseHeader)):
         messages = [raw(pair[kind]) for pair in pairs]
         stream = b"".join(header + body for header, body in messages)
@@ -148,7 +148,7 @@ def cut(pairs: list[Vector]) -> None:
 
 
 def pair_cases(folder: Path) -> Iterator[Case | Skip]:
-    """Recorded calls."""
+    """Yield the cases for the recorded calls."""
     for path in sorted(folder.glob("pairs-*.json")):
         pairs = load(folder, path.stem)
         yield Case(f"{path.stem} cut", partial(cut, pairs))
@@ -165,7 +165,7 @@ def pair_cases(folder: Path) -> Iterator[Case | Skip]:
 
 
 def struct(vector: Vector, form: Any) -> None:
-    """A struct, both ways: all fields, in order, as the original packs them."""
+    """Round-trip a struct, checking that all fields are encoded in Consul's order."""
     data = bytes.fromhex(vector["hex"])
     ours = shown(plain(decode(form, data)))
     recorded = without_nil_elements(vector["decoded"], ours)
@@ -175,8 +175,9 @@ def struct(vector: Vector, form: Any) -> None:
 
 
 def without_nil_elements(recorded: Any, ours: Any) -> Any:
-    """`recorded` with what we read for nil elements of lists: an empty row. Only where a generator stopped are there
-    any, since no row of Consul's can be nil.
+    """Replace nil list elements in `recorded` with the empty rows that pyconsul decodes them to.
+
+    They occur only where the vector generator stopped, since Consul's rows are never nil.
     """
     if isinstance(recorded, dict) and isinstance(ours, dict):
         return {key: without_nil_elements(value, ours.get(key)) for key, value in recorded.items()}
@@ -189,7 +190,7 @@ def without_nil_elements(recorded: Any, ours: Any) -> Any:
 
 
 def packed(vector: Vector) -> None:
-    """A value without a type of its own, both ways."""
+    """Round-trip a value that has no dedicated type."""
     data = bytes.fromhex(vector["hex"])
     value = unpack(data)
     same(shown(value), vector["decoded"], "decoded")
@@ -197,7 +198,7 @@ def packed(vector: Vector) -> None:
 
 
 def shown(value: Any) -> Any:
-    """Plain values as the vectors show them: text, or {"$hex": ..} for what is none."""
+    """Convert plain values to the vector format: text, or {"$hex": ..} for bytes that are not text."""
     if isinstance(value, bytes):
         try:
             return value.decode()
@@ -215,7 +216,7 @@ def shown(value: Any) -> Any:
 
 
 def primitive(vector: Vector) -> None:
-    """A scalar, a length class, a time, both ways; and cut out of a stream as one body."""
+    """Round-trip a scalar, length class or time, and check that it is read from a stream as one body."""
     data = bytes.fromhex(vector.get("hex", "")) or long_text(vector)
     name = vector["name"]
     if name.startswith("rpc."):
@@ -237,29 +238,29 @@ def primitive(vector: Vector) -> None:
 
 
 def long_text(vector: Vector) -> bytes:
-    """A recorded text of which only the head was kept."""
+    """Reconstruct a long string of which only the beginning was recorded."""
     return bytes.fromhex(vector["prefix_hex"]).ljust(vector["total_bytes"], b"a")
 
 
 def layout(name: str, schema: list[list[str]]) -> None:
-    """A struct has exactly the fields of the schema, under their names, beside those marked as our own."""
+    """Check that a struct has exactly the schema's fields, apart from those marked as pyconsul extensions."""
     ours = sorted(field.metadata["wire"] for field in fields(struct_of(name)) if not field.metadata.get("own"))
     same(ours, [field[0] for field in schema], "fields")
 
 
 def flattened(owner: str, schema: list[list[str]]) -> None:
-    """The fields of a struct that is embedded in another are among the other's."""
+    """Check that an embedded struct's fields appear in the struct that embeds it."""
     ours = {field.metadata["wire"] for field in fields(struct_of(owner))}
     holds({field[0] for field in schema} <= ours, f"{owner} has only {sorted(ours)}")
 
 
 def config_primitive(vector: Vector) -> None:
-    """A struct that carries config entries, both ways."""
+    """Round-trip a struct that carries config entries."""
     both_ways(struct_of(vector["name"].split()[0]), bytes.fromhex(vector["hex"]), vector["name"])
 
 
 def encoding_cases(folder: Path) -> Iterator[Case | Skip]:
-    """Structs, primitives, and the schema of both."""
+    """Yield the cases for structs, primitives and the schema."""
     for vector in load(folder, "encoding-structs"):
         name, form = vector["name"], struct_of(vector["name"])
         title = f"struct {name or 'without a name'} {vector['variant']}"
@@ -288,7 +289,7 @@ def encoding_cases(folder: Path) -> Iterator[Case | Skip]:
 
 
 def frame_headers(frames: list[Vector]) -> None:
-    """Every recorded header is what we encode."""
+    """Check that pyconsul encodes every frame header as recorded."""
     for recorded in frames:
         flags = sum(FLAGS[flag] for flag in recorded["flags"])
         header = encode_header(FRAME_TYPES[recorded["type"]], flags, recorded["stream_id"], recorded["length"])
@@ -296,7 +297,7 @@ def frame_headers(frames: list[Vector]) -> None:
 
 
 def frames_of(data: bytes) -> list[tuple[int, int, int, int]]:
-    """(type, flags, stream, length) of each frame in `data`."""
+    """Parse `data` into the (type, flags, stream, length) of each frame."""
     frames = []
     while data:
         _, kind, flags, stream, length = HEADER.unpack_from(data)
@@ -306,17 +307,17 @@ def frames_of(data: bytes) -> list[tuple[int, int, int, int]]:
 
 
 def drain(session: Session, now: float = 0.0) -> bytes:
-    """All that a session has to send."""
+    """Return all of a session's pending output."""
     return b"".join(iter(lambda: session.take_output(now), b""))
 
 
 def name_of(kind: int) -> str:
-    """A frame type's name."""
+    """Return a frame type's name."""
     return next(name for name, value in FRAME_TYPES.items() if value == kind)
 
 
 def client_is_understood(frames: list[Vector]) -> None:
-    """Our server takes what a recorded client sent and gives the same control frames back."""
+    """Check that the server accepts a recorded client's frames and replies with the recorded control frames."""
     server = Session(is_client=False, now=0.0)
     sent: dict[int, bytes] = {}
     answered: list[tuple[int, int, int, int]] = []
@@ -343,7 +344,7 @@ def client_is_understood(frames: list[Vector]) -> None:
 
 
 def take_events(server: Session, sent: dict[int, bytes]) -> None:
-    """Serve the streams of a recorded client; take off `sent` what arrived."""
+    """Serve a recorded client's streams, and remove the received data from `sent`."""
     for event in server.take_events():
         match event:
             case StreamOpened(number):
@@ -361,7 +362,7 @@ def take_events(server: Session, sent: dict[int, bytes]) -> None:
 
 
 def snapshot_conversation(vector: Vector) -> None:
-    """The headers of a snapshot connection, both ways, and the archive that it carries."""
+    """Round-trip a snapshot connection's headers, and check the archive that it carries."""
     forms: dict[str, Any] = {"request": SnapshotRequest, "response": SnapshotResponse}
     for kind, form in forms.items():
         data = bytes.fromhex(vector[kind]["header_hex"])
@@ -371,7 +372,7 @@ def snapshot_conversation(vector: Vector) -> None:
 
 
 def archive(stream: bytes, error: str) -> None:
-    """What a snapshot connection carries is whole, or refused as the original refused it."""
+    """Check that a snapshot connection's archive is complete, or is rejected as Consul rejected it."""
     if not stream:
         return
     try:
@@ -383,7 +384,7 @@ def archive(stream: bytes, error: str) -> None:
 
 
 def cases(folder: Path) -> Iterator[Case | Skip]:
-    """Every vector of RPC."""
+    """Yield a case for each RPC vector."""
     yield from pair_cases(folder)
     yield from encoding_cases(folder)
     for name, frames in load(folder, "yamux-frames").items():

@@ -1,4 +1,4 @@
-"""The server port against recorded connections, in memory and virtual time."""
+"""Replays recorded connections against the server port, in memory and in virtual time."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.yamux_frames import HEADER
 from tests.support.memory_net import Clock, MemoryNet, Recorder, run
 
-LENIENT = {"open then FIN without data"}  # the original closes the connection; we close only the stream
+LENIENT = {"open then FIN without data"}  # Consul closes the connection, and pyconsul only the stream
 GRPC_SETTINGS = bytes.fromhex("000006040000000000000500004000")
 
 
 class Service:
-    """Answers a few methods; `Test.Block` waits for ever and counts who stopped waiting."""
+    """A stub RPC service. `Test.Block` blocks forever, and counts the callers that gave up."""
 
     def __init__(self) -> None:
         self.blocked = 0
@@ -33,7 +33,7 @@ class Service:
         self.peers: list[Any] = []
 
     async def serve(self, method_name: str, body: bytes, peer: Any) -> bytes:
-        """The answer to a call."""
+        """Return the response to a call."""
         self.peers.append(peer)
         self.running += 1
         self.running_max = max(self.running, self.running_max)
@@ -92,12 +92,12 @@ class World:
         assert not open_ones, [vars(end) for end in open_ones]
 
     async def dial(self) -> Any:
-        """(reader, writer) of a new connection to the server."""
+        """Connect to the server and return the reader and writer."""
         return await open_stream(self.net, "127.0.0.1", 8300)
 
 
 def streams_of(data: bytes) -> dict[int, list[Any]]:
-    """What a yamux side said, without the frame boundaries: per stream (and 0 for the session)."""
+    """Group one side's yamux output by stream, ignoring frame boundaries. Stream 0 is the session."""
     said: dict[int, list[Any]] = {}
     while data:
         _, kind, flags, stream, length = HEADER.unpack_from(data)
@@ -111,7 +111,7 @@ def streams_of(data: bytes) -> dict[int, list[Any]]:
 
 
 def joined(parts: list[Any]) -> list[Any]:
-    """Neighbouring pieces of data as one."""
+    """Merge adjacent pieces of data."""
     result: list[Any] = []
     for part in parts:
         if isinstance(part, bytes) and result and isinstance(result[-1], bytes):
@@ -122,7 +122,7 @@ def joined(parts: list[Any]) -> list[Any]:
 
 
 async def read_all(reader: asyncio.StreamReader) -> tuple[bytes, bool]:
-    """What comes within three seconds, and whether the connection was closed after it."""
+    """Return the data received within three seconds, and whether the connection was then closed."""
     data = b""
     try:
         async with asyncio.timeout(3):
@@ -136,7 +136,7 @@ async def read_all(reader: asyncio.StreamReader) -> tuple[bytes, bool]:
 
 
 async def perform(scenario: dict[str, Any]) -> tuple[bytes, bool]:
-    """Send what the recorded client sent; what our server answers and whether it closed."""
+    """Send the recorded client's bytes. Return the server's response and whether it closed the connection."""
 
     async def grpc(reader: Any, writer: Any, peer: Any) -> None:
         writer.write(GRPC_SETTINGS)
@@ -161,7 +161,7 @@ async def perform(scenario: dict[str, Any]) -> tuple[bytes, bool]:
 
 
 def conversation(scenario: dict[str, Any]) -> None:
-    """The server says the same and closes the connection in the same cases."""
+    """Check that the server sends the recorded data, and closes the connection in the same cases as Consul."""
     data, closed = run(perform(scenario))
     expected = bytes.fromhex("".join(part for part in scenario["server_sends"] if not part.startswith("<")))
     expects_close = any(part.startswith("<tcp") for part in scenario["server_sends"])
@@ -174,6 +174,6 @@ def conversation(scenario: dict[str, Any]) -> None:
 
 
 def cases(folder: Path) -> Iterator[Case]:
-    """Every recorded connection."""
+    """Yield a case for each recorded connection."""
     for scenario in load(folder, "connection-behaviour")["scenarios"]:
         yield Case(f"connection {scenario['name']}", partial(conversation, scenario))

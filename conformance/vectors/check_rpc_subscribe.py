@@ -1,7 +1,7 @@
-"""The recorded gRPC subscription: its client's bytes against our server, whose answers must be the recorded ones.
+"""Replays a recorded gRPC subscription against a pyconsul server, and compares the responses.
 
-The catalog of the recording is made again, command by command at the same raft indexes, and then replaced as a
-snapshot restore does it.
+The recording's catalog is rebuilt command by command at the same Raft indexes, and then replaced as in a snapshot
+restore.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def commit(store: Store, commands: Any) -> None:
 
 
 def copy_of(store: Store) -> Store:
-    """A store with the same rows, as a snapshot would bring it."""
+    """Return a store with the same rows, as if restored from a snapshot."""
     fresh = Store()
     rows = {table.name: dict(table.rows) for table in store.tables.all()}
     for table in fresh.tables.all():
@@ -86,7 +86,7 @@ def copy_of(store: Store) -> Store:
 
 
 def streaming_world(store: Store) -> tuple[World, Streaming]:
-    """A server port with subscriptions to `store`."""
+    """Set up a server port that serves subscriptions to `store`."""
     clock: Any = Clock()
     log: Any = Recorder()
     net: Any = MemoryNet("127.0.0.1", {})
@@ -97,7 +97,7 @@ def streaming_world(store: Store) -> tuple[World, Streaming]:
 
 
 def frames_of(data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
-    """(type, flags, stream, payload) of every frame."""
+    """Parse `data` into the (type, flags, stream, payload) of each frame."""
     while data:
         length = int.from_bytes(data[:3], "big")
         yield data[3], data[4], int.from_bytes(data[5:9], "big"), data[9 : 9 + length]
@@ -105,7 +105,7 @@ def frames_of(data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
 
 
 def said(data: bytes) -> dict[int, list[Any]]:
-    """Per stream the headers, as text, and the body's pieces; without what concerns the connection only."""
+    """Return each stream's decoded headers and body pieces, ignoring connection-level frames."""
     decoder = Decoder()
     decoder.max_header_list_size = DECODED_BYTES_MAX
     streams: dict[int, list[Any]] = {}
@@ -123,7 +123,7 @@ def _text(value: Any) -> str:
 
 
 def _joined(parts: list[Any]) -> list[Any]:
-    """Bodies without the bounds of frames, which may lie anywhere."""
+    """Merge body pieces, since frame boundaries are arbitrary."""
     joined: list[Any] = []
     for part in parts:
         if isinstance(part, bytes) and joined and isinstance(joined[-1], bytes):
@@ -134,7 +134,7 @@ def _joined(parts: list[Any]) -> list[Any]:
 
 
 async def replay(frames: list[dict[str, Any]]) -> bytes:
-    """What our server answers to the recorded client."""
+    """Send the recorded client's frames and return the server's output."""
     store = Store()
     commit(store, BEFORE)
     world, streaming = streaming_world(store)
@@ -174,7 +174,7 @@ async def replay(frames: list[dict[str, Any]]) -> bytes:
 
 
 def conversation(frames: list[dict[str, Any]]) -> None:
-    """Every stream says the recorded things, and every ping is answered."""
+    """Check that every stream matches the recording and that every ping is acknowledged."""
     data = run(replay(frames))
     recorded = b"".join(bytes.fromhex(frame["frame_hex"]) for frame in frames if frame["dir"] == "server_to_client")
     ours, theirs = said(data), said(recorded)
@@ -193,14 +193,14 @@ def conversation(frames: list[dict[str, Any]]) -> None:
 
 
 def message(frame: dict[str, Any]) -> None:
-    """A message comes back as its bytes."""
+    """Round-trip one message."""
     data = bytes.fromhex(frame["grpc_message_hex"])
     codec: Any = REQUEST if frame["dir"] == "client_to_server" else EVENT
     same(codec.encode(codec.decode(data)), data, "message")
 
 
 def cases(folder: Path) -> Iterator[Case]:
-    """The messages both ways, and the whole conversation."""
+    """Yield a round-trip case for each message, and a case for the whole conversation."""
     frames = load(folder, "grpc-subscribe")["frames"]
     for number, frame in enumerate(frames):
         if "grpc_message_hex" in frame:

@@ -1,4 +1,4 @@
-"""The gossip vectors against serf: its messages, its rules step by step, coordinates and the snapshot file."""
+"""Checks the serf layer against the gossip vectors: messages, state changes, coordinates and the snapshot file."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from pyconsul_agent.wire.serf_snapshot import replay
 Vector = dict[str, Any]
 
 LATER_DENIAL = "leave-intent-about-self-is-refuted"
-"""Deliberate: our denial of a leave is one later than the original's, see Serf._deny_leave."""
+"""A scenario with an intentional difference: pyconsul refutes a leave one Lamport tick later. See Serf._deny_leave."""
 
 WORDS = {"Join": "join", "Leave": "leave", "Failed": "failed", "Update": "update", "Reap": "reap"}
 
 
 def shown(value: Any) -> Any:
-    """Plain wire values the way the vectors show them."""
+    """Convert plain wire values to the vector format."""
     if isinstance(value, bytes):
         return {"hex": value.hex()}
     if isinstance(value, dict):
@@ -43,7 +43,7 @@ def shown(value: Any) -> Any:
 
 
 def fields_of(message: Any) -> dict[str, Any]:
-    """A message's fields the way the vectors show them."""
+    """Return a message's fields in the vector format."""
     return {k: v for k, v in shown(plain(message)).items() if k}
 
 
@@ -51,7 +51,7 @@ def fields_of(message: Any) -> dict[str, Any]:
 
 
 def message(vector: Vector) -> None:
-    """A serf message, both ways."""
+    """Round-trip a serf message."""
     data, wanted = bytes.fromhex(vector["hex"]), dict(vector["decoded"])
     same(data[0], wanted.pop("type"), "type")
     if wanted.get("nil"):
@@ -67,7 +67,7 @@ def message(vector: Vector) -> None:
 
 
 def query_filter(vector: Vector) -> None:
-    """A filter of a query, both ways."""
+    """Round-trip a query filter."""
     data = bytes.fromhex(vector["hex"])
     item = serf.decode_filter(data)
     same(fields_of(item), {k: v for k, v in vector["decoded"].items() if k != "filter"}, "decoded")
@@ -75,14 +75,14 @@ def query_filter(vector: Vector) -> None:
 
 
 def tags(vector: Vector) -> None:
-    """A node's meta, both ways."""
+    """Round-trip a node's metadata."""
     data = bytes.fromhex(vector["hex"])
     same(serf.decode_tags(data), vector["decoded"]["tags"], "decoded")
     same(serf.encode_tags(vector["decoded"]["tags"]), data, "encoded")
 
 
 def consul_event(vector: Vector) -> None:
-    """The payload of Consul's own user events, both ways."""
+    """Round-trip the payload of a Consul user event."""
     data = bytes.fromhex(vector["hex"])
     event = serf.decode_consul_event(data)
     same(fields_of(event), vector["decoded"], "decoded")
@@ -101,13 +101,13 @@ LAYERS: dict[str, Callable[[Vector], None]] = {
 
 
 def parts_of(vector: Vector) -> Iterator[tuple[Any, Vector]]:
-    """(our message, what was recorded of it) of each part of a captured packet."""
+    """Pair each decoded part of a captured packet with its recorded form."""
     parts = [decode_message(part) for part in open_packet_body(bytes.fromhex(vector["hex"])).messages]
     yield from zip(parts, vector["decoded"]["messages"], strict=True)
 
 
 def captured_packet(vector: Vector) -> None:
-    """Serf messages, tags and coordinates in a captured packet."""
+    """Check the serf messages, tags and coordinates in a captured packet."""
     for part, wanted in parts_of(vector):
         if "serf" in wanted:
             captured_message(part, wanted["serf"])
@@ -121,7 +121,7 @@ def captured_packet(vector: Vector) -> None:
 
 
 def captured_message(part: Any, wanted: Vector) -> None:
-    """One serf message inside a captured packet, both ways."""
+    """Round-trip one serf message from a captured packet."""
     holds(isinstance(part, UserMessage), "no user message")
     ours: Any = serf.decode(part.data)
     same(ours.TYPE, wanted["serf_type"], "type")
@@ -136,7 +136,7 @@ def captured_message(part: Any, wanted: Vector) -> None:
 
 
 def user_state(vector: Vector) -> None:
-    """The serf part of a captured push/pull."""
+    """Check the serf part of a captured push/pull."""
     stream = decode_stream(bytes.fromhex(vector["hex"]))
     assert isinstance(stream, PushPull)
     state = serf.decode_as(serf.PushPullState, stream.user_state)
@@ -151,7 +151,7 @@ def user_state(vector: Vector) -> None:
 
 
 def captured(folder: Path) -> Iterator[Case]:
-    """Every captured vector with something of serf in it, where no key is needed."""
+    """Yield a case for each unencrypted capture that contains serf data."""
     for vector in load(folder, "captured_serf")["vectors"] + load(folder, "captured_consul")["vectors"]:
         found = {key for m in vector["decoded"].get("messages", []) for key in m}
         if vector["layer"] == "packet" and found & {"serf", "tags", "coordinate"}:
@@ -164,7 +164,7 @@ def captured(folder: Path) -> Iterator[Case]:
 
 
 def node(name: str, number: int = 2, **tags: str) -> Node:
-    """A living member as the failure detector shows it."""
+    """Return a live member as the failure detector reports it."""
     return Node(
         name=name,
         address=f"10.0.0.{number}",
@@ -177,7 +177,7 @@ def node(name: str, number: int = 2, **tags: str) -> Node:
 
 
 def new_serf(name: str = "me", **more: Any) -> Serf:
-    """A serf with itself as its only member."""
+    """Return a `Serf` whose only member is itself."""
     core = Serf(SerfConfig(), name=name, tags={"role": "node"}, rng=random.Random(7), **more)
     core.start(0.0)
     core.handle(NotifyJoin(node(name, 1)), 0.0)
@@ -186,7 +186,7 @@ def new_serf(name: str = "me", **more: Any) -> Serf:
 
 
 def said(effects: list[Any]) -> list[str]:
-    """Events among effects, in the words of the vectors."""
+    """Return the events among the effects, in the vector format."""
     texts = []
     for effect in effects:
         if isinstance(effect, MemberEvent):
@@ -197,7 +197,7 @@ def said(effects: list[Any]) -> list[str]:
 
 
 def apply(core: Serf, step: Vector) -> None:
-    """One step of a scenario."""
+    """Apply one step of a scenario."""
     match step["op"]:
         case "memberlist_join":
             core.handle(NotifyJoin(node(step["node"])), 0.0)
@@ -218,7 +218,7 @@ def apply(core: Serf, step: Vector) -> None:
 
 
 def scenario(vector: Vector) -> None:
-    """What the original did, step by step."""
+    """Replay a scenario, comparing each step with the Go implementation."""
     core = new_serf(vector["local"])
     for number, step in enumerate(vector["steps"]):
         where = f"step {number} ({step['op']}), "
@@ -242,14 +242,14 @@ def scenario(vector: Vector) -> None:
 
 
 def query_timeout(row: Vector) -> None:
-    """The default time-out of a query."""
+    """Check the default query timeout."""
     config = SerfConfig(gossip_interval_s=row["gossip_interval_ns"] / 1e9, query_timeout_mult=row["mult"])
     core = Serf(config, name="me", tags={}, rng=random.Random(1))
     same(round(core.query_timeout_s(row["num_alive"]) * 1e9), row["timeout_ns"])
 
 
 def snapshot(vector: Vector) -> None:
-    """The members and clocks that a snapshot file brings back."""
+    """Check the members and clocks restored from a snapshot file."""
     state = replay(vector["file"], rejoin_after_leave=vector["rejoin_after_leave"])
     ours = {
         "alive": state.alive,
@@ -264,7 +264,7 @@ def snapshot(vector: Vector) -> None:
 
 
 def coordinate(fields: Vector) -> VivaldiCoordinate:
-    """A coordinate of vivaldi.json."""
+    """Build a coordinate from its fields in vivaldi.json."""
     return VivaldiCoordinate(
         vec=tuple(float(x) for x in fields["Vec"]),
         error=float(fields["Error"]),
@@ -274,14 +274,14 @@ def coordinate(fields: Vector) -> VivaldiCoordinate:
 
 
 def close(got: VivaldiCoordinate, wanted: VivaldiCoordinate) -> bool:
-    """Equal but for the last bits of floats."""
+    """Compare two coordinates, allowing for floating-point rounding."""
     pairs = [*zip(got.vec or (), wanted.vec or (), strict=True)]
     pairs += [(got.error, wanted.error), (got.adjustment, wanted.adjustment), (got.height, wanted.height)]
     return all(math.isclose(a, b, rel_tol=1e-9, abs_tol=1e-15) for a, b in pairs)
 
 
 def vivaldi(vector: Vector) -> None:
-    """A sequence of updates."""
+    """Check a sequence of coordinate updates."""
     client = CoordinateClient(random.Random(1), start=coordinate(vector["start"]))
     for number, step in enumerate(vector["steps"]):
         other, error = coordinate(step["other"]), step.get("error", "")
@@ -300,13 +300,13 @@ def vivaldi(vector: Vector) -> None:
 
 
 def distance(vector: Vector) -> None:
-    """The distance of two coordinates, to the nanosecond."""
+    """Check the distance between two coordinates, to the nanosecond."""
     ours = distance_ns(coordinate(vector["a"]), coordinate(vector["b"]))
     holds(abs(ours - vector["distance_ns"]) <= 1, f"{ours} is not {vector['distance_ns']}")
 
 
 def cases(folder: Path) -> Iterator[Case | Skip]:
-    """Every vector of serf."""
+    """Yield a case for each serf vector."""
     for vector in load(folder, "messages")["vectors"]:
         if vector["layer"] in LAYERS:
             yield Case(vector["name"], partial(LAYERS[vector["layer"]], vector))

@@ -1,4 +1,4 @@
-"""The gossip vectors against the failure detector: scenarios of memberlist 0.3.1, its queue and its formulas."""
+"""Checks the failure detector against memberlist 0.3.1's recorded scenarios, broadcast queue and formulas."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ class Replay:
         self.effects: list[Any] = []
         self.now = 1000.0
         reclaim_s = float(scenario["dead_node_reclaim_s"])
-        config = replace(LAN, dead_node_reclaim_s=reclaim_s, names_follow_the_living=False)  # ours goes further
+        # Turn off a pyconsul extension.
+        config = replace(LAN, dead_node_reclaim_s=reclaim_s, names_follow_the_living=False)
         self.queue, self.awareness = TransmitLimitedQueue(config.retransmit_mult), Awareness(8)
         self.members = Membership(
             config,
@@ -53,7 +54,7 @@ class Replay:
         self.collect()
 
     def collect(self) -> tuple[list[str], list[str]]:
-        """(broadcasts, events) since the last call; the queue is emptied as the recorder did."""
+        """Return the broadcasts and events since the last call, and empty the queue as the recorder did."""
         broadcasts = [message.hex() for message in self.queue.messages()]
         self.queue.prune(0)
         events = [self.event(e) for e in self.effects if not isinstance(e, LogLine)]
@@ -62,7 +63,7 @@ class Replay:
 
     @staticmethod
     def event(effect: Any) -> str:
-        """An effect in the words of the vectors."""
+        """Convert an effect to the vector format."""
         match effect:
             case NotifyJoin(node):
                 return f"join {node.name}"
@@ -75,7 +76,7 @@ class Replay:
         raise Mismatch(f"unexpected {effect}")
 
     def nodes(self) -> list[Vector]:
-        """All records the way the vectors show them."""
+        """Return all node records in the vector format."""
         rows = []
         for name, node in sorted(self.members.nodes.items()):
             suspicion = self.members.suspicions.get(name)
@@ -95,7 +96,7 @@ class Replay:
         return rows
 
     def do(self, step: Vector) -> None:
-        """One step."""
+        """Apply one step."""
         members, now = self.members, self.now
         name, incarnation = step.get("Node", ""), step.get("Incarnation", 0)
         match step["op"]:
@@ -123,7 +124,7 @@ class Replay:
 
 
 def scenario(vector: Vector) -> None:
-    """Broadcasts, events, records and health after every step."""
+    """Replay a scenario, and check the broadcasts, events, records and health after every step."""
     replay = Replay(vector)
     for number, step in enumerate(vector["steps"]):
         replay.do(step)
@@ -136,7 +137,7 @@ def scenario(vector: Vector) -> None:
 
 
 def suspicion_timer(case: Vector, start: Vector) -> None:
-    """How many confirmations a new suspicion needs and how long it lasts."""
+    """Check how many confirmations a new suspicion needs and how long it lasts."""
     replay = Replay(start)
     for number in range(case["nodes_known_including_self"] - 1):
         replay.members.alive(Alive(1, f"n{number}", bytes((10, 0, 1, number)), 1, None, LAN.versions), replay.now)
@@ -151,14 +152,14 @@ def suspicion_timer(case: Vector, start: Vector) -> None:
 
 
 def protocol_check(case: Vector) -> None:
-    """The words for versions that do not fit."""
+    """Check the error message for incompatible protocol versions."""
     local = [PushNodeState("me", bytes(4), 1, None, 1, 0, bytes(case["local_vsn"]))]
     remote = [PushNodeState("b", bytes(4), 1, None, 1, case["remote_state"], bytes(case["remote_vsn"] or ()))]
     same(verify_protocol(local, remote) or "", case["error"], "error")
 
 
 def queue(vector: Vector) -> None:
-    """The broadcast queue, step by step."""
+    """Check the broadcast queue after each step."""
     ours = TransmitLimitedQueue(vector["retransmit_mult"])
     same(retransmit_limit(vector["retransmit_mult"], vector["num_nodes"]), vector["limit"], "limit")
     for number, step in enumerate(vector["steps"]):
@@ -187,13 +188,13 @@ FORMULAS: dict[str, tuple[Callable[[Vector], object], str]] = {
 
 
 def formula(name: str, row: Vector) -> None:
-    """Exact nanoseconds."""
+    """Check a timing formula to the nanosecond."""
     compute, result = FORMULAS[name]
     same(compute(row), row[result], f"{name} of {row}")
 
 
 def cases(folder: Path) -> Iterator[Case | Skip]:
-    """Every vector of the failure detector."""
+    """Yield a case for each failure detector vector."""
     document = load(folder, "swim")
     for vector in document["scenarios"]:
         yield Case(f"swim {vector['name']}", partial(scenario, vector))

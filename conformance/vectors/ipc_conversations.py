@@ -1,8 +1,8 @@
-"""The recorded conversations of the legacy RPC, replayed.
+"""Replays the recorded legacy RPC conversations. `replay()` is the entry point.
 
-Two proofs per connection: every message is decoded and encoded again, byte for byte; and what the clients of 0.5.2,
-0.6.4 and 0.7.5 sent is sent to our server, which knows the members, numbers and keys that the recorded agent knew and
-must give the recorded bytes. `replay()` gives the result.
+Each connection is checked in two ways. First, every message must round-trip byte for byte. Second, the requests from
+the 0.5.2, 0.6.4 and 0.7.5 clients are sent to a pyconsul server that has the recorded agent's members, statistics and
+keys, and it must reply with the recorded bytes.
 """
 
 from __future__ import annotations
@@ -42,19 +42,19 @@ ANSWER_FORMS = {
 NOT_CANONICAL = {
     "header-extra-keys", "header-lowercase", "array-header", "missing-seq", "bin-strings",
 }  # fmt: skip
-"""Cases whose requests our encoder would never write: read only."""
+"""Cases whose requests are only decoded, because pyconsul's encoder would never produce them."""
 
 
 @dataclass
 class Result:
-    """Names of what was replayed; failures with their reason."""
+    """The names of the replayed cases, and the failures with their reasons."""
 
     passed: list[str] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
     skipped: list[str] = field(default_factory=list)
 
     def note(self, name: str, problem: str) -> None:
-        """One more replay; no problem is a pass."""
+        """Record one replay, which passed if `problem` is empty."""
         if problem:
             self.failed.append(f"{name}: {problem}")
         else:
@@ -62,7 +62,7 @@ class Result:
 
 
 def recordings(folder: Path = VECTORS) -> list[tuple[str, dict[str, Any]]]:
-    """(name, case) of all recordings."""
+    """Load all recordings as (name, case) pairs."""
     found = []
     for path in sorted(folder.glob("consul-*.json")):
         found += [(f"{path.stem}/{case['name']}", case) for case in json.loads(path.read_text())["cases"]]
@@ -91,7 +91,7 @@ def replay(folder: Path = VECTORS) -> Result:
 
 
 def value_of(data: bytes) -> object:
-    """The one value in `data`."""
+    """Decode the single value in `data`."""
     stream = ipc.Messages()
     stream.feed(data)
     value = stream.next_value()
@@ -101,7 +101,7 @@ def value_of(data: bytes) -> object:
 
 
 def decoded(message: dict[str, Any]) -> object:
-    """A recorded message as its struct."""
+    """Decode a recorded message into its struct."""
     value = value_of(bytes.fromhex(message["hex"]))
     if message["kind"] == "other":
         return value
@@ -116,12 +116,12 @@ def decoded(message: dict[str, Any]) -> object:
 
 
 def same_after_recoding(case: str, message: dict[str, Any]) -> str:
-    """The difference, if decoding and encoding gives other bytes."""
+    """Round-trip a message, and describe the difference if the bytes change."""
     try:
         value = decoded(message)
     except (ConsulError, KeyError) as error:
         return f"cannot be decoded: {error!r}"
-    # 0.5 and 0.6 know no RelayFactor.
+    # 0.5 and 0.6 do not have RelayFactor.
     short = message.get("of") in REQUEST_FORMS and set(message["value"]) == {"Key"}
     if short or (case in NOT_CANONICAL and message["dir"] == "c2s"):
         return ""
@@ -133,7 +133,7 @@ def same_after_recoding(case: str, message: dict[str, Any]) -> str:
 
 
 class RecordedAgent:
-    """Delegate and actions that answer what the recorded agent answered."""
+    """A stub for the delegate and actions that returns the recorded agent's responses."""
 
     def __init__(self, case: str, messages: list[dict[str, Any]]) -> None:
         self.is_server = not (case.endswith("-on-client-agent") or case == "leave-client")
@@ -238,7 +238,7 @@ def _pool(info: ipc.KeyringInfo, answer: ipc.KeyringAnswer) -> KeyringResponse:
 
 
 async def converse(world: World, case: dict[str, Any], messages: list[dict[str, Any]]) -> str:
-    """Send the client's side to our server; the difference to the agent's side, if any."""
+    """Send the client's messages to the server, and describe any difference from the recorded replies."""
     agent: Any = RecordedAgent(case["name"], messages)
     actions = IPCActions(agent.leave, agent.reload, agent.stats, agent.open_tap, lambda tap: None)
     server = IPCServer(
@@ -251,7 +251,7 @@ async def converse(world: World, case: dict[str, Any], messages: list[dict[str, 
             if message["dir"] == "c2s":
                 writer.write(bytes.fromhex(message["hex"]))
                 if case["name"].startswith("monitor"):
-                    await asyncio.sleep(1)  # the lines that were sent before the next request
+                    await asyncio.sleep(1)  # wait for the log lines that preceded the next request
         if case["name"] == "half-close":
             writer.write_eof()
         got, closed = await _everything(reader)
@@ -269,7 +269,7 @@ async def converse(world: World, case: dict[str, Any], messages: list[dict[str, 
 
 
 async def _everything(reader: asyncio.StreamReader) -> tuple[bytes, bool]:
-    """What comes until nothing has come for 5 s, and whether the connection was closed."""
+    """Read until 5 s pass without data. Return the data and whether the connection was closed."""
     got = b""
     while True:
         try:
@@ -283,7 +283,7 @@ async def _everything(reader: asyncio.StreamReader) -> tuple[bytes, bool]:
 
 
 def _by_request(data: bytes) -> dict[object, list[object]]:
-    """Headers and bodies by Seq: how lines mix with other answers is chance."""
+    """Group headers and bodies by Seq, since log lines interleave randomly with other responses."""
     stream = ipc.Messages()
     stream.feed(data)
     found: dict[object, list[object]] = defaultdict(list)
