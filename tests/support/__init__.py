@@ -1,14 +1,14 @@
-"""Starts what tests, comparing programs and scripts need: agents, clusters, networks, virtual environments.
+"""Helpers that set up agents, clusters, networks and virtual environments for tests and scripts.
 
-| module         | what                                                                                 |
-|----------------|--------------------------------------------------------------------------------------|
-| `processes`    | agents of any make as processes; those in this process are `pyconsul_agent.Agent`    |
-| `addresses`    | loopback addresses that no other program of these uses                               |
-| `programs`     | where a real Consul and other programs are, and what their absence means             |
-| `environments` | virtual environments made of lock files                                              |
-| `loops`        | a simulated world or an event loop that must be left clean                           |
-| `memory_net`   | an event loop in virtual time, and connections in memory                             |
-| `raft_cluster` | raft servers in the simulated world                                                  |
+| module         | provides                                                                       |
+|----------------|--------------------------------------------------------------------------------|
+| `processes`    | pyconsul or Consul processes; for in-process agents use `pyconsul_agent.Agent` |
+| `addresses`    | loopback addresses that no other test process is using                         |
+| `programs`     | the paths of Consul and other programs, and an error for missing ones          |
+| `environments` | virtual environments built from lock files                                     |
+| `loops`        | a simulated world or an event loop that is checked for leaks                   |
+| `memory_net`   | an event loop in virtual time, and in-memory connections                       |
+| `raft_cluster` | Raft servers in the simulated world                                            |
 
-The first four need nothing but Python's own library: scripts use them before there is an environment.
+The first four use only the standard library, because scripts import them before a virtual environment exists.
 """

@@ -1,4 +1,4 @@
-"""Simulated agents with ACLs on, and a machine from which they are asked over HTTP and DNS."""
+"""Simulated agents with ACLs enabled, and a machine that queries them over HTTP and DNS."""
 
 import asyncio
 import json
@@ -17,12 +17,12 @@ USER_ADDRESS = "10.0.0.200"
 
 
 def rule(kind, name, level):
-    """One rule of a policy."""
+    """Return the text of one policy rule."""
     return f'{kind} "{name}" {{ policy = "{level}" }}\n'
 
 
 class API:
-    """One agent as its users see it."""
+    """A client for one agent's HTTP and DNS interfaces."""
 
     def __init__(self, net, node):
         self._net = net
@@ -30,7 +30,7 @@ class API:
         self._policies = 0
 
     async def ask(self, line, body=None, *, token=ROOT, timeout_s=60.0):
-        """The answer to `METHOD path`; a body that is no text is sent as JSON."""
+        """Send `METHOD path` and return the response. A body that is not text is sent as JSON."""
         method, path = line.split(" ", 1)
         text = body if isinstance(body, str | bytes) else "" if body is None else json.dumps(body)
         data = text if isinstance(text, bytes) else text.encode()
@@ -38,24 +38,24 @@ class API:
         return await request(self._net, address, method, path, data, timeout_s=timeout_s, token=token)
 
     async def said(self, line, body=None, *, token=ROOT):
-        """Status and text."""
+        """Send a request and return the response's status and text."""
         answer = await self.ask(line, body, token=token)
         return answer.status, answer.body.decode().removeprefix("rpc error making call: ")
 
     async def ok(self, line, body=None, *, token=ROOT):
-        """The JSON of an answer that must be good."""
+        """Send a request that must succeed, and return its JSON response."""
         status, text = await self.said(line, body, token=token)
         assert status == 200, (line, status, text)
         return json.loads(text or "null")
 
     async def token(self, rules, **more):
-        """The secret of a new token with a policy of its own."""
+        """Create a token with its own policy, and return its secret."""
         self._policies += 1
         policy = await self.ok("PUT /v1/acl/policy", {"Name": f"{self.node.name}-{self._policies}", "Rules": rules})
         return (await self.ok("PUT /v1/acl/token", {"Policies": [{"ID": policy["ID"]}], **more}))["SecretID"]
 
     async def change(self, secret, rules):
-        """Give the policy of such a token other rules."""
+        """Replace the rules of a token that `token` created."""
         (link,) = (await self.ok("GET /v1/acl/token/self", token=secret))["Policies"]
         await self.ok(f"PUT /v1/acl/policy/{link['ID']}", {**link, "Rules": rules})
 
@@ -65,7 +65,7 @@ class API:
         await self.ok(f"DELETE /v1/acl/token/{token['AccessorID']}")
 
     async def resolve(self, packet):
-        """The reply of its DNS."""
+        """Send a DNS query to the agent and return the reply."""
         replies = asyncio.Queue()
         socket = await self._net.datagrams(lambda data, _: replies.put_nowait(data), "0.0.0.0", 0)
         try:
@@ -77,7 +77,7 @@ class API:
 
 
 class ACLCluster:
-    """Starts agents one by one. `env` is of the users' machine, `log` has every line of every agent."""
+    """Starts simulated agents on demand. `env` belongs to the user's machine, and `log` collects all agents' lines."""
 
     def __init__(self, world):
         self.world = world
@@ -86,7 +86,7 @@ class ACLCluster:
         self.env = make_env(world, world.host(USER_ADDRESS))
 
     async def agent(self, name, *, acl=None, tokens=None, ports=None, **flags):
-        """An agent that denies by default, some seconds after its start."""
+        """Start an agent with default-deny ACLs, and let it run for a few seconds."""
         own = {"initial_management": ROOT, "agent": ROOT, **(tokens or {})}
         node = self.cluster.add(
             name, f"10.0.0.{11 + len(self.cluster.nodes)}", primary_datacenter="dc1",
@@ -100,16 +100,19 @@ class ACLCluster:
         return API(self.env.net, node)
 
     async def server(self, name="server", **flags):
-        """The only server of its datacenter."""
+        """Start a server that is the only one in its datacenter."""
         return await self.agent(name, server=True, bootstrap=True, **flags)
 
     async def client(self, server, **flags):
-        """A client agent of a server."""
+        """Start a client agent that joins the server."""
         return await self.agent("client", retry_join=[server.node.ip], **flags)
 
 
 def simulate(scenario):
-    """Run `scenario(ACLCluster)` in virtual time; its result. No agent may log a defect or the management secret."""
+    """Run `scenario(ACLCluster)` in virtual time and return its result.
+
+    Fails if an agent logs an internal error or the management secret.
+    """
 
     async def whole(site):
         result = await scenario(site)

@@ -1,4 +1,4 @@
-"""Loopback addresses that no other program of these uses at the same time, and free ports."""
+"""Allocates loopback addresses that no other test process is using."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from contextlib import contextmanager
 
 LAN_PORT = 8301
 NETS_APART = 60
-"""So far is the next net to try, beyond those that other programs have by default."""
+"""The step to the next subnet to try. It skips the subnets that other scripts use by default."""
 
 WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
-"""Of this process among those that share the tests."""
+"""This process's pytest-xdist worker number."""
 
 
 def own(ip: str) -> str:
-    """127.0.x.y as no other process has it that shares the tests: any two of them may come to one file of tests."""
+    """Map 127.0.x.y to an address unique to this worker, since two workers may run tests from the same file."""
     return ip.replace("127.0.", f"127.{WORKER}.", 1)
 
 
 @contextmanager
 def claimed_net(first: str) -> Iterator[str]:
-    """The first three parts of loopback addresses that no other program of these uses: `first`, or the next such net.
+    """Claim an unused loopback subnet, starting the search at `first`, and provide its first three octets.
 
-    A bound port at the net's end says to others that it is taken; the system releases it with the process.
+    The claim is a bound port at the end of the subnet, which the system releases when the process exits.
     """
     begin, _, third = first.rpartition(".")
     for number in range(int(third), 255, NETS_APART):

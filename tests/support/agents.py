@@ -1,4 +1,4 @@
-"""Agents of either make as tests use them: each at a loopback address of its own, on Consul's usual ports."""
+"""Runs pyconsul or Consul agents for tests, each on its own loopback address with Consul's default ports."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from tests.support.processes import HTTP_PORT, HTTP_TIMEOUT_S, OURS, ROOT, Agent
 from tests.support.waiting import PATIENCE_S, wait_for
 
 Program = tuple[str, ...]
-"""The words that start a make's command line."""
+"""The command prefix that runs pyconsul or Consul."""
 Start = Callable[..., "Agent"]
 
 BAD_WORDS = ("Traceback", "never retrieved", "was never awaited", "was destroyed but it is pending", "RuntimeWarning")
-"""What must not be written anywhere by any agent, however it is treated."""
+"""Text that must never appear in any agent's output."""
 RUNNING = "Consul agent running!"
 REFUSAL = re.compile(r"agent: (?:Error starting agent|fatal error, stopping): ")
 LINES_SHOWN = 25
@@ -31,7 +31,7 @@ LINES_SHOWN = 25
 
 @dataclass
 class Answer:
-    """What came over HTTP. `body` is parsed JSON where it is JSON, else text."""
+    """An HTTP response. `body` is parsed if it is JSON, and is text otherwise."""
 
     status: int
     body: Any
@@ -62,26 +62,26 @@ class Agent(AgentProcess):
         return super().start(*more)
 
     def finds_modules_in(self, folder: Path) -> None:
-        """Another place where its Python looks for modules, from the next start on."""
+        """Add a directory to the agent's module search path, effective from its next start."""
         self.environ["PYTHONPATH"] += os.pathsep + str(folder)
 
     def close(self) -> None:
-        """End it whatever it does, for the end of a test."""
+        """Stop the agent unconditionally, at the end of a test."""
         assert self.stop() is not None, f"{self.name} did not end at SIGTERM"
 
     def interrupt(self) -> int:
-        """Ask it to end as Ctrl-C does; the exit code."""
+        """Interrupt the agent as Ctrl-C does, and return its exit code."""
         self.signal(signal.SIGINT)
         return self.ended()
 
     def ended(self) -> int:
-        """Its exit code. Raises subprocess.TimeoutExpired."""
+        """Wait for the agent to exit and return its exit code. Raises subprocess.TimeoutExpired."""
         return self.wait(PATIENCE_S)
 
     # --- asking it ------------------------------------------------------------------------------------------------
 
     def request(self, method: str, path: str, body: bytes | object = b"", **headers: str) -> Answer:
-        """Any HTTP call. A body that is no bytes is sent as JSON. Raises OSError when there is no answer."""
+        """Send an HTTP request. A body that is not bytes is sent as JSON. Raises OSError if there is no response."""
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
         reply = self.call(method, path, data or None, headers, timeout_s=PATIENCE_S)
         try:
@@ -97,14 +97,14 @@ class Agent(AgentProcess):
         return reply.status, reply.body
 
     def get(self, path: str, *, timeout_s: float = HTTP_TIMEOUT_S) -> Any:
-        """The JSON answer of a successful request. Raises OSError otherwise."""
+        """GET a path and return the JSON response. Raises OSError if the request fails."""
         reply = self.call("GET", path, timeout_s=timeout_s)
         if reply.status != 200:
             raise OSError(f"{reply.status} {reply.body[:200]!r}")
         return reply.json()
 
     def peek(self, path: str) -> Any:
-        """The body of a GET; None when there is no answer or no success."""
+        """GET a path and return the body, or None if the request fails."""
         try:
             answer = self.request("GET", path)
         except OSError:
@@ -112,16 +112,16 @@ class Agent(AgentProcess):
         return answer.body if answer.status == 200 else None
 
     def put(self, path: str, body: bytes = b"", *, timeout_s: float = HTTP_TIMEOUT_S) -> bool:
-        """Whether the answer is 200 and `true`; every other answer is False."""
+        """Send a PUT, and return whether the response has status 200 and the body `true`."""
         return self.ask("PUT", path, body, timeout_s=timeout_s) == (200, b"true")
 
     def send(self, path: str, body: bytes | object = b"") -> Any:
-        """The body of a PUT; the whole answer's text when it is no success."""
+        """Send a PUT and return the response body or, on failure, the whole response as text."""
         answer = self.request("PUT", path, body)
         return answer.body if answer.status == 200 else f"HTTP {answer.status}: {answer.body}"
 
     def command(self, program: Program, *arguments: str, timeout_s: float = PATIENCE_S) -> tuple[int, str]:
-        """(exit code, output) of a command line of `program` against this agent's HTTP API."""
+        """Run a `program` command against this agent's HTTP API, and return its exit code and output."""
         done = subprocess.run(
             [*program, *arguments],
             capture_output=True, text=True, timeout=timeout_s, stdin=subprocess.DEVNULL, cwd=ROOT,
@@ -130,12 +130,12 @@ class Agent(AgentProcess):
         return done.returncode, done.stdout + done.stderr
 
     def wait_leader(self) -> str:
-        """Its leader, once its start is complete: HTTP answers before that, but a SIGHUP is not heeded yet."""
+        """Wait for startup to finish and return the leader. Before then, HTTP may respond but SIGHUP is ignored."""
         wait_for(lambda: self.out.count(RUNNING) > self._starts_logged, what=f"the start of {self.name}")
         return wait_for(lambda: self.get("/v1/status/leader"), what=f"leader at {self.name}")
 
     def wait_check(self, name: str, status: str, output: str) -> None:
-        """Return when a check has this status, and the whole of its output matches this pattern."""
+        """Wait until a check has this status and its entire output matches the pattern."""
 
         def look() -> bool:
             check = self.get("/v1/agent/checks")[name]
@@ -157,15 +157,15 @@ class Agent(AgentProcess):
         return self.errors_path.read_text(errors="replace")
 
     def log_lines(self) -> list[str]:
-        """What it printed on either stream."""
+        """Return the lines that the agent printed to stdout and stderr."""
         return [*self.out.splitlines(), *self.err.splitlines()]
 
     def rss(self) -> int:
-        """Resident bytes."""
+        """Return the agent's resident memory in bytes."""
         return self.memory_kib() * 1024
 
     def assert_refused(self, text: str) -> None:
-        """It ends with 1 and says why in one line: on stderr, or in its log when that streams already."""
+        """Assert that the agent exits with 1 and a one-line reason, on stderr or in its log if logging has begun."""
         assert self.ended() == 1
         self.assert_clean()
         logged = [line for line in self.out.splitlines() if REFUSAL.search(line)]
@@ -174,7 +174,7 @@ class Agent(AgentProcess):
         assert text in told[0].replace('\\"', '"'), told
 
     def assert_clean(self) -> None:
-        """No traceback or asyncio complaint on either stream."""
+        """Assert that neither stdout nor stderr contains a traceback or an asyncio warning."""
         for text in (self.out, self.err):
             for word in BAD_WORDS:
                 assert word not in text, f"{self.name}: {text[max(0, text.index(word) - 500) :][:3000]}"
@@ -182,7 +182,7 @@ class Agent(AgentProcess):
 
 @contextmanager
 def cluster(parent: Path | None = None) -> Iterator[Start]:
-    """A function that starts agents. At the end they and their files are gone, and pytest has their last lines."""
+    """Yield a function that starts agents. On exit, stop them, print their last log lines and remove their files."""
     agents: list[Agent] = []
     with tempfile.TemporaryDirectory(prefix="agents-", dir=parent) as folder:
 
@@ -206,12 +206,12 @@ def _show_log(agent: Agent) -> None:
 
 
 def leader_known(agent: Agent) -> Any:
-    """Its answer to who leads, None or "" without one."""
+    """Return the leader that the agent reports, or None or "" if there is none."""
     return agent.peek("/v1/status/leader")
 
 
 def member_status(agent: Agent, name: str) -> str:
-    """How an agent sees a member: alive, leaving, left, failed or unknown."""
+    """Return a member's status according to an agent: alive, leaving, left, failed or unknown."""
     words = {1: "alive", 2: "leaving", 3: "left", 4: "failed"}
     for member in agent.peek("/v1/agent/members") or ():
         if member["Name"] == name:
@@ -220,7 +220,7 @@ def member_status(agent: Agent, name: str) -> str:
 
 
 def serf_health(agent: Agent, node: str) -> str:
-    """The status of a node's serfHealth check in the catalog, "" when it is not there."""
+    """Return the status of a node's serfHealth check in the catalog, or "" if it has none."""
     for check in agent.peek(f"/v1/health/node/{node}") or ():
         if check["CheckID"] == "serfHealth":
             return str(check["Status"])

@@ -25,7 +25,7 @@ def gateway(*listeners: Json, name: str = "edge", **more: Any) -> Json:
 
 
 def to(*services: str, prefix: str = "", **more: Any) -> Json:
-    """Return a rule that leads to these services."""
+    """Return a rule that routes to these services."""
     matches = [{"Path": {"Match": "prefix", "Value": prefix}}] if prefix else []
     return {"Matches": matches, "Services": [{"Name": each} for each in services], **more}
 
@@ -43,7 +43,7 @@ def tcp_route(name: str, service: str, section: str = "") -> Json:
 
 
 def certificate(name: str, host: str = "shop.test") -> Json:
-    """Return an `inline-certificate` that signs itself. The host is both its common name and its alternative name."""
+    """Return a self-signed `inline-certificate`. The host is both its common name and its alternative name."""
     key, now = issuing.make_key(), datetime.now(UTC)
     template = issuing.Template(
         serial=x509.random_serial_number(),

@@ -34,7 +34,7 @@ RULES = rule("key_prefix", "app/", "write") + "".join(
 )
 PACKAGE = str(Path(pyconsul_agent.__file__).parent)
 INLINED = ("<listcomp>", "<dictcomp>", "<setcomp>")
-"""These are calls only before Python 3.12."""
+"""Comprehensions, which count as calls only before Python 3.12."""
 
 
 def is_counted(code):
@@ -84,7 +84,7 @@ class Workload:
         for _ in range(WARM_ROUNDS):
             await self._round(kind)
         await asyncio.sleep(SETTLE_S)
-        # The least of several tries is without the agents' periodic work.
+        # Taking the minimum of several tries excludes the agents' periodic work.
         return min([await self._count(kind) for _ in range(TRIES)], key=lambda calls: sum(calls.values()))
 
     async def _count(self, kind):

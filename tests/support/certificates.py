@@ -1,4 +1,4 @@
-"""Certificates for tests, as an operator would make them: one authority, names as Consul wants them."""
+"""Creates test certificates as an operator would, with one CA and the names that Consul expects."""
 
 import datetime
 import functools
@@ -15,23 +15,23 @@ TEN_YEARS = (-3650 * DAY, 3650 * DAY)
 
 
 def ed25519_key():
-    """Its signatures have one length, so handshakes have too, and simulations repeat."""
+    """Generate an Ed25519 key. Its fixed-length signatures keep handshakes, and so simulations, reproducible."""
     return ed25519.Ed25519PrivateKey.generate()
 
 
 def p256_key():
-    """What `tls cert create` makes, and what TLS 1.2 and older can use."""
+    """Generate a P-256 key, as `tls cert create` does. It also works with TLS 1.2 and older."""
     return ec.generate_private_key(ec.SECP256R1())
 
 
 @functools.cache
 def rsa_key():
-    """One for all tests: it takes a while to make."""
+    """Return an RSA key that all tests share, because generating one is slow."""
     return rsa.generate_private_key(public_exponent=65537, key_size=2048)
 
 
 class Authority:
-    """Signs certificates, all with keys of one kind. `signed_by` makes it an intermediate one."""
+    """A CA that signs certificates, all with the same key type. With `signed_by`, it is an intermediate CA."""
 
     def __init__(self, name="Test CA", *, signed_by=None, make_key=ed25519_key, permitted=(), valid=TEN_YEARS):
         self._make_key = make_key
@@ -50,7 +50,7 @@ class Authority:
         self.key_pem = private(self.key)
 
     def sign(self, *names, valid=(-DAY, 30 * DAY), usages=("server", "client"), key=None):
-        """(certificate, key) as PEM texts for DNS names and addresses."""
+        """Issue a certificate for DNS names and addresses, and return the certificate and key as PEM."""
         key = key or self._make_key()
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, names[0])])
         purposes = {"server": ExtendedKeyUsageOID.SERVER_AUTH, "client": ExtendedKeyUsageOID.CLIENT_AUTH}
@@ -64,9 +64,10 @@ class Authority:
 
 
 class ServerFiles:
-    """One certificate for all servers of a datacenter, in files, and the flags with which they use it.
+    """The files of a certificate that all servers in a datacenter share, and the flags for using it.
 
-    The keys are those that every Consul knows. HTTPS asks for no certificate, since load generators have none.
+    The keys work with every Consul version. HTTPS does not require a client certificate, because load generators have
+    none.
     """
 
     def __init__(self, folder, *, https_port=-1):
@@ -83,7 +84,7 @@ class ServerFiles:
 
 
 def private(key, form=serialization.PrivateFormat.PKCS8, passphrase=b""):
-    """A private key as PEM."""
+    """Serialize a private key as PEM."""
     hidden = serialization.BestAvailableEncryption(passphrase) if passphrase else serialization.NoEncryption()
     return key.private_bytes(serialization.Encoding.PEM, form, hidden).decode()
 

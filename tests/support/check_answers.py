@@ -1,4 +1,4 @@
-"""Odd answers to an HTTP check, by the verdict of Consul 1.16.4."""
+"""Unusual responses to an HTTP check, grouped by how Consul 1.16.4 treats them."""
 
 import gzip
 
@@ -40,7 +40,7 @@ TAKEN = {
     + gzip.compress(b"i", mtime=0),
     "gzip that is none": OK + b"Content-Encoding: gzip\r\n" + END,
 }
-"""They pass. The body is `hi`, or nothing in those of `WITHOUT_BODY`."""
+"""Responses that pass the check. The body is `hi`, or empty for those in `WITHOUT_BODY`."""
 WITHOUT_BODY = ("no content with a length", "gzip that is none")
 REFUSED = {
     "two lengths": OK + b"Content-Length: 3\r\n" + END,

@@ -1,4 +1,4 @@
-"""What HTTP checks ask in virtual time."""
+"""A target for HTTP checks in virtual time."""
 
 from collections import defaultdict
 
@@ -9,7 +9,7 @@ TARGET = "10.9.0.1"
 
 
 class Target:
-    """A web server that notes when each path was asked for, and by whom."""
+    """A web server that records when each path was requested, and by which client."""
 
     def __init__(self, world):
         self.world = world

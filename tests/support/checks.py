@@ -1,4 +1,4 @@
-"""What checks need, made of an environment, and servers for them to ask."""
+"""Helpers for running health checks in a test environment, and servers for them to probe."""
 
 import asyncio
 
@@ -19,7 +19,7 @@ def client_of(env: Env, environ: dict[str, str] | None = None, tls: AgentTLS | N
 def tools_of(
     env: Env, *, docker: str = "", environ: dict[str, str] | None = None, tls: AgentTLS | None = None
 ) -> Tools:
-    """Without a cluster to call."""
+    """Build the dependencies that checks need, without a connection to a cluster."""
     tls = tls or AgentTLS()
     client = client_of(env, environ, tls)
     return Tools(
@@ -29,14 +29,14 @@ def tools_of(
 
 
 async def outcome(env: Env, check: CheckType, output_bytes_max: int = OUTPUT_BYTES_MAX, **options: object) -> Result:
-    """Of one run."""
+    """Run a check once and return its outcome."""
     return await probe_of(check, tools_of(env, **options), output_bytes_max)()  # type: ignore[arg-type]
 
 
 class WebServer:
-    """Answers each request for a path by the bytes given for it, and closes. None: it says nothing.
+    """Responds to each path with the given bytes and closes the connection. For None, it sends nothing.
 
-    With `holds` the client has to close.
+    With `holds`, it leaves the connection open until the client closes it.
     """
 
     def __init__(self, answers: dict[str, bytes | None], *, holds: bool = False) -> None:

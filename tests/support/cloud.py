@@ -11,7 +11,7 @@ from tests.support.identity_provider import Provider
 
 
 def pod(ip, *, phase="Running", ready="True", port=None, ports=(), host_ip="192.168.0.1"):
-    """A row of a PodList. `port` is the annotation's value."""
+    """Return a PodList item. `port` is the value of the port annotation."""
     return {
         "metadata": {"name": f"pod-{ip}", "annotations": port and {"consul.hashicorp.com/auto-join-port": port}},
         "spec": {"containers": [{"name": "sidecar"}, {"name": "agent", "ports": list(ports)}]},
@@ -23,7 +23,7 @@ def pod(ip, *, phase="Running", ready="True", port=None, ports=(), host_ip="192.
 
 
 class APIServer(Provider):
-    """Lists `pods` in pages for who has `token`. `trouble` has, by the request's number, a function that answers."""
+    """Serves `pods` in pages to clients that have `token`. `trouble` maps request numbers to custom handlers."""
 
     def __init__(self, net, address):
         super().__init__(net, address)
@@ -49,7 +49,7 @@ class APIServer(Provider):
 
 
 def aws_environment(endpoint):
-    """Variables with which botocore asks only `endpoint`: no instance metadata, no profile, no proxy, no role."""
+    """Return variables that restrict botocore to `endpoint`, with no instance metadata, profile, proxy or role."""
     return {
         "AWS_EC2_METADATA_DISABLED": "true", "AWS_ENDPOINT_URL": endpoint, "NO_PROXY": "*", "no_proxy": "*",
         "AWS_CONFIG_FILE": os.devnull, "AWS_SHARED_CREDENTIALS_FILE": os.devnull, "BOTO_CONFIG": os.devnull,
@@ -57,7 +57,7 @@ def aws_environment(endpoint):
 
 
 def ec2_page(*instances, following=""):
-    """An answer of DescribeInstances; each instance is its XML."""
+    """Build a DescribeInstances response from the XML of each instance."""
     rows = "".join(f"<item><instancesSet><item>{each}</item></instancesSet></item>" for each in instances)
     token = f"<nextToken>{following}</nextToken>" if following else ""
     return 200, f"<DescribeInstancesResponse><reservationSet>{rows}</reservationSet>{token}</DescribeInstancesResponse>"
@@ -72,7 +72,10 @@ def ec2_error(status, code, message):
 
 @contextlib.contextmanager
 def web_server(answer):
-    """The URL of a server on loopback. `answer(path, headers, body)` gives a status, and text or what becomes JSON."""
+    """Run a loopback server and yield its URL.
+
+    `answer(path, headers, body)` returns a status and a text or JSON body.
+    """
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_POST(self):

@@ -1,6 +1,6 @@
 """A mock of Google Cloud and of Azure on loopback: the metadata service, the login and the API of each.
 
-`variables` and the strings lead every request here, so a test that uses them cannot contact a real service.
+`variables` and the join strings direct every request here, so a test that uses them cannot contact a real service.
 """
 
 import base64
@@ -40,7 +40,10 @@ def _decoded(part):
 
 
 class Clouds:
-    """`pages` are Google's `items`, or Azure's `value`. `asked` has the (path, query or form) of each request."""
+    """The mock server.
+
+    `pages` are Google's `items` or Azure's `value`, and `asked` records each request's path and its query or form.
+    """
 
     def __init__(self, url):
         self.url, self.pages, self.asked = url, [], []

@@ -1,4 +1,4 @@
-"""A Docker Engine for tests: answers on a unix socket what it is told to run, and sends events."""
+"""A fake Docker Engine on a Unix socket, which reports the containers that a test defines and sends their events."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def container(
     network: str = "bridge",
     ip: str = "172.17.0.9",
 ) -> dict[str, Any]:
-    """What `GET /containers/{id}/json` tells. `ports`: "80/tcp" to the port of the host, None if not published."""
+    """Build a `GET /containers/{id}/json` response. `ports` maps "80/tcp" to a host port, or None if unpublished."""
     mapped = {
         port: [{"HostIp": "0.0.0.0", "HostPort": str(outside)}] if outside else None
         for port, outside in (ports or {}).items()
@@ -46,21 +46,21 @@ def container(
 
 
 class FakeEngine:
-    """Speaks version `version` of the API and refuses every other, as real engines do with newer ones."""
+    """A fake engine that accepts only API version `version`, much as real engines reject newer versions."""
 
     def __init__(self, path: Path, *, version: str = "1.41") -> None:
         self.path, self.version = path, version
         self.running: dict[str, dict[str, Any]] = {}
         self.asked: list[str] = []
         self._watchers: dict[asyncio.StreamWriter, dict[str, list[str]]] = {}
-        """Each with its filters."""
+        """The event subscribers and their filters."""
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
         self._server = await asyncio.start_unix_server(self._serve, self.path)
 
     async def stop(self) -> None:
-        """End, with all connections. The socket's file stays behind, as it does after a crash."""
+        """Stop the engine and close all connections. The socket file remains, as it does after a crash."""
         if self._server is not None:
             self._server.close()
             for writer in list(self._watchers):
@@ -75,17 +75,17 @@ class FakeEngine:
         self._tell("start", made["Id"])
 
     def end(self, name: str) -> None:
-        """A container ends."""
+        """Stop a container."""
         del self.running[f"id-{name}"]
         self._tell("die", f"id-{name}")
 
     def disconnect(self, name: str) -> None:
-        """A container loses its networks."""
+        """Disconnect a container from its networks."""
         self.running[f"id-{name}"]["NetworkSettings"] = {"Ports": {}, "Networks": {}}
         self._tell("disconnect", f"id-{name}", kind="network")
 
     def crash(self, name: str) -> None:
-        """A container ends and waits for its restart; it is still listed."""
+        """Crash a container. It remains listed while it waits to be restarted."""
         self.running[f"id-{name}"]["State"]["Restarting"] = True
         self._tell("die", f"id-{name}")
 
@@ -125,7 +125,7 @@ class FakeEngine:
 
 @contextlib.asynccontextmanager
 async def fake_engine(path: Path, **how: Any) -> AsyncIterator[FakeEngine]:
-    """One that is up while inside."""
+    """Run a fake engine for the duration of the block."""
     engine = FakeEngine(path, **how)
     await engine.start()
     try:

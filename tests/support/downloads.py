@@ -1,4 +1,4 @@
-"""Commands that download: a registry that fails once is asked again."""
+"""Runs commands that download from a registry, and retries them if the download fails."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ NO_DOWNLOAD = re.compile(
     r"|Could not transfer artifact|go: download go[\d.]+.*:|: (?:reading|Get|read) .*/@v/"
     r"|HTTP error 5\d\d|Max retries exceeded|Connection broken|Download error|Failed to download"
 )
-"""What pip, apt, debootstrap, npm, Maven, micromamba and Go say when a registry did not answer."""
+"""Matches the errors that pip, apt, debootstrap, npm, Maven, micromamba and Go print for an unreachable registry."""
 PAUSES_S = (3.0, 15.0)
-"""Before the second and the third attempt."""
+"""The pauses before the second and third attempts."""
 
 
 def run_download(command: Sequence[str | Path], **options: Any) -> subprocess.CompletedProcess[str]:
-    """`subprocess.run` with the output kept as text. Only a failed download is repeated, no other failure."""
+    """Call `subprocess.run` and capture the output as text. Retry only if a download failed."""
     pauses = list(PAUSES_S)
     while True:
         with online():

@@ -1,4 +1,4 @@
-"""Virtual environments made of lock files, and made again when a lock file has changed."""
+"""Builds virtual environments from lock files, and rebuilds them when a lock file changes."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from tests.support.programs import cache
 
 VERSIONS = ("3.14", "3.13", "3.12")
 HIDDEN = (cache() / "python", Path.home() / ".pyenv" / "versions", Path("/opt/python"))
-"""Where interpreters lie that are not in PATH. `.ci/run` installs one in the first."""
+"""Directories to search for interpreters that are not in PATH. `.ci/run` installs one in the first."""
 STAMP = "pyconsul-stamp"
-"""The file in an environment that says what it was made of, and then lists its files."""
+"""The file in an environment that records what it was built from and lists its files."""
 
 
 class NoEnvironment(Exception):
-    """It cannot be made; the text says why."""
+    """The environment cannot be created. The message gives the reason."""
 
 
 def environment(
     folder: Path, lock: Path, *, python: str = sys.executable, stamp: str = STAMP, quiet: bool = False
 ) -> str:
-    """The interpreter of the environment in `folder`, with all that `lock` pins and nothing else.
+    """Ensure that the environment in `folder` has exactly the packages in `lock`, and return its interpreter.
 
-    A link to another checkout's environment is used as it is: others work with it. Raises NoEnvironment.
+    A symlink to another checkout's environment is used unchanged, because it is shared. Raises NoEnvironment.
     """
     made, done = folder / "bin" / "python", folder / stamp
     if folder.is_symlink():
@@ -44,7 +44,7 @@ def environment(
         print(f"making {folder} from {lock.name}", flush=True)
     try:
         with folder.with_name(f"{folder.name}.lock").open("w") as turn:
-            fcntl.flock(turn, fcntl.LOCK_EX)  # another run may be making it
+            fcntl.flock(turn, fcntl.LOCK_EX)  # another run may be building the environment
             if not _is_complete(done, wanted):
                 if folder.exists() and not ((folder / "pyvenv.cfg").exists() or done.exists()):
                     raise NoEnvironment(f"{folder} exists but is no virtual environment; remove it")
@@ -59,12 +59,15 @@ def environment(
 
 
 RETRIES = "10" if os.environ.get("CI") == "true" else "4"
-"""The pauses of pip double: ten take four minutes, which a person without a network should not wait for."""
+"""pip's retry count.
+
+With exponential backoff, ten retries take four minutes, too long for a developer who is offline.
+"""
 PIP = ("-q", "--disable-pip-version-check", "--retries", RETRIES, "--require-hashes")
 
 
 def _is_complete(stamp: Path, wanted: str) -> bool:
-    """Whether the environment of this stamp was made of `wanted`, and has lost no file since."""
+    """Return whether the stamp's environment was built from `wanted` and still has all its files."""
     if not (stamp.exists() and (stamp.parent / "bin" / "python").exists()):
         return False
     made_of, *files = stamp.read_text().split("\n")
@@ -76,7 +79,7 @@ def _has_venv(python: str) -> bool:
 
 
 def newest() -> str:
-    """Path of an interpreter newer than ours, "" if there is none."""
+    """Return the path of an interpreter newer than the current one, or "" if there is none."""
     for version in VERSIONS:
         if tuple(map(int, version.split("."))) <= sys.version_info[:2]:
             break
@@ -89,13 +92,13 @@ def newest() -> str:
 
 
 def fingerprint(python: str, *files: Path) -> str:
-    """Changes with the version of the interpreter and with the files."""
+    """Return a fingerprint of the interpreter's version and the given files."""
     version = f"{sys.version_info[:2]}" if python == sys.executable else Path(python).name
     return hashlib.sha256(version.encode() + b"".join(file.read_bytes() for file in files)).hexdigest()
 
 
 def _make(python: str, folder: Path) -> None:
-    """An empty environment. As root on Debian, what Python lacks for it is installed."""
+    """Create an empty environment. As root on Debian, first install the venv package if it is missing."""
     command = [python, "-m", "venv", "--clear", str(folder)]
     try:
         _run(command)

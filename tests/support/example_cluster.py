@@ -1,4 +1,4 @@
-"""Three simulated servers and a client agent with a little data, asked over kept connections."""
+"""Three simulated servers and a client agent with a little data, queried over persistent connections."""
 
 import asyncio
 
@@ -9,12 +9,12 @@ from pyconsul_agent.sim.http_client import parse
 from tests.support.acl_cluster import API, DNS_PORT, simulate
 
 WARM = 5
-"""So often a request is sent until the fast path knows it."""
+"""The number of times to send a request so that the fast path recognizes it."""
 PLACES = ("leader", "follower", "client before leader", "client before follower")
 
 
 class Line:
-    """A kept connection."""
+    """A persistent HTTP connection."""
 
     def __init__(self, reader, writer):
         self.reader, self.writer = reader, writer
@@ -58,7 +58,7 @@ class Example:
         await self.api.ok("PUT /v1/catalog/register", row)
 
     def place(self, name):
-        """The agent to ask. A client agent is left with one server, since each error would turn it to the next."""
+        """Return the agent to query. A client agent is limited to one server, as each error would switch servers."""
         asked, _, behind = name.partition(" before ")
         if behind:
             router = self.client.agent.delegate._router
@@ -71,7 +71,7 @@ class Example:
         return Line(*await open_stream(self.site.env.net, node.ip, 8500))
 
     async def restart(self, *, shortcuts):
-        """Start every agent anew on its data, with or without shortcuts. Another server may lead afterwards."""
+        """Restart every agent on its data, with or without the fast paths. The leader may change."""
         nodes = self.site.cluster.nodes.values()
         await asyncio.gather(*(node.stop() for node in nodes))
         for node in nodes:

@@ -1,4 +1,4 @@
-"""An HTTP proxy before an agent that does one fault to one request, and notes what has reached the agent."""
+"""An HTTP proxy in front of an agent that injects one fault into one request, and records what reaches the agent."""
 
 import asyncio
 import re
@@ -15,7 +15,7 @@ def failure(text):
 
 
 REFUSALS = {"dropped-before": b"", "429": TOO_MANY, "no-leader": failure(b"No cluster leader")}
-"""What the client gets, and then the end of the connection, while the agent gets nothing."""
+"""Faults in which the agent never sees the request. The client receives these bytes, and the connection closes."""
 DAMAGES = {
     "dropped-unanswered": lambda answer: b"",
     "dropped-in-head": lambda answer: answer[:20],
@@ -23,13 +23,13 @@ DAMAGES = {
     "dropped-after": lambda answer: answer,
     "leader-lost": lambda answer: failure(b"raft apply failed: leadership lost while committing log"),
 }
-"""What it gets of the agent's answer."""
+"""Faults that alter the agent's response before the client receives it."""
 PAUSED = "paused"
-"""The agent gets the request at `resume`."""
+"""The fault that holds a request back until `resume` is called."""
 
 
 async def message(reader):
-    """A request or an answer: its head and its body."""
+    """Read one request or response, and return its head and body."""
     head = await reader.readuntil(b"\r\n\r\n")
     assert b"chunked" not in head.lower(), "only bodies of a stated length are passed on"
     length = re.search(rb"(?i)\ncontent-length: *(\d+)", head)
@@ -37,13 +37,13 @@ async def message(reader):
 
 
 class FaultProxy:
-    """`async with FaultProxy(agent.http) as proxy`, in the event loop of the test."""
+    """The proxy. Use `async with FaultProxy(agent.http) as proxy` on the test's event loop."""
 
     def __init__(self, agent):
         self.delivered = []
         """Method, target and body of each request that the agent got."""
         self.connections = set()
-        """The task of each open one. Once its client has gone, nothing else keeps it from the collector."""
+        """The task for each open connection. This keeps it from being garbage-collected after the client is gone."""
         self._agent = agent
         self._fault = None
         self._resumed = asyncio.Event()
@@ -58,12 +58,15 @@ class FaultProxy:
         self._listener.close()
 
     def arm(self, fault):
-        """Do the fault to the first request that has the token which this returns. An agent without ACLs ignores it."""
+        """Return a token.
+
+        The fault is injected into the first request that carries it. An agent without ACLs ignores the token.
+        """
         self._fault = fault
         return MARK
 
     async def resume(self):
-        """Return when the agent has answered the request that was held up. One that has not come yet never will."""
+        """Release the held request and wait for the agent's response. A request that has not arrived never will."""
         self._resumed.set()
         if self._late is not None:
             await self._late
@@ -78,7 +81,7 @@ class FaultProxy:
             self.connections.remove(asyncio.current_task())
 
     async def _pass_on(self, reader, writer):
-        """One request. Whether its connection stays open."""
+        """Forward one request, and return whether the connection stays open."""
         head, body = await message(reader)
         fault = None
         if MARK.encode() in head:
@@ -110,7 +113,7 @@ class FaultProxy:
         await self._ask(head, body)
 
     async def _ask_while_open(self, reader, head, body):
-        """A blocking query ends with its client's connection."""
+        """Send a request to the agent, and cancel it if the client disconnects during a blocking query."""
         tasks = asked, _ = asyncio.create_task(self._ask(head, body)), asyncio.create_task(reader.read(1))
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in tasks:

@@ -1,4 +1,4 @@
-"""Forms and whole-value readers that only tests need. The readers go through the agent's own decoders."""
+"""Structs and one-shot decoding helpers that only tests need. The helpers use the agent's own decoders."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from pyconsul_agent.wire.snapshot import STATE_BYTES_MAX, ArchiveReader
 
 
 class OldRequestHeader(GoStruct):
-    """The header of a 0.5 client of the legacy RPC."""
+    """The request header that a Consul 0.5 legacy RPC client sends."""
 
     command: str = wire("Command", "")
     seq: int = wire("Seq", 0)
 
 
 def decode_entries(batch: bytes) -> tuple[LogEntry, ...]:
-    """A msgpack array of log entries, read as a follower reads it: inside AppendEntries. Raises DecodeError."""
+    """Decode a msgpack array of log entries as a follower does, inside AppendEntries. Raises DecodeError."""
     decoder = RequestDecoder()
     decoder.feed(b"\x00\x81\xa7Entries" + batch)
     request = decoder.next()
@@ -25,7 +25,7 @@ def decode_entries(batch: bytes) -> tuple[LogEntry, ...]:
 
 
 def read_archive(data: bytes, *, state_bytes_max: int = STATE_BYTES_MAX) -> tuple[SnapshotMeta, bytes]:
-    """A whole archive that is in memory anyway. Raises DecodeError."""
+    """Decode a complete in-memory snapshot archive. Raises DecodeError."""
     state = bytearray()
     reader = ArchiveReader(state.extend, state_bytes_max=state_bytes_max)
     reader.feed(data)

@@ -1,4 +1,4 @@
-"""Signed tokens for logins, and a web server that plays an identity provider or the API server of Kubernetes."""
+"""Signed tokens for logins, and a web server that acts as an identity provider or a Kubernetes API server."""
 
 import asyncio
 import base64
@@ -13,22 +13,22 @@ from pyconsul_agent.env.pem import certificates, load_pair
 from tests.support.certificates import Authority
 
 HANGS = object()
-"""A page that is never answered."""
+"""Marks a page whose requests never get a response."""
 
 
 def encoded(data):
-    """Base64 as JWTs have it."""
+    """Encode data in the base64 variant that JWTs use."""
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
 def jwt(key, claims, algorithm="ES256", **header):
-    """A token signed with a private key; `header` may say something else than is true."""
+    """Return a token signed with a private key. `header` can override header fields with false values."""
     text = ".".join(encoded(json.dumps(part).encode()) for part in ({"alg": algorithm, **header}, claims))
     return f"{text}.{encoded(signature(key, text.encode(), algorithm))}"
 
 
 def signature(key, data, algorithm):
-    """The third part of a token."""
+    """Return the signature part of a token."""
     if algorithm == "EdDSA":
         return key.sign(data)
     digest = getattr(hashes, f"SHA{algorithm[2:]}")()
@@ -41,13 +41,13 @@ def signature(key, data, algorithm):
 
 
 def public_pem(key):
-    """For `JWTValidationPubKeys`."""
+    """Return the public key as PEM, for use in `JWTValidationPubKeys`."""
     form = serialization.PublicFormat.SubjectPublicKeyInfo
     return key.public_key().public_bytes(serialization.Encoding.PEM, form).decode()
 
 
 def key_set(key):
-    """A JSON Web Key Set with one key, P-256 or RSA."""
+    """Return a JSON Web Key Set with one P-256 or RSA key."""
     numbers = key.public_key().public_numbers()
     if isinstance(key, ec.EllipticCurvePrivateKey):
         row = {"kty": "EC", "crv": "P-256", "x": encoded(numbers.x.to_bytes(32)), "y": encoded(numbers.y.to_bytes(32))}
@@ -57,7 +57,10 @@ def key_set(key):
 
 
 class Provider:
-    """Serves `pages` over HTTPS: by path JSON, the bytes of a whole answer, or HANGS. `asked` has (head, body)."""
+    """An HTTPS server.
+
+    `pages` maps each path to JSON, raw response bytes or HANGS. `asked` records each request's head and body.
+    """
 
     def __init__(self, net, address):
         self._net, self._address = net, address

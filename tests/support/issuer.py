@@ -12,7 +12,10 @@ VALID_S = 3600
 
 
 class Issuer:
-    """Has a new RSA key. `config` is that of an auth method which trusts it and calls the subject `value.user`."""
+    """A JWT issuer with a new RSA key.
+
+    `config` configures an auth method that trusts it and maps the subject to `value.user`.
+    """
 
     def __init__(self) -> None:
         self._key = rsa.generate_private_key(65537, 2048)
@@ -24,6 +27,6 @@ class Issuer:
         }
 
     def jwt(self, subject: str) -> str:
-        """Valid from now on."""
+        """Return a token for `subject` that is valid from now on."""
         now = int(time.time())
         return str(jwt(self._key, {"iss": "test", "sub": subject, "iat": now, "exp": now + VALID_S}, "RS256"))

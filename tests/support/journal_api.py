@@ -1,4 +1,4 @@
-"""Asking the journal of an agent of `acl_cluster`, and giving it something to record."""
+"""Helpers that make changes on an `acl_cluster` agent and query its journal."""
 
 import json
 

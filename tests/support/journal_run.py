@@ -1,7 +1,7 @@
-"""One seed of the journal of changes: writers of every kind, readers at every agent, faults, restores and compaction.
+"""Runs one seeded test of the change journal, with writers, readers on every agent, faults, restores and compaction.
 
-Restores take writes back, which the checkers of `sim.run` forbid; so this is a run of its own. It ends with one of
-`ENDINGS`, after which the indexes of before mean something else, or a server builds its journal from the whole log.
+This is separate from `sim.run`, whose checkers do not allow restores to undo writes. Each run finishes with one of the
+`ENDINGS`, which either changes the meaning of earlier indexes or makes a server build its journal from the whole log.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from pyconsul_agent.sim.world import World
 from tests.support.checkers.changes import Replica, Row, States, check_forgotten, check_refused
 
 FOLLOWED_KINDS = "kind=kv&kind=node&kind=service&kind=check"
-"""What a reader with an index gets. Rows of restores and of forgetting are no changes of the state."""
+"""The kinds of row that a reader with an index receives. Restore and forget rows are not state changes."""
 FAULTS = (("kill", 4), ("power", 4), ("power_all", 2), ("stop", 1), ("isolate", 3), ("halves", 2), ("wall", 1))
 SPAN_S = 15.0
 CATCH_UP_S = 120.0
 WRITES_MAX = 2000
-"""To pass an old index. One that a restore has made jump stays in the future of the new log."""
+"""The most writes to spend on passing an old index. An index that jumped in a restore stays ahead of the new log."""
 STATUSES = ("passing", "warning", "critical")
 ENDINGS = ("backup", "new cluster", "recovery", "new server")
 SECRET = "a/0"
@@ -43,12 +43,12 @@ JOURNAL = f"{DATA_DIR}/{FOLDER}"
 
 
 def ending_of(seed: int) -> str:
-    """Seeds take them in turn."""
+    """Return a seed's ending. Consecutive seeds cycle through `ENDINGS`."""
     return ENDINGS[seed % len(ENDINGS)]
 
 
 class JournalRun:
-    """The scenario of a seed. `counts` says how many changes were read and how often a reader was told 410."""
+    """One seed's scenario. `counts` records how many changes were read and how often a reader received 410."""
 
     def __init__(self, world: World, ending: str) -> None:
         self.counts: Counter[str] = Counter()
@@ -64,7 +64,7 @@ class JournalRun:
             history={"kv_prefixes": [""], "max_bytes": max_bytes, "max_age": f"{self._max_age_s}s"},
         )  # fmt: skip
         self._states = States()
-        # The clocks of the fault "wall" make changes look older than all but the longest age.
+        # The "wall" fault shifts clocks so far that changes appear older than all but the longest retention age.
         self._keeps_all = max_bytes > 65536 and self._max_age_s > 3600
         self._states.may_lack_values = self._may_lack_values
         self._failing: list[tuple[Node, object]] = []
@@ -75,15 +75,19 @@ class JournalRun:
         self._writes = True
 
     def _may_lack_values(self, row: Row) -> bool:
-        """A server that is killed while its journal cannot be written begins a new one, without values from the log."""
+        """Return whether a row is allowed to lack its values.
+
+        A server that is killed while its journal is unwritable starts a new journal, without values from the log.
+        """
         was_killed = any(node.agent is not agent for node, agent in self._failing)
         return not self._keeps_all or was_killed or row["Key"] == SECRET
 
     async def scenario(self) -> None:
-        """Raises Violation, Unmet or SimError."""
+        """Run the scenario. Raises Violation, Unmet or SimError."""
         self._cluster.start(between_s=0.1)
         await self._cluster.ready()
-        await asyncio.sleep(2 * WRITE_AFTER_S)  # who crashes before its first write keeps values only from its restart
+        # A server that crashes before its first journal write keeps values only from its restart onward.
+        await asyncio.sleep(2 * WRITE_AFTER_S)
         readers = [self._read(number, prefix) for number, prefix in enumerate(("", "", "a/"))]
         await together(self._faults_and_calm(), *readers, self._write_on())
         for node in self._cluster.servers:
@@ -96,7 +100,7 @@ class JournalRun:
         await self._cluster.stop()
 
     async def _ask(self, method: str, path: str, body: Any = b"", node: Node | None = None) -> Answer:
-        """At any agent; status 0 without an answer."""
+        """Send a request to `node` or a random agent. The status is 0 if there is no response."""
         node = node or self._rng.choice(list(self._cluster.nodes.values()))
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
         try:
@@ -112,7 +116,7 @@ class JournalRun:
         await asyncio.gather(driver.run(), self._restore(), self._fail_disks(), self._remove_files(), self._forget())
         cluster.heal()
         for node in cluster.servers:
-            node.host.disk.clear_faults()  # a failure of a rare operation may still be waiting for it
+            node.host.disk.clear_faults()  # a fault injected for a rare operation may still be pending
         await cluster.ready(CATCH_UP_S)
         await asyncio.sleep(2.0)
         self._writes = False
@@ -135,7 +139,7 @@ class JournalRun:
             self.counts["restores"] += 1
 
     async def _fail_disks(self) -> None:
-        """Only the journal's files."""
+        """Inject disk faults that affect only the journal's files."""
         for _ in range(self._rng.randrange(4)):
             await asyncio.sleep(self._rng.uniform(0, SPAN_S / 3))
             operation = self._rng.choice(("write", "fsync", "remove"))
@@ -144,14 +148,14 @@ class JournalRun:
             node.host.disk.fail(operation, errno.EIO, prefix=JOURNAL, count=self._rng.randint(1, 3))
 
     async def _remove_files(self) -> None:
-        """One file of a journal or all, whether its server runs or not."""
+        """Delete one or all of a journal's files, whether or not its server is running."""
         for _ in range(self._rng.randrange(3)):
             await asyncio.sleep(self._rng.uniform(0, SPAN_S / 2))
             disk = self._rng.choice(self._cluster.servers).host.disk
             names = disk.children(JOURNAL) if disk.has_dir(JOURNAL) else []
             for name in names if self._rng.random() < 0.5 else self._rng.sample(names, len(names[:1])):
                 self._keeps_all &= name not in ("floors", "prefixes")
-                with contextlib.suppress(OSError):  # one of `_fail_disks`
+                with contextlib.suppress(OSError):  # a fault injected by `_fail_disks`
                     SimFiles(disk).remove(f"{JOURNAL}/{name}")
                     self.counts["removed"] += 1
 
@@ -184,7 +188,7 @@ class JournalRun:
             await self._surely("PUT", f"/v1/kv/{name}/{number}", b"v")
 
     async def _change_history(self) -> None:
-        """A reader has seen writes that are then lost; the new log grows beyond its index before it asks again."""
+        """Lose writes that a reader has seen, and grow the new log past the reader's index before it reads again."""
         cluster = self._cluster
         backup = (await self._surely("GET", "/v1/snapshot")).body
         survivor = next(node for node in cluster.servers if not node.is_leader)
@@ -216,7 +220,10 @@ class JournalRun:
                 check_refused(answer.status, answer.body, f"after {self._ending}, {position}{how}")
 
     async def _add_server(self) -> None:
-        """It replays the log, or gets a snapshot; it must know the position of a reader, and none of the values."""
+        """Add a server, which replays the log or receives a snapshot.
+
+        It must recognize a reader's position, and have none of the values.
+        """
         cluster = self._cluster
         await self._write_keys("before", 3)
         seen = json.loads((await self._surely("GET", "/v1/changes?newest&limit=1")).body)
@@ -276,7 +283,7 @@ class JournalRun:
                 await self._ask("PUT", f"/v1/kv/{key}?acquire={json.loads(made.body)['ID']}", value)
 
     async def _begin(self, index: int, prefix: str = "") -> Replica:
-        """As a reader that reads the state anew, at `index` or later."""
+        """Start a replica from a fresh read of the state, at `index` or later."""
         while (first := self._states.first_from(index)) is None:
             await self._ask("PUT", "/v1/kv/b/0", b"%f" % self._rng.random())
             await asyncio.sleep(0.1)
@@ -286,7 +293,8 @@ class JournalRun:
         replica = self._replicas[number] = await self._begin(0, prefix)
         while True:
             how = f"{self._rng.choice(('', '&stale'))}&limit={self._rng.choice((1, 3, 100))}&prefix={prefix}"
-            how += f"&history={replica.history}" if number else ""  # the first is a reader of before there was one
+            # The first reader acts like a client that predates this parameter.
+            how += f"&history={replica.history}" if number else ""
             forgotten = self._states.forgotten()
             answer = await self._ask("GET", f"/v1/changes?values&wait=2s&index={replica.index}{how}")
             if answer.status == 410:
@@ -308,7 +316,7 @@ class JournalRun:
         self.counts["values"] += sum("Value" in row for row in rows)
 
     async def _audit(self, node: Node) -> None:
-        """All that one server's journal vouches for."""
+        """Check everything that one server's journal claims to cover."""
         if not await self._forget_once():
             raise Unmet("a calm cluster does not confirm that it forgets")
         oldest_s = make_env(self._world, node.host).clock.wall_ns() / 1e9 - self._max_age_s
@@ -326,7 +334,7 @@ class JournalRun:
 
 
 def run_seed(seed: int) -> Counter[str]:
-    """The counts of a seed. Raises Violation, Unmet or SimError."""
+    """Run one seed and return its counts. Raises Violation, Unmet or SimError."""
     with World(seed) as world:
         run = JournalRun(world, ending_of(seed))
         world.run(run.scenario())

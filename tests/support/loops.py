@@ -1,4 +1,4 @@
-"""Small makers that many tests share: a simulated world, or a real event loop, that must be left clean."""
+"""Helpers that run a test in a simulated world or on a real event loop, and check for leaks."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -10,14 +10,14 @@ from pyconsul_agent.sim.world import World
 T = TypeVar("T")
 
 SETTLE_TURNS = 5
-"""Loop turns that a closing transport may need."""
+"""The number of event loop iterations that a transport may need to close."""
 CLOSING_S = 30.0
 
 
 def run_sim(seed: int, scenario: Callable[[World], Coroutine[Any, Any, T]], **options: Any) -> T:
-    """Run `scenario(world)` in a fresh simulated world, in virtual time. Options are those of `World`.
+    """Run `scenario(world)` in a fresh simulated world, in virtual time. Options are passed to `World`.
 
-    Fails when the scenario leaves tasks or sockets of its own, or an ended process left some.
+    Fails if the scenario or a stopped process leaks tasks or sockets.
     """
 
     async def whole(world: World) -> T:
@@ -42,7 +42,7 @@ def _leftovers() -> list[str]:
 
 
 async def until_clean() -> None:
-    """For the end of a test whose connections end only when they have read their peer's end. `left_clean` judges."""
+    """Wait at the end of a test for connections to see their peer close. `left_clean` reports any that remain."""
     loop = asyncio.get_running_loop()
     end = loop.time() + CLOSING_S
     while _leftovers() and loop.time() < end:

@@ -1,10 +1,10 @@
-"""A file system in memory, as far as most parts of an agent use one."""
+"""An in-memory file system with the operations that most parts of an agent use."""
 
 from collections.abc import Mapping
 
 
 class MemoryFiles:
-    """The reading half of `Files`, and `write_atomic`. A folder is there when something is in it."""
+    """Implements the read methods of `Files`, plus `write_atomic`. A directory exists if it contains a file."""
 
     def __init__(self, contents: Mapping[str, str | bytes] | None = None) -> None:
         self.contents = {

@@ -1,4 +1,4 @@
-"""A network in memory and a loop whose time jumps: enough of both to run client and server in one test."""
+"""A minimal in-memory network and virtual-time event loop, for running a client and a server in one test."""
 
 import asyncio
 import gc
@@ -11,7 +11,7 @@ HIGH_WATER = 64 * 1024
 
 
 class _JumpingSelector(selectors.DefaultSelector):
-    """Never waits: when nothing is ready, the time that would have been waited has passed."""
+    """A selector that advances virtual time instead of waiting when nothing is ready."""
 
     now = 0.0
 
@@ -44,7 +44,7 @@ def run(main):
 
 
 class Clock:
-    """The running loop's time."""
+    """A clock that reads the running loop's time."""
 
     def monotonic(self):
         return asyncio.get_running_loop().time()
@@ -59,7 +59,7 @@ class Clock:
 
 
 class Recorder:
-    """A log that remembers."""
+    """A logger that records its messages."""
 
     def __init__(self):
         self.lines = []
@@ -78,7 +78,7 @@ class Recorder:
 
 
 class MemoryTransport(asyncio.Transport):
-    """One end of a connection. Bytes arrive one turn of the loop later."""
+    """One end of a connection. Bytes arrive one event loop iteration later."""
 
     def __init__(self, local, remote):
         super().__init__({"sockname": local, "peername": remote})
@@ -162,7 +162,7 @@ class MemoryTransport(asyncio.Transport):
             self._soon(self._lose, None)
 
     def abort(self):
-        """As a reset: the other end loses the connection too."""
+        """Reset the connection, so that the other end loses it too."""
         self.closing = True
         self._soon(self._lose, None)
         self._soon(self.peer._lose, ConnectionResetError("reset by peer"))
@@ -174,7 +174,7 @@ class MemoryTransport(asyncio.Transport):
 
 
 class MemoryNet:
-    """The `Net` of one host of a `network` (a dict shared by all hosts: address -> protocol factory)."""
+    """One host's `Net`. `network` is shared by all hosts, and maps addresses to protocol factories."""
 
     def __init__(self, host, network):
         self.host = host

@@ -1,4 +1,4 @@
-"""Applications behind proxies and their callers, and an agent whose CA and intentions a test decides."""
+"""Test applications and callers for proxies, and a fake agent whose CA and intentions the test controls."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def log_into(lines: list[str]):
 
 
 async def eventually(look, wanted=True) -> None:
-    """Return when `look()`, awaited if need be, gives this."""
+    """Wait until `look()`, which may be async, returns `wanted`."""
     async with timeout(PATIENCE_S):
         while (await found if inspect.isawaitable(found := look()) else found) != wanted:
             await asyncio.sleep(0.02)
@@ -41,7 +41,7 @@ async def echo(reader, writer) -> None:
 
 @contextlib.asynccontextmanager
 async def serving(host: str, handler=echo, **options):
-    """An application; gives its address."""
+    """Run an application and yield its address."""
     tasks = set()
 
     async def serve(reader, writer) -> None:
@@ -60,7 +60,7 @@ async def serving(host: str, handler=echo, **options):
 
 @contextlib.asynccontextmanager
 async def connected(address, **options):
-    """Streams to (host, port) or a Unix socket."""
+    """Open streams to a (host, port) address or a Unix socket."""
     async with timeout(PATIENCE_S):
         if isinstance(address, str):
             reader, writer = await asyncio.open_unix_connection(address.removeprefix("unix:"))
@@ -75,7 +75,7 @@ async def connected(address, **options):
 
 
 async def echoes(address, data: bytes = b"hello", **options) -> bool:
-    """Whether a new connection gives back what it is sent; False when it is refused or closed without a byte."""
+    """Return whether a new connection echoes the data, or False if it is refused or closed without a reply."""
     try:
         async with connected(address, **options) as (reader, writer):
             writer.write(data)
@@ -111,7 +111,10 @@ class Root:
 
 
 class ScriptedAgent:
-    """A transport. The first root signs; `failures` are exceptions or replies, by a part of the path."""
+    """A transport that fakes an agent.
+
+    The first root signs certificates. `failures` maps path fragments to exceptions or replies.
+    """
 
     def __init__(self) -> None:
         self.roots = [Root("first")]
@@ -123,14 +126,14 @@ class ScriptedAgent:
         self._asked = {}
 
     async def change(self, **values) -> None:
-        """Returns when every watch has dealt with an answer that shows it."""
+        """Publish a change, and wait until every watch has processed a response that includes it."""
         await eventually(lambda: len(self._asked) >= 3)
         before = dict(self._asked)
         vars(self).update(values)
         self._index += 1
         self._changed.set()
         self._changed = asyncio.Event()
-        # Waiting with the new index, or asking a second time after a failure.
+        # A watch is done once it blocks on the new index, or retries after a failure.
         await eventually(
             lambda: all(
                 task.done() or self._asked[task][1] == self._index or self._asked[task][0] > count + 1

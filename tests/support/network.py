@@ -1,7 +1,7 @@
-"""A network with nothing but loopback for each process that runs tests, where it may have one (as root on Linux).
+"""Gives each test process a loopback-only network namespace, where possible (as root on Linux).
 
-There every address and port is free, and nothing that a test starts can reach another machine. A namespace belongs to
-a thread, and to the threads and processes that it starts afterwards.
+In that namespace, every address and port is free, and nothing that a test starts can reach another machine. A namespace
+applies to a thread, and to the threads and processes that it starts afterwards.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ INTERFACE = struct.Struct("16sh22x")
 CURRENT = "/proc/thread-self/ns/net"
 
 _outer: int | None = None
-"""The descriptor of the network that this process began in, once it has made another."""
+"""A descriptor for the process's original network namespace, set once it has created its own."""
 
 
 def _enter(namespace: int) -> None:
@@ -47,21 +47,21 @@ def _own() -> int | None:
 
 
 def go_offline() -> bool:
-    """Move this thread into the process's own network; False where there can be none."""
+    """Move this thread into the process's private network. Return False if one cannot be created."""
     if (own := _own()) is not None:
         _enter(own)
     return own is not None
 
 
 def go_online() -> None:
-    """Move this thread into the network that the process began in."""
+    """Move this thread back into the process's original network."""
     if _outer is not None:
         _enter(_outer)
 
 
 @contextmanager
 def online() -> Iterator[None]:
-    """The network that the process began in, for a download."""
+    """Use the process's original network for the duration of the block, for a download."""
     if _outer is None:
         yield
         return
@@ -71,7 +71,7 @@ def online() -> Iterator[None]:
 
 @contextmanager
 def inside(namespace: str) -> Iterator[None]:
-    """This thread in the network that a file of /proc names. Raises OSError."""
+    """Run the block with this thread in the network namespace at the given /proc path. Raises OSError."""
     with open(CURRENT, "rb") as before, open(namespace, "rb") as other:
         _enter(other.fileno())
         try:

@@ -1,8 +1,7 @@
-"""An agent of any make as a process: started, asked over HTTP, looked at, ended, started again on its data.
+"""Runs a pyconsul or Consul agent as a process that can be queried, inspected, stopped and restarted.
 
-Whoever needs agents of a certain kind says in a class of its own which words and files they get, and what their answers
-mean. An agent listens at an address of its own on Consul's usual ports, so that those of ours and real ones are started
-alike.
+Subclasses define the arguments and files for a particular kind of agent, and interpret its responses. Each agent
+listens on its own address with Consul's default ports, so pyconsul and Consul are started in the same way.
 """
 
 from __future__ import annotations
@@ -31,14 +30,14 @@ Self = TypeVar("Self", bound="AgentProcess")
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """What came over HTTP. Names of headers are in lower case."""
+    """An HTTP response, with lowercase header names."""
 
     status: int
     body: bytes
     headers: Mapping[str, str]
 
     def json(self) -> Any:
-        """The body decoded. Raises ValueError."""
+        """Decode the body as JSON. Raises ValueError."""
         return json.loads(self.body)
 
 
@@ -52,7 +51,7 @@ def call(
     *,
     timeout_s: float = HTTP_TIMEOUT_S,
 ) -> Reply:
-    """One request on a connection of its own. Raises OSError when there is no answer."""
+    """Send one request on a new connection. Raises OSError if there is no response."""
     connection = http.client.HTTPConnection(address, port, timeout=timeout_s)
     try:
         connection.request(method, path, body=body, headers=dict(headers or {}))
@@ -65,14 +64,14 @@ def call(
 
 
 def words_of(program: Sequence[str], name: str, address: str, data_dir: Path | str, *flags: str) -> list[str]:
-    """The command line of an agent that lives at `address` alone."""
+    """Return the command line for an agent that listens only on `address`."""
     return [
         *program, "agent", f"-node={name}", f"-bind={address}", f"-client={address}", f"-data-dir={data_dir}", *flags
     ]  # fmt: skip
 
 
 class AgentProcess:
-    """One agent. `errors` is where its stderr goes when not into the log too."""
+    """One agent process. Its stderr goes to `errors` if that is set, and to its log otherwise."""
 
     def __init__(
         self,
@@ -89,13 +88,13 @@ class AgentProcess:
         self.log_path, self.errors_path = log_path, errors
         self.folder = folder
         self.environ = {"PYTHONPATH": str(ROOT), **(environ or {})}
-        """Added to the environment of this process."""
+        """The variables that the agent gets in addition to this process's environment."""
         self.process: subprocess.Popen[bytes] | None = None
 
     # --- its life -------------------------------------------------------------------------------------------------
 
     def start(self: Self, *more: str) -> Self:
-        """Start it, with `more` words than usual; it serves some time later."""
+        """Start the agent with the extra arguments `more`, without waiting for it to be ready."""
         with contextlib.ExitStack() as opened:
             log = opened.enter_context(self.log_path.open("ab"))
             errors = opened.enter_context(self.errors_path.open("ab")) if self.errors_path else subprocess.STDOUT
@@ -108,33 +107,33 @@ class AgentProcess:
 
     @property
     def runs(self) -> bool:
-        """Started and not ended."""
+        """Whether the agent has been started and has not exited."""
         return self.process is not None and self.process.poll() is None
 
     @property
     def pid(self) -> int:
-        """Of its last start."""
+        """The ID of the most recently started process."""
         assert self.process is not None, "never started"
         return self.process.pid
 
     def signal(self, number: int) -> None:
-        """Send it a signal; to one that has ended, nothing."""
+        """Send the agent a signal, unless it has already exited."""
         if self.process is not None:
             self.process.send_signal(number)
 
     def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
-        """Its exit code. Raises subprocess.TimeoutExpired."""
+        """Wait for the agent to exit and return its exit code. Raises subprocess.TimeoutExpired."""
         assert self.process is not None, "never started"
         return self.process.wait(timeout_s)
 
     def kill(self) -> None:
-        """End it at once and wait for that. Idempotent."""
+        """Kill the agent and wait for it to exit. Idempotent."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> int | None:
-        """Ask it to end, paused or not; its exit code, None when it had to be killed. Idempotent."""
+        """Stop the agent, even if it is paused. Return its exit code, or None if it had to be killed. Idempotent."""
         if self.process is None:
             return 0
         self.signal(signal.SIGCONT)
@@ -156,33 +155,33 @@ class AgentProcess:
         *,
         timeout_s: float = HTTP_TIMEOUT_S,
     ) -> Reply:
-        """One request on a connection of its own. Raises OSError when there is no answer."""
+        """Send one request on a new connection. Raises OSError if there is no response."""
         return call(self.address, self.http_port, method, path, body, headers, timeout_s=timeout_s)
 
     # --- looking at it --------------------------------------------------------------------------------------------
 
     def log(self) -> str:
-        """What it has printed in all its lives."""
+        """Return the agent's output, across all restarts."""
         return self.log_path.read_text(errors="replace")
 
     def descriptors(self) -> int:
-        """How many files and sockets it has open."""
+        """Return the number of files and sockets that the agent has open."""
         return len(os.listdir(f"/proc/{self.pid}/fd"))
 
     def memory_kib(self, name: str = "VmRSS") -> int:
-        """A line of /proc/PID/status that counts kB: resident memory, or its maximum `VmHWM`."""
+        """Return a memory field from /proc/PID/status in KiB: resident memory by default, or `VmHWM` for its peak."""
         for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
             if line.startswith(f"{name}:"):
                 return int(line.split()[1])
         raise KeyError(name)
 
     def cpu_s(self) -> float:
-        """Processor seconds that it has used, all threads together."""
+        """Return the CPU seconds used by all of the agent's threads."""
         return processor_s(self.pid)[0]
 
 
 def is_running(pid: int | str) -> bool:
-    """Whether any process, a child or not, still runs; a zombie does not."""
+    """Return whether a process, which need not be a child, is running. Zombies do not count."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except (FileNotFoundError, ProcessLookupError):
@@ -190,6 +189,6 @@ def is_running(pid: int | str) -> bool:
 
 
 def processor_s(pid: int) -> tuple[float, float]:
-    """Processor seconds of a process, and of its ended children."""
+    """Return the CPU seconds used by a process, and by its exited children."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS, (int(fields[13]) + int(fields[14])) / TICKS

@@ -1,4 +1,4 @@
-"""Where the real programs are that we are tested against."""
+"""Locates or installs the third-party programs that pyconsul is tested against."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from pathlib import Path
 from tests.support.downloads import run_download
 
 CONSULS = {"1.10.11": "CONSUL_110", "1.16.4": "CONSUL_116"}
-"""The variables that name the binaries of the long tier."""
+"""The environment variables that point to the Consul binaries for the long test tier."""
 DOWNLOAD_TIMEOUT_S = 900
 
 
 class Missing(Exception):
-    """There is no such program here; the text says why."""
+    """A required program is not available. The message gives the reason."""
 
 
 def cache() -> Path:
-    """Where downloads are kept. It can be removed at any time."""
+    """Return the download cache directory, which can be deleted at any time."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pyconsul"
 
 
 def call(*command: str | Path, cwd: Path | None = None) -> str:
-    """What a step of an installation prints. Raises Missing with its last words."""
+    """Run an installation step and return its output. On failure, raise Missing with the end of the output."""
     try:
         done = run_download(command, cwd=cwd, timeout=DOWNLOAD_TIMEOUT_S)
     except (OSError, subprocess.TimeoutExpired) as error:
@@ -39,7 +39,7 @@ def call(*command: str | Path, cwd: Path | None = None) -> str:
 
 
 def installed(name: str, pins: tuple[Path, ...], install: Callable[[Path], None]) -> Path:
-    """The folder with what `pins` ask for, made by `install` when it is not there. Raises Missing."""
+    """Return the cache directory for `pins`, running `install` first if necessary. Raises Missing."""
     text = f"{sys.version_info[:2]}".encode() + b"".join(path.read_bytes() for path in pins)
     folder = cache() / "installed" / f"{name}-{hashlib.sha256(text).hexdigest()[:16]}"
     stamp = folder / "complete"
@@ -55,17 +55,17 @@ def installed(name: str, pins: tuple[Path, ...], install: Callable[[Path], None]
 
 
 def debian11(package: str, path: str) -> str:
-    """A program of a package of Debian 11, which is unpacked but not installed. Raises Missing."""
+    """Unpack a Debian 11 package without installing it, and return the path of a program in it. Raises Missing."""
     return call(Path(__file__).with_name("debian11"), package, path, cache() / f"debian11-{package}")
 
 
 def real_consul() -> str:
-    """The path of a real Consul: $CONSUL, or else Debian 11's 1.8.7. Raises Missing."""
+    """Return the path of a Consul binary: $CONSUL, or else Debian 11's 1.8.7. Raises Missing."""
     return program(os.environ["CONSUL"]) if os.environ.get("CONSUL") else debian11("consul", "usr/bin/consul")
 
 
 def program(name: str) -> str:
-    """The path of an installed program. Raises Missing."""
+    """Return the path of an installed program. Raises Missing."""
     path = shutil.which(name)
     if path is None:
         raise Missing(f"no `{name}` on this machine")

@@ -20,7 +20,7 @@ PORT = 8300
 
 
 class ListMachine:
-    """Remembers every command, in order; its snapshot is their concatenation with lengths."""
+    """A state machine that stores every command in order. Its snapshot concatenates them with length prefixes."""
 
     def __init__(self):
         self.items = []
@@ -62,7 +62,7 @@ class ListMachine:
 
 
 class Recorder:
-    """A log that keeps errors and warnings."""
+    """A logger that records errors and warnings."""
 
     def __init__(self):
         self.lines = []
@@ -99,7 +99,7 @@ def resolve(peer):
 
 
 class Member:
-    """One server: process, disk, and the node of its present life."""
+    """One server: its process, its disk and its current Raft node."""
 
     def __init__(self, world, number, *, config=None, policy=None):
         self.number = number
@@ -162,7 +162,7 @@ class Member:
         await env.blocking.close()
 
     def restores_late(self, worker):
-        """A worker whose first job takes `restore_s` longer: others would overtake it."""
+        """Wrap a worker so that its first job takes `restore_s` longer, and later jobs could overtake it."""
         delays = [self.restore_s]
 
         async def work(job):
@@ -189,7 +189,7 @@ class Member:
 
 
 class Cluster:
-    """Members 1..n; all but `late` ones are bootstrapped together."""
+    """A cluster of members numbered from 1. All except the `late` ones are bootstrapped together."""
 
     def __init__(self, world, count, *, voters=None, **options):
         self.world = world
@@ -220,7 +220,7 @@ class Cluster:
         return found[0]
 
     async def write(self, data, *, within_s=30):
-        """As a client that repeats until it is acknowledged."""
+        """Write data, retrying like a client until it is acknowledged."""
         async with asyncio.timeout(within_s):
             while True:
                 leader = await self.leader()
@@ -230,7 +230,7 @@ class Cluster:
                     await asyncio.sleep(0.01)
 
     async def level(self, within_s=30):
-        """Until all live members have applied the same."""
+        """Wait until all live members have applied the same entries."""
         await until(lambda: len({m.node.applied_index for m in self.alive()}) == 1, within_s)
         machines = [m.machine.items for m in self.alive()]
         assert all(items == machines[0] for items in machines)
@@ -254,7 +254,7 @@ def small(**changes):
 
 
 def simulate(scenario, seed=1, *, clean=True, **options):
-    """`clean` False: the world may keep tasks of machines that lost power."""
+    """Run a scenario in the simulator. If `clean` is false, machines that lost power may leave tasks behind."""
 
     async def whole(world):
         cluster = Cluster(world, **options)

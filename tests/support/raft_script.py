@@ -1,13 +1,14 @@
-"""Scenario files for the raft core: a line per verb, every message, write and event of it as the expected output.
+"""Runs scenario files for the Raft core. A command's expected output lists every resulting message, write and event.
 
-A file is a list of blocks `verb arguments`, `----`, output, empty line. Nodes are numbers; time stands still but for
-`tick`, messages wait in one queue until they are delivered, disks are instant unless `hold`::
+Each block in a file consists of `verb arguments`, `----`, the output and a blank line. Nodes are identified by number.
+Time advances only with `tick`, messages wait in one queue until they are delivered, and disk writes complete instantly
+unless they are held with `hold`::
 
     add-nodes 3 [trailing_logs=0 ...]      bootstrap 1 2 3 (on each of them)     campaign 1     tick 0.5
     propose 1 text     change 1 add_voter 4     transfer 1 [2]     verify 1     lease 1     snapshot 1
     deliver [n] [1>2]  (oldest first)      deliver-newest [1>2]      duplicate [1>2]      drop [1>2]      stabilize
     partition 1 | 2 3     heal     hold 1     sync 1     crash 1     restart 1     refused 2 1     status     queue
-    forget 2 3 (their leader's name wears off)     foreign (two clusters: no judge)
+    forget 2 3 (they forget their leader)     foreign (two clusters: invariants are not checked)
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ ROUNDS_MAX = 1000
 
 
 class Parcel(MutableRecord):
-    """A message under way. `request` or `answer`; replies carry the asker's sequence."""
+    """A message in flight, either a `request` or an `answer`. Replies carry the request's sequence number."""
 
     source: Node
     target: Node
@@ -49,7 +50,7 @@ class Parcel(MutableRecord):
 
     @property
     def way(self) -> str:
-        """`1>2`."""
+        """The sender and receiver, in the form `1>2`."""
         return f"{self.source.id[1:]}>{self.target.id[1:]}"
 
 
@@ -58,7 +59,7 @@ class Script:
 
     def __init__(self) -> None:
         self.now = 1000.0
-        self.config = RaftConfig(pre_vote=False)  # `add-nodes 3 pre_vote=1` turns them on
+        self.config = RaftConfig(pre_vote=False)  # `add-nodes 3 pre_vote=1` enables pre-votes
         self.nodes: list[Node] = []
         self.queue: list[Parcel] = []
         self.lines: list[str] = []
@@ -68,11 +69,11 @@ class Script:
         self.counter = 0
 
     def run(self, text: str) -> str:
-        """Perform a whole file; gives it with the outputs that came."""
+        """Run a scenario file, and return its text with the actual outputs."""
         return play(self, text)
 
     def perform(self, words: list[str]) -> None:
-        """One verb."""
+        """Run one command."""
         verbs: dict[str, Callable[..., None]] = {
             "add-nodes": self.add_nodes, "bootstrap": self.bootstrap, "campaign": self.campaign, "tick": self.tick,
             "forget": self.forget, "foreign": self.foreign,
@@ -86,7 +87,7 @@ class Script:
 
     # -- verbs --------------------------------------------------------------------------------------------------
     def add_nodes(self, count: str, *options: str) -> None:
-        """More servers, without a configuration."""
+        """Add servers that have no configuration yet."""
         kinds = {item.name: type(getattr(self.config, item.name)) for item in fields(RaftConfig)}
         pairs = (option.split("=") for option in options)
         self.config = replace(self.config, **{name: kinds[name](float(value)) for name, value in pairs})
@@ -95,11 +96,11 @@ class Script:
             self.restart(str(number))
 
     def node(self, number: str) -> Node:
-        """By its number."""
+        """Return the node with this number."""
         return self.nodes[int(number) - 1]
 
     def bootstrap(self, *numbers: str) -> None:
-        """The same first configuration on each of these servers."""
+        """Give each of these servers the same initial configuration."""
         configuration = Configuration(servers=tuple(self.node(number).server for number in numbers))
         for number in numbers:
             raft = self.node(number).raft
@@ -108,7 +109,7 @@ class Script:
             self.pump(self.node(number))
 
     def campaign(self, number: str) -> None:
-        """Its timer fires as if it had not heard of a leader."""
+        """Fire a server's election timer, as if it had not heard from a leader."""
         node = self.node(number)
         assert node.raft is not None
         node.raft.expire(self.now)
@@ -116,18 +117,18 @@ class Script:
         self.pump(node)
 
     def forget(self, *numbers: str) -> None:
-        """Followers on whom the leader's name has worn off; they do not stand themselves."""
+        """Make followers forget their leader without starting an election."""
         for number in numbers:
             raft = self.node(number).raft
             assert raft is not None
             raft.expire(self.now + 1000.0)
 
     def foreign(self) -> None:
-        """From here on the servers need not be of one cluster: nobody judges."""
+        """Turn off the invariant checks, so that the servers may belong to different clusters."""
         self.judge = None
 
     def tick(self, seconds: str) -> None:
-        """Time passes for all at once."""
+        """Advance time on all servers."""
         self.now += float(seconds)
         for node in self.nodes:
             if node.raft is not None:
@@ -135,7 +136,7 @@ class Script:
                 self.pump(node)
 
     def propose(self, number: str, *texts: str) -> None:
-        """One entry for each text, in one Ready."""
+        """Propose one entry per argument, all in a single Ready."""
         node = self.node(number)
         assert node.raft is not None
         for text in texts:
@@ -143,34 +144,34 @@ class Script:
         self.pump(node)
 
     def change(self, number: str, kind: str, target: str) -> None:
-        """A membership change."""
+        """Propose a membership change."""
         node = self.node(number)
         assert node.raft is not None
         node.raft.change(Change(kind, self.node(target).server), self.now)
         self.pump(node)
 
     def transfer(self, number: str, target: str = "") -> None:
-        """Hand leadership over."""
+        """Transfer leadership."""
         node = self.node(number)
         assert node.raft is not None
         node.raft.transfer(self.now, f"n{target}" if target else "")
         self.pump(node)
 
     def verify(self, number: str) -> None:
-        """A round that proves leadership."""
+        """Start a round of leadership verification."""
         node = self.node(number)
         assert node.raft is not None
         node.raft.verify(self.now)
         self.pump(node)
 
     def lease(self, number: str) -> None:
-        """Whether a default read would be answered."""
+        """Print whether the server would serve a default read."""
         node = self.node(number)
         assert node.raft is not None
         self.say(node, f"lease {'valid' if node.raft.lease_valid(self.now) else 'not valid'}")
 
     def snapshot(self, number: str) -> None:
-        """Store a snapshot of what is applied."""
+        """Store a snapshot of the applied state."""
         node = self.node(number)
         raft = node.raft
         assert raft is not None
@@ -187,7 +188,7 @@ class Script:
         self.pump(node)
 
     def deliver(self, *words: str) -> None:
-        """The oldest messages: `deliver`, `deliver 3`, `deliver 1>2`, `deliver 2 1>2`."""
+        """Deliver the oldest messages: `deliver`, `deliver 3`, `deliver 1>2`, `deliver 2 1>2`."""
         count = int(words[0]) if words and words[0].isdigit() else 1
         way = next((word for word in words if ">" in word), "")
         for parcel in self._pick(way)[:count]:
@@ -195,23 +196,23 @@ class Script:
             self.hand_over(parcel)
 
     def deliver_newest(self, way: str = "") -> None:
-        """The newest message overtakes the others."""
+        """Deliver the newest message ahead of the others."""
         parcel = self._pick(way)[-1]
         self.queue.remove(parcel)
         self.hand_over(parcel)
 
     def duplicate(self, way: str = "") -> None:
-        """The oldest message is on the wire twice."""
+        """Duplicate the oldest message."""
         self.queue.append(replace(self._pick(way)[0]))
 
     def drop(self, way: str = "") -> None:
-        """Messages get lost; whoever asked learns that."""
+        """Drop messages, and report the failure to the servers that sent the requests."""
         for parcel in self._pick(way):
             self.queue.remove(parcel)
             self.lose(parcel)
 
     def stabilize(self) -> None:
-        """Deliver until nothing is under way."""
+        """Deliver messages until none are in flight."""
         for _ in range(ROUNDS_MAX):
             if not self.queue:
                 return
@@ -219,7 +220,7 @@ class Script:
         raise AssertionError("the cluster does not come to rest")
 
     def partition(self, *words: str) -> None:
-        """Cut the servers left of `|` from those right of it."""
+        """Partition the servers to the left of `|` from those to the right."""
         bar = words.index("|")
         self.cut = {frozenset((f"n{a}", f"n{b}")) for a in words[:bar] for b in words[bar + 1 :]}
 
@@ -228,37 +229,37 @@ class Script:
         self.cut.clear()
 
     def hold(self, number: str) -> None:
-        """Its disk does not finish until `sync`."""
+        """Hold a server's disk writes until `sync`."""
         self.held.add(self.node(number).id)
 
     def sync(self, number: str) -> None:
-        """Its disk works again."""
+        """Let a server's held disk writes complete."""
         node = self.node(number)
         self.held.discard(node.id)
         self.pump(node)
 
     def crash(self, number: str) -> None:
-        """It stops; what its disk had not finished is gone."""
+        """Crash a server, losing its unfinished disk writes."""
         node = self.node(number)
         node.raft, node.storing = None, None
         node.life += 1
         self.held.discard(node.id)
 
     def restart(self, number: str) -> None:
-        """It boots from its disk."""
+        """Restart a server from its disk."""
         node = self.node(number)
         node.start(self.config, random.Random(number), self.now)
         self.pump(node)
 
     def refused(self, number: str, suspect: str) -> None:
-        """Evidence for `number` that the process of `suspect` is gone."""
+        """Give server `number` evidence that the process of `suspect` has exited."""
         node = self.node(number)
         assert node.raft is not None
         node.raft.peer_refused(f"n{suspect}", self.now)
         self.pump(node)
 
     def status(self, *numbers: str) -> None:
-        """What everybody thinks."""
+        """Print each server's state."""
         for node in [self.node(number) for number in numbers] or self.nodes:
             raft = node.raft
             if raft is None:
@@ -272,7 +273,7 @@ class Script:
             )
 
     def show_queue(self) -> None:
-        """What is under way."""
+        """Print the messages in flight."""
         for parcel in self.queue:
             self.lines.append(f"{parcel.way} {text_of(parcel.request or parcel.answer)}")
 
@@ -281,11 +282,11 @@ class Script:
         return [parcel for parcel in self.queue if way in ("", parcel.way)]
 
     def say(self, node: Node, text: str) -> None:
-        """A line of output."""
+        """Add a line to the output."""
         self.lines.append(f"n{node.id[1:]} {text}")
 
     def hand_over(self, parcel: Parcel) -> None:
-        """Deliver a message, or lose it where it cannot arrive."""
+        """Deliver a message, or drop it if its receiver is unreachable."""
         source, target = parcel.source, parcel.target
         if target.raft is None or frozenset((source.id, target.id)) in self.cut:
             self.lose(parcel)
@@ -303,7 +304,7 @@ class Script:
         self.pump(target)
 
     def lose(self, parcel: Parcel) -> None:
-        """A message is gone: its asker gets no answer."""
+        """Drop a message, so that the requester gets no response."""
         asker = parcel.source if parcel.request is not None else parcel.target
         if asker.raft is not None and asker.life == parcel.life:
             self.lines.append(f"{parcel.way} lost: {text_of(parcel.request or parcel.answer)}")
@@ -311,7 +312,7 @@ class Script:
             self.pump(asker)
 
     def pump(self, node: Node) -> None:
-        """Perform all that is ready and tell it."""
+        """Carry out a node's pending work and add it to the output."""
         raft = node.raft
         if raft is None:
             return
@@ -377,26 +378,26 @@ class Script:
 
 # -- texts ------------------------------------------------------------------------------------------------------
 def names(configuration: Configuration) -> str:
-    """`n1,n2,(n3)`: non-voters in parentheses."""
+    """Format a configuration as `n1,n2,(n3)`, with non-voters in parentheses."""
     servers = configuration.servers or ()
     return ",".join(one.id if one.suffrage == Suffrage.VOTER else f"({one.id})" for one in servers) or "-"
 
 
 def entry_text(entry: LogEntry) -> str:
-    """`index/term Kind data`."""
+    """Format an entry as `index/term Kind data`."""
     data = f" {(entry.data or b'').decode()}" if entry.type == EntryType.COMMAND else ""
     return f"{entry.index}/{entry.term} {EntryType(entry.type).name.lower()}{data}"
 
 
 def answer_text(answer: Answer) -> str:
-    """`! ticket 1 ok at 5` or its error."""
+    """Format a result as `! ticket 1 ok at 5`, or with its error."""
     return f"! ticket {answer.ticket} " + (
         f"ok at {answer.index}" if answer.error is None else f"error: {answer.error}"
     )
 
 
 def storage_text(ready: Ready) -> str:
-    """What one transaction holds."""
+    """Describe the contents of one storage transaction."""
     parts = []
     if ready.hard_state is not None:
         hard: HardState = ready.hard_state
@@ -413,7 +414,7 @@ def storage_text(ready: Ready) -> str:
 
 
 def text_of(message: RaftRequest | RaftResponse | str | None) -> str:
-    """A message in one line."""
+    """Format a message as one line."""
     if message is None or isinstance(message, str):
         return f"error {message}"
     if isinstance(message, RequestVoteRequest):

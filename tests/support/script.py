@@ -1,4 +1,4 @@
-"""Scenario files: blocks of commands, `----`, and what came of them (tests/scenarios/README.md)."""
+"""Runs scenario files, whose blocks consist of commands, `----` and the output (tests/scenarios/README.md)."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from typing import Protocol
 
 
 class Performer(Protocol):
-    """Knows the verbs; says in `lines` what happened since that was emptied."""
+    """Runs scenario commands, and appends their output to `lines`."""
 
     lines: list[str]
 
     def perform(self, words: list[str]) -> None:
-        """Do one command."""
+        """Run one command."""
 
 
 def play(performer: Performer, text: str) -> str:
-    """Perform a whole file; gives it with the outputs that came."""
+    """Run a scenario file, and return its text with the actual outputs."""
     done = []
     for block in text.strip("\n").split("\n\n"):
         commands = [line for line in block.split("\n----")[0].split("\n") if line.strip()]

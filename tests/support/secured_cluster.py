@@ -1,4 +1,4 @@
-"""Three simulated servers and two clients with ACLs, TLS and a gossip key, and what an operator is told about them."""
+"""A simulated cluster of three servers and two clients with ACLs, TLS and a gossip key, for testing diagnostics."""
 
 import asyncio
 import base64
@@ -26,16 +26,16 @@ GAUGE = re.compile(r'^consul_agent_findings\{kind="(.+)",severity="(.+)"\} (\d+)
 
 @functools.cache
 def authority():
-    """The cluster's."""
+    """Return the cluster's certificate authority."""
     return Authority()
 
 
 class Unasked(Exception):
-    """The command wants an answer that has not been fetched yet."""
+    """The command needs a response that has not been fetched yet."""
 
 
 class Fetched(http_api.API):
-    """The command's HTTP client, which cannot wait in virtual time, over answers that were fetched for it."""
+    """An HTTP client that serves prefetched responses, because the command cannot wait in virtual time."""
 
     def __init__(self):
         super().__init__(None, {})
@@ -49,14 +49,14 @@ class Fetched(http_api.API):
 
 
 class SecuredCluster:
-    """`secrets` has each agent's own token, `recovery` that of its data directory."""
+    """The cluster. `secrets` has each agent's token, and `recovery` reads the recovery token in its data directory."""
 
     def __init__(self, world, names, flags):
         self.world = world
         self.log = []
         self.cluster = Cluster(world, verbose=self.log.append)
         self.nodes = self.cluster.nodes
-        self.right_offset_s = time.time() - WALL_START_NS / 1e9  # OpenSSL judges certificates by the real clock
+        self.right_offset_s = time.time() - WALL_START_NS / 1e9  # OpenSSL validates against the real clock
         self._net = make_env(world, world.host(USER_ADDRESS)).net
         self.secrets = {name: f"00000000-0000-4000-8000-0000000000{ADDRESSES[name][-2:]}" for name in names}
         for name in names:
@@ -72,7 +72,7 @@ class SecuredCluster:
             self.certify(name)
 
     async def start(self):
-        """Until nothing is found anywhere."""
+        """Start the cluster and wait until no agent has a finding."""
         self.cluster.start(between_s=0.1)
         await self.cluster.until("all run", lambda: all(node.running for node in self.nodes.values()), 30)
         leader = await self.cluster.ready()
@@ -81,20 +81,20 @@ class SecuredCluster:
         await self.until_well()
 
     async def create_token(self, name, *, at):
-        """The agent token of a node."""
+        """Create a node's agent token."""
         body = {"SecretID": self.secrets[name], "NodeIdentities": [{"NodeName": name, "Datacenter": "dc1"}]}
         await self.api(at).ok("PUT /v1/acl/token", body)
 
     def api(self, name):
-        """An agent's HTTP API."""
+        """Return a client for an agent's HTTP API."""
         return API(self._net, self.nodes[name])
 
     def files(self, name):
-        """A machine's files."""
+        """Return a machine's file system."""
         return make_env(self.world, self.nodes[name].host).files
 
     def certify(self, name, *, signer=None, trusted=None, valid=YEAR, subject=""):
-        """Put the files of TLS on a machine."""
+        """Write the TLS files to a machine."""
         subject = subject or (SERVER if self.nodes[name].is_server else "client.dc1.consul")
         pair = (signer or authority()).sign(subject, valid=valid)
         files = self.files(name)
@@ -103,27 +103,27 @@ class SecuredCluster:
             files.write_atomic(path, text.encode())
 
     async def restart(self, name):
-        """Stop an agent without a leave, if it runs, and start it."""
+        """Stop an agent without leaving, if it is running, and start it again."""
         node = self.nodes[name]
         await node.stop()
         node.start()
         await self.cluster.until(f"{name} runs", lambda: node.running, 30)
 
     def recovery(self, name):
-        """The secret in an agent's `recovery.token`."""
+        """Return the secret in an agent's `recovery.token`."""
         return self.files(name).read(f"{DATA_DIR}/recovery.token").decode().strip()
 
     async def findings(self, name):
-        """Those of the route, read with the recovery token."""
+        """Fetch an agent's findings over HTTP, using the recovery token."""
         return (await self.api(name).ok("GET /v1/status/diagnosis", token=self.recovery(name)))["Findings"]
 
     async def gauges(self, name):
-        """The metric, by kind and severity."""
+        """Return the findings gauge's values by kind and severity."""
         _, text = await self.api(name).said("GET /v1/agent/metrics?format=prometheus", token=self.recovery(name))
         return {(kind, severity): int(count) for kind, severity, count in GAUGE.findall(text)}
 
     async def troubleshoot(self, name):
-        """The exit code and all that the command prints on a machine."""
+        """Run `troubleshoot` on a machine, and return its exit code and output."""
         fetched = Fetched()
         while True:
             try:
@@ -136,7 +136,7 @@ class SecuredCluster:
         return tell(Context(text, text, io.BytesIO(), {}, make_env=dict), outcome), text.getvalue()
 
     async def until_well(self, within_s=60.0):
-        """Until no agent has a finding."""
+        """Wait until no agent has a finding."""
         deadline = self.world.loop.time() + within_s
         while found := [each for name in self.nodes for each in await self.findings(name)]:
             assert self.world.loop.time() < deadline, found

@@ -1,4 +1,4 @@
-"""Raw bytes to an agent's ports."""
+"""Helpers that send raw bytes to an agent's ports."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import socket
 from tests.support.waiting import PATIENCE_S
 
 CLOSE_S = 9.0
-"""For an agent to close a connection because of its bytes: after 10 s its time-outs would close it anyway."""
+"""The time allowed for an agent to close a connection because of bad input. After 10 s it would time out anyway."""
 
 
 def dial(ip: str, port: int, *, source: str = "") -> socket.socket:
@@ -16,7 +16,7 @@ def dial(ip: str, port: int, *, source: str = "") -> socket.socket:
 
 
 def send(connection: socket.socket, data: bytes, *, finish: bool = False) -> None:
-    """As much as the agent takes: it may have answered and closed before the last byte, or before the `finish`."""
+    """Send as much as the agent accepts. It may respond and close before the last byte or the `finish`."""
     with contextlib.suppress(ConnectionError):
         connection.sendall(data)
     if finish:
@@ -25,7 +25,7 @@ def send(connection: socket.socket, data: bytes, *, finish: bool = False) -> Non
 
 
 def until_closed(connection: socket.socket, timeout_s: float = CLOSE_S) -> bytes:
-    """What the agent sends until it closes. Raises TimeoutError when it does not close in time."""
+    """Read until the agent closes the connection, and return the data. Raises TimeoutError if it stays open."""
     connection.settimeout(timeout_s)
     answer = b""
     with contextlib.suppress(ConnectionResetError):
@@ -35,7 +35,7 @@ def until_closed(connection: socket.socket, timeout_s: float = CLOSE_S) -> bytes
 
 
 def answer_to(ip: str, port: int, data: bytes, *, finish: bool = False, timeout_s: float = CLOSE_S) -> bytes:
-    """`send` and `until_closed` on a new connection."""
+    """Send data on a new connection, and return everything received until the agent closes it."""
     with dial(ip, port) as connection:
         send(connection, data, finish=finish)
         return until_closed(connection, timeout_s)

@@ -1,4 +1,4 @@
-"""As much of Vault's PKI engine as Connect's CA uses, for a simulated network."""
+"""A fake Vault for simulated networks, with the parts of the PKI engine that the Connect CA uses."""
 
 import asyncio
 import json
@@ -12,18 +12,18 @@ TOKEN = "token-of-vault"
 
 
 class BadRequest(Exception):
-    """Answered with status 400."""
+    """An error that is returned to the client with status 400."""
 
 
 class Mount:
-    """As in Vault since 1.11, a further issuer signs only once it is made the default."""
+    """A PKI mount. As in Vault 1.11 and later, an additional issuer signs only after it becomes the default."""
 
     def __init__(self, now):
         self.now, self.issuers, self.default, self.pending, self.roles = now, [], 0, None, set()
         self.above, self.max_lease_ttl = [], ""
 
     def write(self, path, body):
-        """The `data` of the answer."""
+        """Handle a write and return the response's `data` field."""
         match path.split("/"):
             case ["root", "generate", "internal"]:
                 key = issuing.make_key(body["key_type"], body["key_bits"])
@@ -65,27 +65,27 @@ class Mount:
 
 
 class Vault:
-    """`now` gives seconds since 1970."""
+    """The fake Vault server. `now` returns the Unix time in seconds."""
 
     def __init__(self, now):
         self.now, self.mounts, self.renewals, self.sealed = now, {}, 0, False
         self.period_s, self.lifetime_s = 3600, float("inf")
         self.tokens = {TOKEN: (now(), now())}
-        """When each was made, and renewed last."""
+        """Maps each token to the times of its creation and last renewal."""
         self.destroyed = set()
         """Secret IDs whose login is refused."""
         self.logins_fail = False
         self.logins, self.active = [], ""
-        """The paths and bodies of logins; where a standby sends its clients."""
+        """The path and body of each login, and the address that a standby redirects clients to."""
 
     def protocol(self):
-        """For a listener."""
+        """Return a protocol instance for a new connection."""
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._serve)
 
     async def _serve(self, reader, writer):
         try:
             head = await reader.readuntil(b"\r\n\r\n")
-        except (ConnectionResetError, asyncio.IncompleteReadError):  # the agent has stopped while it connected
+        except (ConnectionResetError, asyncio.IncompleteReadError):  # the agent stopped while connecting
             writer.close()
             return
         first, *lines = head.decode().strip().split("\r\n")

@@ -1,4 +1,4 @@
-"""Waiting for something that other processes bring about: always with a bound, never longer than needed."""
+"""Helpers that poll for a condition in another process. They always have a timeout, and return as soon as it is met."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 PATIENCE_S = 90.0
-"""For whatever must happen at all. What gossip misses is made up for by rounds that are a minute apart."""
+"""The default timeout. It is long because missed gossip is repaired only once a minute."""
 SLOWNESS = float(os.environ.get("PYCONSUL_TEST_SLOWNESS", "1"))
-"""The factor on every promised time that a test asserts in real time. 1 is for a quiet machine."""
+"""The multiplier for every real-time limit that a test asserts. Use 1 on an idle machine."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.02, 0.2
 NOT_YET = (OSError, http.client.HTTPException, ValueError, LookupError)
-"""What a question raises as long as the one that is asked has not come so far."""
+"""The exceptions that a poll may raise while the polled process is not ready yet."""
 
 
 def until(look: Callable[[], T], timeout_s: float, *, every_s: float | None = None) -> T:
-    """What `look` returned last: the first true value, or what it was when time was up."""
+    """Poll `look` and return its first true result, or its last result on timeout."""
     began = time.monotonic()
     while True:
         result, waited_s = look(), time.monotonic() - began
@@ -40,7 +40,7 @@ def wait_for(
     detail: Callable[[], object] | None = None,
     error: type[Exception] = AssertionError,
 ) -> Any:
-    """What `look` gives as soon as it is true; `NOT_YET` counts as false. Raises `error` when time is up."""
+    """Poll `look` and return its first true result. `NOT_YET` exceptions count as false. Raises `error` on timeout."""
     last: object = None
 
     def tried() -> object:
@@ -58,7 +58,7 @@ def wait_for(
 
 
 async def eventually(holds: Callable[[], object], timeout_s: float = PATIENCE_S) -> bool:
-    """Whether `holds`, which may be a coroutine function, comes to be true. For tests that run an event loop."""
+    """Poll `holds`, which may be async, and return whether it becomes true. For tests that run an event loop."""
     end = time.monotonic() + timeout_s
     while not (await result if inspect.isawaitable(result := holds()) else result):
         if time.monotonic() >= end:
@@ -68,19 +68,19 @@ async def eventually(holds: Callable[[], object], timeout_s: float = PATIENCE_S)
 
 
 def becomes(look: Callable[[], object], wanted: object, what: str) -> None:
-    """Return when `look` gives `wanted`. Raises AssertionError."""
+    """Wait until `look` returns `wanted`. Raises AssertionError on timeout."""
     wait_for(lambda: look() == wanted, what, detail=lambda: f"{look()!r} is not {wanted!r}")
 
 
 class Calm:
-    """A span of time in which a count of disturbances does not grow. Each one begins the span anew."""
+    """Tracks a quiet period in which a disturbance count does not grow. Each disturbance restarts the period."""
 
     def __init__(self, count: Callable[[], int], span_s: float) -> None:
         self._count, self._span_s = count, span_s
         self._seen, self._since = count(), time.monotonic()
 
     def has_lasted(self) -> bool:
-        """Whether the whole span has passed by now."""
+        """Return whether the full period has passed without a disturbance."""
         if (count := self._count()) != self._seen:
             self._seen, self._since = count, time.monotonic()
         return time.monotonic() - self._since >= self._span_s

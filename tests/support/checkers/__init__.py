@@ -1,1 +1,1 @@
-"""Checkers that only tests and `scripts/torture` use. They work as those of `pyconsul_agent.sim.checkers` do."""
+"""Checkers that only tests and `scripts/torture` use. They work like those in `pyconsul_agent.sim.checkers`."""

@@ -1,7 +1,6 @@
-"""I17: a reader that applies the journal's changes holds the servers' state, or was told 410; it is shown no
-forgotten value.
+"""Checks I17: a journal reader ends up with the servers' state or receives 410, and never sees a forgotten value.
 
-The truth is the state of the first server that applied each entry, read from its tables and not from any journal.
+The reference is the state of the first server that applied each entry, read from its tables and not from a journal.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ Row = Mapping[str, Any]
 
 
 def state_of(store: Store) -> State:
-    """What the changes tell of each key, node, instance and check."""
+    """Return the state of each key, node, instance and check, limited to the fields that the journal reports."""
     tables = store.tables
     state: State = {("node", row.node): (row.modify_index,) for row in tables.nodes.rows.values()}
     for entry in tables.kvs.rows.values():
@@ -41,34 +40,34 @@ class States:
         self._rows: dict[int, Sequence[Row]] = {}
         self._forgotten: dict[str, int] = {}
         self.may_lack_values: Callable[[Row], bool] = lambda row: False
-        """Whether a row may come without its values, for age, budget or damage."""
+        """Decides whether a row may lack its values because of its age, the size budget or damage."""
 
     def applied(self, index: int, store: Store) -> None:
-        """A server has applied the command at `index`."""
+        """Record that a server has applied the command at `index`."""
         if index not in self._states:
             insort(self._indexes, index)
             self._states[index] = state_of(store)
 
     def first_from(self, index: int) -> int | None:
-        """The index of the first command that is not before `index`."""
+        """Return the index of the first command at or after `index`."""
         at = bisect_left(self._indexes, index)
         return self._indexes[at] if at < len(self._indexes) else None
 
     def between(self, after: int, through: int) -> list[tuple[int, State]]:
-        """The states of the commands behind `after`, up to `through`."""
+        """Return the states for the commands after index `after`, up to and including `through`."""
         indexes = self._indexes[bisect_right(self._indexes, after) : bisect_right(self._indexes, through)]
         return [(index, self._states[index]) for index in indexes]
 
     def forgot(self, key: str, index: int) -> None:
-        """All servers have confirmed that they forget the values of `key` up to `index`."""
+        """Record that all servers have confirmed forgetting the values of `key` up to `index`."""
         self._forgotten[key] = index
 
     def forgotten(self) -> dict[str, int]:
-        """What was confirmed so far: a request that is sent now must not be shown it."""
+        """Return what is confirmed as forgotten so far. A request sent from now on must not see those values."""
         return dict(self._forgotten)
 
     def told(self, index: int, rows: Sequence[Row]) -> None:
-        """A reader was given all rows of a commit. Raises Violation."""
+        """Record and check the complete rows that a reader received for a commit. Raises Violation."""
         if (before := self._rows.setdefault(index, rows)) != rows:
             raise Violation(f"I17 an index means the same on every server: {index} is {before} and {rows}")
 
@@ -81,13 +80,13 @@ def check_forgotten(rows: Sequence[Row], forgotten: Callable[[Row], bool]) -> No
 
 
 def check_refused(status: int, body: bytes, what: str) -> None:
-    """Raises Violation unless a position of another history was answered with 410."""
+    """Raise Violation unless a position from a different history was rejected with 410."""
     if status != 410:
         raise Violation(f"I17 a position means one history: {what} got {status} {body[:200]!r}")
 
 
 class Replica:
-    """A reader that begins with the state of the command at `index`; with `prefix`, of those keys alone."""
+    """A reader that starts from the state at `index`. With `prefix`, it tracks only the keys under that prefix."""
 
     def __init__(self, states: States, index: int, prefix: str = "") -> None:
         self.index, self.history = index, ""
@@ -102,7 +101,7 @@ class Replica:
         }
 
     def take(self, answer: Row) -> None:
-        """The answer to a request for the changes after `self.index`, with values. Raises Violation."""
+        """Apply a response that contains the changes after `self.index`, with values. Raises Violation."""
         indexes, through = [row["Index"] for row in answer["Changes"]], answer["Index"]
         if through < self.index or indexes != sorted(indexes):
             raise Violation(f"I17 changes are in order: after {self.index} come {indexes}, up to {through}")
@@ -121,7 +120,7 @@ class Replica:
         self.index, self.history = through, answer["History"]
 
     def _with_values(self, row: Row, state: State) -> Row:
-        """A row that may lack its values gets the true ones, so that all else about it is still judged."""
+        """Fill in the true values of a row that may lack them, so that the rest of the row is still checked."""
         if row["Kind"] != "kv" or row["HasValue"] or "Previous" in row or not self._states.may_lack_values(row):
             return row
         whole, name = dict(row), ("kv", row["Key"])

@@ -1,17 +1,17 @@
-"""I12 and P10 from outside: what clients may conclude from their own answers about who holds a lock. No log is needed.
+"""Checks the lock and session guarantees I12 and P10, using only the responses that clients received.
 
-A session surely lives until its TTL after the last successful creation or renewal began, or until its destruction was
-asked for. Its holder surely holds a lock from the answer to its acquisition until then, or until somebody asks for a
-release or a deletion of the key. In that time nobody else acquires it and every read names the holder; where the
-session ended instead of releasing, the lock delay comes on top.
+A session is guaranteed to live for one TTL from the start of its last successful creation or renewal, unless a client
+requests its destruction. It is guaranteed to hold a lock from the acquire response until then, or until a client
+requests a release or deletes the key. During that time, no other session may acquire the lock, and every read must show
+the holder. If the session ends without releasing the lock, the lock delay is added.
 
-A lock delay is local to each server, in Consul too: one that starts anew from a snapshot knows none. `starts` are the
-times at which some server started; a delay with a start in it is not judged.
+As in Consul, lock delays are local to each server, and a server that restarts from a snapshot loses them. `starts`
+lists the times at which any server started. A delay that includes such a time is not checked.
 
-What a real Consul that leads may do is not judged; `consul` are the times at which it started, None without one. It
-lets an acquisition pass that meets the end of the session, and acknowledges a renewal that meets it. Elected right
-after its start its state may be behind, so that it calls sessions unknown that live, and its gossip may not know
-everybody yet: it takes who is missing out of the catalog, which ends that node's sessions.
+Known behaviors of a Consul leader are tolerated. `consul` lists the times at which the Consul server started, or is
+None if there is none. Consul accepts an acquisition or renewal that races with the end of the session. If it is elected
+right after starting, its state may lag, so it reports live sessions as unknown. Its member list may also be incomplete,
+so it removes the missing nodes from the catalog, which ends their sessions.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from pyconsul_agent.sim.history import Operation, Violation
 
 FREEING = ("release", "delete")
 AFTER_START_S = 10.0
-"""So long after its start may a real Consul just have been elected."""
+"""For this long after it starts, a Consul server is treated as possibly newly elected."""
 
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """How a session was made, written in the `detail` of its creation: `ttl=10 delay=1 behavior=delete`."""
+    """A session's settings, from the `detail` of its create operation: `ttl=10 delay=1 behavior=delete`."""
 
     ttl_s: float
     delay_s: float
     deletes: bool
-    """Its end deletes the keys that it holds, so their LockIndex begins anew."""
+    """Whether the session's keys are deleted when it ends, which resets their LockIndex."""
 
     @classmethod
     def of(cls, detail: str) -> Terms:
-        """Raises ValueError or KeyError for any other text."""
+        """Parse a `detail` string. Raises ValueError or KeyError if it is malformed."""
         words = dict(word.split("=", 1) for word in detail.split())
         return cls(float(words["ttl"]), float(words["delay"]), words.get("behavior") == "delete")
 
@@ -51,7 +51,7 @@ class _Session:
     """When the last successful renewal or the creation began."""
     asked_to_end: float = math.inf
     told_of_end: float = math.inf
-    """When the first to ask for its end was answered."""
+    """When the first request to destroy the session received its response."""
 
     @property
     def sure_until(self) -> float:
@@ -61,7 +61,7 @@ class _Session:
 def check(
     operations: Iterable[Operation], starts: Sequence[float] = (), *, consul: Sequence[float] | None = None
 ) -> None:
-    """Raises Violation."""
+    """Check the lock and session operations. Raises Violation."""
     done = [each for each in operations if each.f != "get" or each.mode != "stale"]
     sessions = _sessions(done)
     _check_not_early(done, consul)
@@ -94,7 +94,7 @@ def _may_have_happened(operation: Operation) -> bool:
 
 
 def _check_not_early(operations: Sequence[Operation], consul: Sequence[float] | None) -> None:
-    """Who is told that a session is unknown while it must live has lost it before its time."""
+    """Check that no session is reported as unknown while it is guaranteed to be alive."""
     gone = [each for each in operations if each.f in ("renew", "acquire") and each.detail == "unknown session"]
     for each in gone:
         if any(0 <= each.end - start <= AFTER_START_S for start in consul or ()):
@@ -112,7 +112,7 @@ def _check_not_early(operations: Sequence[Operation], consul: Sequence[float] | 
 
 
 def _without_late_renewals(operations: Sequence[Operation]) -> list[Operation]:
-    """Those of one session but for renewals that may have met its end, two TTLs after the touch before."""
+    """Filter out a session's renewals that may have raced with its expiry, two TTLs after the previous renewal."""
     kept: list[Operation] = []
     touched, ttl_s = math.inf, 0.0
     for each in sorted(operations, key=lambda each: each.begin):
@@ -137,7 +137,7 @@ def _check_key(
             continue
         until = session.sure_until
         given_up = min((each.begin for each in freed if _may_free(each, acquired)), default=math.inf)
-        # Whichever came first freed the lock; only after the session's own end does its delay count.
+        # Whichever came first freed the lock. The lock delay applies only if that was the end of the session.
         held_until, blocked_until = min(until, given_up), min(until + session.terms.delay_s, given_up)
         for other in operations:
             if other.begin < acquired.end or other.session == acquired.session:
@@ -155,13 +155,16 @@ def _check_key(
 
 
 def _may_free(freeing: Operation, acquired: Operation) -> bool:
-    """An unknown outcome may still come about later."""
+    """Return whether `freeing` may have freed the acquired lock. An unknown outcome can still take effect later."""
     whose = freeing.f == "delete" or freeing.session == acquired.session
     return whose and (freeing.outcome != "ok" or freeing.end > acquired.begin)
 
 
 def _check_fencing(operations: Sequence[Operation], sessions: Mapping[str, _Session]) -> None:
-    """Where the key was never deleted LockIndex never shrinks, grows with the holder, counts only what was asked."""
+    """Check the LockIndex of keys that were never deleted.
+
+    It must never decrease, must increase with each new holder, and must not exceed the number of acquire attempts.
+    """
     if any(each.f == "delete" for each in operations):
         return
     if any(each.session in sessions and sessions[each.session].terms.deletes for each in operations):

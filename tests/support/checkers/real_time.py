@@ -1,4 +1,4 @@
-"""I11 from outside, over all keys: a write that began after another had ended has the higher ModifyIndex."""
+"""Checks I11 across all keys: if clients saw one write end before another began, its ModifyIndex is lower."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from pyconsul_agent.sim.history import Operation, Violation
 
 WRITES = ("put", "cas")
-"""Not what is done to locks: a session that ends gives a key another index and leaves its value."""
+"""The checked operations. Locks are excluded, as ending a session changes a key's index but not its value."""
 
 
 def check(operations: Iterable[Operation]) -> None:
-    """Raises Violation."""
+    """Check that the writes' indexes agree with their real-time order. Raises Violation."""
     done = list(operations)
     shown: dict[tuple[str, str], int] = {}
     for each in done:

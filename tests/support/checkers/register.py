@@ -1,9 +1,9 @@
-"""P2 from outside: the operations on one key have an order that a single copy could have shown. No log is needed.
+"""Checks P2 from client responses: the operations on one key are linearizable.
 
-Wing and Gong's search with Lowe's memory of what was tried, over the state (value, ModifyIndex, highest index so far).
-Values are unique, so a read that shows an index tells the index of the write it saw; writes of known index can only be
-placed in the order of their indexes, which keeps the search short. What nobody knows the outcome of (`info`) may have
-happened at any time after it began, or never. A stale read needs only to show something that was there at some time.
+This is Wing and Gong's search with Lowe's memoization, over the state (value, ModifyIndex, highest index so far).
+Values are unique, so a read reveals the index of the write that it saw. Writes with known indexes can only be placed in
+index order, which keeps the search short. An operation with an unknown outcome (`info`) may have taken effect at any
+time after it began, or never. A stale read only has to return a value that existed at some point.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pyconsul_agent.sim.history import Operation, Violation
 
 STEPS_MAX = 500_000
-"""More than any key of ours needed by a factor of a hundred; a search that is longer is a failure, not a pass."""
+"""The search limit, a hundred times more than any key has needed. Exceeding it counts as a failure."""
 WRITES = ("put", "cas", "delete", "delete-cas")
 
 
@@ -23,7 +23,7 @@ WRITES = ("put", "cas", "delete", "delete-cas")
 class _Key:
     value: str | None = None
     index: int | None = 0
-    """None: of a write whose index nobody saw."""
+    """The key's ModifyIndex, or None if no client saw the index of the last write."""
     floor: int = 0
 
 
@@ -34,12 +34,12 @@ class _Step:
     end: float
     needed: bool
     index: int | None
-    """Of a write: its ModifyIndex where it is known."""
+    """For a write, its ModifyIndex if known."""
     refused: bool
 
 
 def check(operations: Iterable[Operation]) -> None:
-    """All of one key, in any order. Raises Violation."""
+    """Check all operations on one key, which may be given in any order. Raises Violation."""
     done = [each for each in operations if each.f in WRITES or each.f == "get"]
     indexes = _indexes(done)
     _check_stale(done, indexes)
@@ -50,7 +50,7 @@ def check(operations: Iterable[Operation]) -> None:
 
 
 def _indexes(operations: Sequence[Operation]) -> dict[str, int]:
-    """Value to ModifyIndex, as transactions and reads showed it. Raises Violation where they contradict."""
+    """Map each value to the ModifyIndex seen in transactions and reads. Raises Violation if they disagree."""
     found: dict[str, int] = {}
     for operation in operations:
         value = operation.read if operation.f == "get" else operation.value
@@ -62,7 +62,7 @@ def _indexes(operations: Sequence[Operation]) -> dict[str, int]:
 
 
 def _check_stale(operations: Sequence[Operation], indexes: dict[str, int]) -> None:
-    """Every value that was read had been asked for before, and not been refused."""
+    """Check that every value read came from an earlier write request that was not rejected."""
     written = {each.value: each for each in operations if each.f in ("put", "cas")}
     for operation in operations:
         if operation.f != "get" or operation.outcome != "ok" or operation.read is None:
@@ -97,7 +97,7 @@ def _steps(operations: Sequence[Operation], indexes: dict[str, int]) -> list[_St
 
 
 def _search(steps: Sequence[_Step]) -> bool:
-    """Whether some order explains everything. Depth first; what was tried from a state is never tried again."""
+    """Return whether some order explains all results, using a depth-first search that never revisits a state."""
     needed = sum(step.bit for step in steps if step.needed)
     by_index = sorted((step for step in steps if step.index is not None), key=lambda step: step.index or 0)
     known = {step.index for step in steps if step.index is not None}
@@ -124,13 +124,13 @@ def _search(steps: Sequence[_Step]) -> bool:
             after = _apply(key, step, known)
             if after is not None:
                 ready.append((step.needed, -step.end, placed | step.bit, after))
-        ready.sort(key=lambda each: each[:2])  # the last is tried first: what must happen, and soon
+        ready.sort(key=lambda each: each[:2])  # the last step is tried first: the most urgent of the required steps
         stack.extend((bits, after) for _, _, bits, after in ready)
     return False
 
 
 def _apply(key: _Key, step: _Step, known: set[int]) -> _Key | None:
-    """The key after it; None where it cannot have happened now with this answer."""
+    """Return the key's state after a step, or None if the step could not have had its result in this state."""
     operation = step.operation
     if operation.f == "get":
         same = operation.read == key.value and (key.value is None or operation.index == key.index)
@@ -140,7 +140,7 @@ def _apply(key: _Key, step: _Step, known: set[int]) -> _Key | None:
         if step.refused:
             return key if holds is not True else None
         if holds is False:
-            return None  # of one with unknown outcome too: not to place it is the same
+            return None  # for an unknown outcome too, as that is equivalent to omitting the step
     if operation.f.startswith("delete"):
         return _Key(None, 0, key.floor)
     if step.index is not None and step.index <= key.floor:
@@ -149,7 +149,7 @@ def _apply(key: _Key, step: _Step, known: set[int]) -> _Key | None:
 
 
 def _guard_holds(key: _Key, operation: Operation, known: set[int]) -> bool | None:
-    """None: nobody saw the index of what is there, and the guard may be it."""
+    """Return whether a check-and-set index matches the key, or None if the key's index is unknown and might match."""
     if key.value is None:
         return operation.f == "delete-cas" or operation.guard == 0
     if key.index is not None:

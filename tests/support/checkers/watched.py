@@ -1,11 +1,11 @@
-"""I13 from outside: who watches a key by blocking queries misses no change and never sees an index go back.
+"""Checks I13 from client responses: a watcher misses no change to a key and never sees the index go backwards.
 
-Three rules, for the answers of one watcher, each asked with the index of the one before (`guard`):
+Each blocking query uses the index from the previous response (`guard`). Three rules apply to a watcher's responses:
 
-1. not stale: X-Consul-Index never goes back; stale: not at one server in one life of it (`starts`);
-2. an answer at index H shows what the key was at H: no known write has an index above the one shown and up to H;
-3. in calm (`calm` are intervals without faults), an answer that shows an old state does not come later than
-   LATE_S after a newer write was acknowledged: a change that woke nobody is seen here, though the time-out hides it.
+1. X-Consul-Index never decreases. For stale reads, this applies per server and between its restarts (`starts`).
+2. A response at index H shows the key as it was at H. No known write has an index above the one shown and at most H.
+3. In fault-free intervals (`calm`), no response shows an old state more than LATE_S after a newer write was
+   acknowledged. This detects a missed wake-up that the query's timeout would otherwise hide.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from pyconsul_agent.sim.history import Operation, Violation
 LATE_S = 4.0
 
 Starts = Mapping[str, Sequence[float]]
-"""Server to the times at which it started or installed a snapshot."""
+"""Maps each server to the times at which it started or installed a snapshot."""
 
 
 def check(operations: Iterable[Operation], starts: Starts, calm: Sequence[tuple[float, float]]) -> None:
-    """All of one key; those of its watchers are `get` with `detail` "wait N". Raises Violation."""
+    """Check all operations on one key. Watches are `get` operations with the `detail` "wait N". Raises Violation."""
     done = sorted(operations, key=lambda each: each.begin)
     chains: dict[int, list[Operation]] = defaultdict(list)
     for each in done:
@@ -39,7 +39,7 @@ def check(operations: Iterable[Operation], starts: Starts, calm: Sequence[tuple[
 
 
 def _writes(operations: Sequence[Operation]) -> list[tuple[int, Operation]]:
-    """(ModifyIndex, write) of those whose index somebody saw."""
+    """Return (ModifyIndex, write) for each write whose index a client saw."""
     seen = {
         each.read: each.index
         for each in operations
@@ -56,7 +56,7 @@ def _writes(operations: Sequence[Operation]) -> list[tuple[int, Operation]]:
 
 def _check_shown(answer: Operation, writes: Sequence[tuple[int, Operation]]) -> None:
     if answer.read is None:
-        return  # a deletion has no index that anybody was told
+        return  # clients never learn a deletion's index
     for index, write in writes:
         if answer.index < index <= answer.header:
             raise Violation(f"I13 missed change: {answer}, though {write} has index {index}")

@@ -1,1 +1,1 @@
-"""Simulators of gossip pools, for tests and measurements: pool.py runs the cores, script.py the named scenarios."""
+"""Gossip simulators for tests and benchmarks. pool.py runs the protocol cores, and script.py runs scenarios."""

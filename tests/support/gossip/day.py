@@ -1,7 +1,8 @@
-"""A long time in the life of a pool: packets get lost, one member is sick, members die and return, the net is cut.
+"""Simulates a pool over many hours, with packet loss, one stalling member, crashes, restarts and partitions.
 
-Proves what `docs/internals/reliability.md` promises of gossip: a healthy member is never `failed`, a dead one is soon,
-and after a cut all agree again. `PoolDay.run` gives a `DayReport`; a promise that is broken is a line in it.
+This checks the gossip guarantees in `docs/internals/reliability.md`: a healthy member is never marked `failed`, a dead
+one is detected quickly, and all members agree again after a partition. `PoolDay.run` returns a `DayReport`, which lists
+any violations.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, MemberSt
 from tests.support.gossip.pool import PoolAgent, PoolWorld, lan_without_compression
 
 AFTER_STALL_S = 10.0
-"""Who comes out of a stall counts as healthy again after so long: the word of its death may still be on its way."""
+"""A member counts as healthy only this long after a stall, as a message declaring it dead may still be in flight."""
 AFTER_CUT_S = 15.0
 FAILURE_EVERY_S = 600.0
 CUT_EVERY_S = 3600.0
@@ -25,7 +26,7 @@ FAULTS_KEPT = 20
 
 @dataclass(slots=True)
 class DayReport:
-    """What was seen. Spans in virtual seconds."""
+    """The observations from a run. Durations are in virtual seconds."""
 
     false_failures: list[str] = field(default_factory=list)
     undetected: list[str] = field(default_factory=list)
@@ -39,7 +40,7 @@ class DayReport:
     virtual_s: float = 0.0
 
     def broken(self, *, detection: bool = True) -> list[str]:
-        """The promises that were not kept; without `detection` that of detecting the dead in time is not asked for."""
+        """List the violated guarantees. Timely failure detection is checked only if `detection` is true."""
         found = [*self.false_failures, *self.undetected]
         if detection:
             found += [f"a death seen after {span:.2f} s" for span in self.detection_s if span > DETECTION_S_MAX]
@@ -48,7 +49,7 @@ class DayReport:
         return found
 
     def text(self) -> str:
-        """All of it, one line a kind."""
+        """Format the report, with one line for each kind of observation."""
         return "\n".join(
             [
                 f"{self.virtual_s / 3600:.2f} h, {self.packets} packets, {self.stalls} stalls"
@@ -72,7 +73,7 @@ def _spread(values: list[float]) -> str:
 
 
 class PoolDay:
-    """One run. The last agent is the sick one: it stalls `stall_s` of every `stall_every_s`."""
+    """One simulated run. The last agent stalls for `stall_s` out of every `stall_every_s` seconds."""
 
     def __init__(
         self,
@@ -84,7 +85,7 @@ class PoolDay:
         stall_every_s: float = 60.0,
         vanish: bool = False,
     ) -> None:
-        """`vanish`: who dies takes its host along, so nothing refuses a connection."""
+        """Set up the pool. With `vanish`, a dead member's host disappears too, so it does not refuse connections."""
         self.world = PoolWorld(seed, swim=lan_without_compression(), loss=loss, snapshots=False)
         self.report = DayReport()
         self._vanish = vanish
@@ -96,7 +97,7 @@ class PoolDay:
         self.world.on_event = self._on_event
 
     def run(self, hours: float) -> DayReport:
-        """The report after so long."""
+        """Simulate the given number of hours and return the report."""
         world, report = self.world, self.report
         end = world.now + hours * 3600.0
         if self._stall_s:
@@ -121,7 +122,7 @@ class PoolDay:
         self.world.after(self._stall_every_s, self._stall)
 
     def _fail_one(self) -> None:
-        """Kill a healthy member, wait until all know, start it again."""
+        """Kill a healthy member, wait until all others notice, and restart it."""
         world, report = self.world, self.report
         victim = world.rng.choice(self._agents[:-1])
         others = [agent for agent in self._agents if agent is not victim and agent is not self._sick]
@@ -146,7 +147,7 @@ class PoolDay:
             report.return_s.append(back)
 
     def _cut(self) -> None:
-        """Cut the net into two parts for a while, then see how long all take to agree."""
+        """Partition the network in two for a while, then measure how long the members take to agree."""
         world = self.world
         size = world.rng.randrange(1, len(self._agents) // 2 + 1)
         part = world.rng.sample(self._agents, size)
@@ -181,7 +182,8 @@ class PoolDay:
         if world.now - about.awake_since < AFTER_STALL_S and (about is self._sick or about.lives > 1):
             return
         if observer is self._sick and about.lives > 1 and about.awake_since > observer.awake_since - self._stall_s:
-            return  # it slept while that member came back: what it tells now is the truth about the life before
+            # The observer was stalled when that member restarted, so it is correctly reporting the earlier crash.
+            return
         self.report.false_failures.append(f"{observer.name} failed {name} at {world.now:.1f}")
 
 

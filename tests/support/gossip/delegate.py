@@ -8,7 +8,7 @@ from pyconsul_agent.swim.effects import Node
 
 
 class NoDelegate:
-    """A bare member: no meta, no state, nothing refused."""
+    """A delegate that has no metadata or state, and rejects nothing."""
 
     def node_meta(self, limit: int) -> bytes:
         return b""

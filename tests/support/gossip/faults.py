@@ -1,8 +1,8 @@
-"""A small pool under mixed faults drawn from a seed, and invariant I15: after calm all alive agree, none is failed.
+"""Checks I15 on a small pool with seeded faults: once they stop, all live members agree and none is marked failed.
 
-Faults: kill, restart, restart at another address with the same ID, host gone, leave and return, cut in two, cut in one
-direction, loss, duplicates, stalls. Then calm: what runs is left alone, what is down partly stays down.
-`run_faults(seed)` repeats a run.
+The faults are kills, restarts, restarts at a new address with the same ID, vanished hosts, leaves and rejoins, two-way
+and one-way partitions, packet loss, duplication and stalls. Afterwards, running members are left alone, and some
+stopped members stay down. `run_faults(seed)` reproduces a run.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from tests.support.gossip.pool import PoolAgent, PoolWorld, lan_without_compress
 FAULTS_S = (60.0, 150.0)
 PAUSE_S = (0.5, 10.0)
 CALM_LIMIT_S = 90.0
-"""From the end of the faults to agreement, at most. The last stall may last for 25 s of it."""
+"""The time allowed to reach agreement after the faults stop. The last stall may use up 25 s of it."""
 QUIET_S = 60.0
-"""How long nobody may be called failed after all agreed."""
+"""How long to keep checking, after agreement, that no member is marked as failed."""
 RETRY_JOIN_S = 10.0
 WEIGHTS = {
     "kill": 4, "vanish": 2, "restart": 5, "move": 4, "leave": 1, "cut": 2, "heal": 3, "one_way": 1, "loss": 2,
@@ -28,19 +28,19 @@ WEIGHTS = {
 
 @dataclass(slots=True)
 class FaultsOutcome:
-    """How one seed went; `failure` is "" if the invariant held."""
+    """The result of one seed. `failure` is "" if the invariant held."""
 
     seed: int
     failure: str = ""
     is_split: bool = False
-    """It ended in parts of which none knew where any member of another was: nothing can heal that."""
+    """Whether the pool ended in groups that know none of each other's addresses, which gossip cannot heal."""
     calm_s: float = 0.0
     virtual_s: float = 0.0
     done: list[str] = field(default_factory=list)
 
 
 class PoolFaults:
-    """One run."""
+    """One seeded run of faults on a pool."""
 
     def __init__(self, seed: int) -> None:
         self.world = PoolWorld(seed, swim=lan_without_compression())
@@ -51,7 +51,7 @@ class PoolFaults:
         self._late: list[str] = []
 
     def run(self) -> FaultsOutcome:
-        """Faults, then calm, then quiet."""
+        """Inject faults, wait for agreement, then check that the pool stays stable."""
         world, outcome, rng = self.world, self.outcome, self._rng
         start = world.now
         world.loss, world.duplicates = rng.choice((0.0, 0.02, 0.05, 0.1)), rng.choice((0.0, 0.02))
@@ -145,14 +145,14 @@ class PoolFaults:
         self._retry_join(agent, agent.lives)
 
     def _swap(self, one: PoolAgent, other: PoolAgent) -> str:
-        """Two that are down come back with each other's address."""
+        """Restart two stopped members with their addresses swapped."""
         self.world.swap_addresses(one, other)
         self._start(one)
         self._start(other)
         return f"{one.name} {other.name}"
 
     def _retry_join(self, agent: PoolAgent, life: int) -> None:
-        """As `retry_join` with names: others, wherever they are now, until one has answered."""
+        """Try other members at their current addresses until one responds, like `retry_join` with DNS names."""
         world = self.world
         if agent.lives != life or not agent.present or len(agent.serf.members()) > 1:
             return
@@ -160,7 +160,7 @@ class PoolFaults:
         world.after(RETRY_JOIN_S, self._retry_join, agent, life)
 
     def _calm(self) -> None:
-        """No more faults. Who is down stays down or returns."""
+        """Stop injecting faults. Each stopped member either restarts or stays down."""
         world = self.world
         world.island, world.one_way, world.loss, world.duplicates = {}, set(), min(world.loss, 0.05), 0.0
         for agent in self._agents:
@@ -170,5 +170,5 @@ class PoolFaults:
 
 
 def run_faults(seed: int) -> FaultsOutcome:
-    """One seed."""
+    """Run one seed and return its outcome."""
     return PoolFaults(seed).run()

@@ -1,7 +1,7 @@
-"""Bytes that no agent sends, for a member: mutated packets and streams through decoders and both cores.
+"""Fuzzes a member by feeding mutated packets and streams through the decoders and the `Swim` and `Serf` cores.
 
-Whatever comes, only DecodeError may come out of a decoder and nothing out of a core, and what a member keeps stays
-within its bounds. Everything follows from the seed; `run_one` repeats one life.
+For any input, a decoder may raise only DecodeError, a core must not raise at all, and the member's state must stay
+within its size limits. A run is fully determined by its seed.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ from pyconsul_agent.wire.gossip_stream import StreamReader, encode_stream, wrap_
 from pyconsul_agent.wire.msgpack import pack
 
 INPUTS_PER_LIFE = 5_000
-"""A member is replaced by a new one after so many inputs, so that early states are seen as often as late ones."""
+"""A member is replaced by a new one after this many inputs, so that early states are seen as often as late ones."""
 TICK_EVERY = 16
 PIECES_MAX = 4
 ANSWER_BYTES_MAX = 65_507
-"""No datagram may be longer."""
+"""The maximum size of a datagram."""
 KEY = bytes(range(16))
 PING, COMPOUND = 0, 7
 ODD_FLOATS = (0.0, -0.0, 1e-9, 0.01, -1.0, 1e300, float("inf"), float("nan"))
@@ -89,7 +89,7 @@ SERF_FIELDS = {
 
 @dataclass(slots=True)
 class FuzzReport:
-    """What came of so many inputs."""
+    """The results of a fuzzing run."""
 
     inputs: int = 0
     refused: int = 0
@@ -99,7 +99,7 @@ class FuzzReport:
 
 
 class _Member:
-    """A member that is spoken to."""
+    """The member that receives the fuzzed input."""
 
     def __init__(self, rng: random.Random) -> None:
         tags = client_tags(AgentTags(datacenter="dc1", node_id="me-id", build="1.10.11:"))
@@ -134,7 +134,7 @@ class _Member:
                     self.serf.handle(effect, self.now)
 
     def _note_ping(self, data: bytes) -> None:
-        """Remember what an ack of our probe must say."""
+        """Remember what a valid ack for the member's probe must contain."""
         if data[0] != COMPOUND and data[0] != PING:
             return
         message = decode_message(open_packet_body(data).messages[0])
@@ -142,7 +142,7 @@ class _Member:
             self.pinged = message.sequence_number
 
     def expected(self, rng: random.Random, mutated: Callable[[bytes], bytes]) -> bytes:
-        """An answer that it waits for: to its probe or its query, with an odd payload."""
+        """Build a response to the member's pending probe or query, with an unusual payload."""
         if rng.random() < 0.5:
             payload = wire_serf.encode_coordinate(
                 VivaldiCoordinate(vec=tuple(rng.choice(ODD_FLOATS) for _ in range(8)), error=rng.choice(ODD_FLOATS))
@@ -155,7 +155,7 @@ class _Member:
         return b"\x08" + mutated(wire_serf.encode(answer))
 
     def check_bounds(self, report: FuzzReport) -> None:
-        """Raises AssertionError when something has outgrown its bound."""
+        """Raise AssertionError if any of the member's state exceeds its size limit."""
         stats = self.serf.stats()
         queued = self.swim.queued_broadcasts() + sum(stats[name] for name in stats if name.endswith("_queue"))
         report.members_most = max(report.members_most, stats["members"])
@@ -166,10 +166,10 @@ class _Member:
 
 
 class GossipFuzzer:
-    """Makes inputs from a corpus and a seed."""
+    """Generates inputs from a corpus and a seed."""
 
     def __init__(self, seed: int, extra: Sequence[bytes] = ()) -> None:
-        """`extra`: recorded packets to mutate besides our own."""
+        """Create a fuzzer. `extra` adds recorded packets to the corpus."""
         self._rng = random.Random(f"fuzz {seed}")
         self._cipher = AESCipher(KEY)
         self._messages = [encode_message(message) for message in _packet_messages()]  # type: ignore[arg-type]
@@ -178,7 +178,7 @@ class GossipFuzzer:
         self._streams = [encode_stream(message) for message in _stream_messages()]
 
     def run(self, count: int, report: FuzzReport) -> None:
-        """So many inputs; faults are added to the report, with what repeats them."""
+        """Feed `count` inputs, and add each failure to the report with the details needed to reproduce it."""
         life = 0
         while count > 0:
             member = _Member(random.Random(f"member {life}"))
@@ -205,14 +205,14 @@ class GossipFuzzer:
             member.settle()
         except DecodeError:
             report.refused += 1
-        except Exception as error:  # what the fuzzer is for
+        except Exception as error:  # any exception is a finding
             kind = "stream" if is_stream else "packet"
             report.escapes.append(f"{kind} {data.hex()[:4000]}: {type(error).__name__}: {error}")
 
     # --- making -----------------------------------------------------------------------------------------------------
 
     def packet(self) -> bytes:
-        """A datagram as it would come from the socket."""
+        """Generate a datagram, as it would arrive from the socket."""
         rng = self._rng
         data = self._message()
         if rng.random() < 0.3:
@@ -228,7 +228,7 @@ class GossipFuzzer:
         return data
 
     def stream(self) -> bytes:
-        """What a peer writes to a stream."""
+        """Generate the bytes that a peer writes to a stream."""
         rng = self._rng
         data = self._odd_map(FIELDS) if rng.random() < 0.2 else rng.choice(self._streams)
         if rng.random() < 0.7:
@@ -253,7 +253,7 @@ class GossipFuzzer:
         return data if choice < 0.45 else self._mutated(data)
 
     def _odd_map(self, fields: dict[int, tuple[str, ...]]) -> bytes:
-        """A message of a known kind with values of any kind."""
+        """Generate a message of a known kind whose values have random types."""
         rng = self._rng
         kind = rng.choice(list(fields))
         body = pack({name: rng.choice(ODD_VALUES) for name in fields[kind] if rng.random() < 0.9})
@@ -313,7 +313,7 @@ SOURCE: Address = ("10.0.0.9", 8301)
 
 
 def _feed_packet(member: _Member, data: bytes, rng: random.Random, cipher: AESCipher) -> None:
-    """As `runtime.gossip.pool` does; now and then through the keys, which let plain packets in or not."""
+    """Deliver a packet as `runtime.gossip.pool` does, sometimes through a keyring that may reject plaintext."""
     choice = rng.random()
     if choice < 0.1:
         data = seal_packet(data, cipher, rng.randbytes(NONCE_LENGTH))
@@ -326,7 +326,7 @@ def _feed_packet(member: _Member, data: bytes, rng: random.Random, cipher: AESCi
 
 
 def _feed_stream(member: _Member, data: bytes, rng: random.Random, cipher: AESCipher) -> None:
-    """In pieces, as the answer to one of ours or as a request."""
+    """Deliver a stream in pieces, either as a request or as the response to the member's own request."""
     reader = StreamReader((cipher,), verify_incoming=False, opened=rng.random() < 0.3)
     at = 0
     while at < len(data):

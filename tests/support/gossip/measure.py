@@ -1,7 +1,7 @@
-"""What a large pool costs and how fast it is: how soon all know of a join and of a death, processor time, memory.
+"""Measures a large pool's CPU time, memory use, and the time to propagate a join or a failure.
 
-Each function gives a small report; the targets are in `docs/internals/reliability.md`, `scripts/bench pool` prints the
-costs.
+Each function returns a small report. The targets are in `docs/internals/reliability.md`, and `scripts/bench pool`
+prints the costs.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ CPU_PERCENT_MAX = 2.0
 MEMBER_BYTES_MAX = 2048
 PACKET_US_MAX = 60.0
 SAMPLES = 3
-"""Pings of each member that were measured, as after some rounds of the ring."""
+"""The number of ping samples per member, as there would be after a few probe cycles."""
 
 
 @dataclass(frozen=True, slots=True)
 class Convergence:
-    """Of one pool. Times in virtual seconds."""
+    """One pool's convergence times, in virtual seconds."""
 
     agents: int
     join_s: float
@@ -49,24 +49,24 @@ class Convergence:
 
     @property
     def join_rounds(self) -> float:
-        """Gossip rounds until all knew the newcomer."""
+        """The number of gossip rounds until all members knew the new member."""
         return self.join_s / GOSSIP_ROUND_S
 
     @property
     def failure_bound_s(self) -> float:
-        """Memberlist's own: the suspicion with all confirmations, up to its longest without any, after one probe."""
+        """memberlist's upper bound on detection time: one probe, plus the longest suspicion timeout."""
         least = suspicion_timeout_ns(LAN.suspicion_mult, self.agents, round(LAN.probe_interval_s * NANOSECONDS))
         return LAN.probe_interval_s + LAN.suspicion_max_timeout_mult * least / NANOSECONDS
 
     @property
     def failure_least_s(self) -> float:
-        """The suspicion with all confirmations."""
+        """The shortest suspicion timeout, which applies once all confirmations have arrived."""
         least = suspicion_timeout_ns(LAN.suspicion_mult, self.agents, round(LAN.probe_interval_s * NANOSECONDS))
         return least / NANOSECONDS
 
 
 def convergence(seed: int, agents: int, *, loss: float = 0.0) -> Convergence:
-    """One joins a pool at rest, then the host of one vanishes."""
+    """Measure convergence after a member joins an idle pool, and after a member's host disappears."""
     world = PoolWorld(seed, swim=lan_without_compression(), loss=loss, snapshots=False)
     members = world.form([f"n{number}" for number in range(agents)])
     world.run(3.0)
@@ -100,7 +100,7 @@ def _knows_alive(agent: PoolAgent, other: PoolAgent) -> bool:
 
 
 def cpu_percent_at_rest(seed: int, agents: int, seconds: float) -> float:
-    """Part of one core that an agent's cores and codecs take in a pool where nothing happens."""
+    """Return the percentage of one CPU that an agent's gossip logic and codecs use in an idle pool."""
     world = PoolWorld(seed, swim=lan_without_compression(), snapshots=False)
     world.form([f"n{number}" for number in range(agents)])
     world.run(2.0)
@@ -110,7 +110,7 @@ def cpu_percent_at_rest(seed: int, agents: int, seconds: float) -> float:
 
 
 def packet_us() -> tuple[float, float]:
-    """(encoding, decoding) of a packet full of suspicions, in microseconds of the processor: the best of many tries."""
+    """Return the best CPU times, in microseconds, for encoding and decoding a packet full of suspicions."""
     suspects = [Suspect(7, f"node-{number:04}", f"node-{number + 1:04}") for number in range(29)]
 
     def write() -> bytes:
@@ -132,7 +132,7 @@ def _best_us(work: Callable[[], object]) -> float:
 
 
 def bytes_per_member(count: int) -> float:
-    """What one more client costs an agent that has pinged it, snapshot and coordinate included."""
+    """Return an agent's memory use per additional client that it has pinged, including snapshot and coordinate data."""
     rng = random.Random(1)
     serf = Serf(
         SerfConfig(), name="me", tags=_tags(rng), rng=rng, veto=LanRules("me", "mine", DATACENTER),

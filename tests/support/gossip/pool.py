@@ -1,8 +1,8 @@
-"""A gossip pool as bare cores: hundreds of `Swim` and `Serf` values on one heap of events, no event loop, no sockets.
+"""Simulates hundreds of `Swim` and `Serf` cores on one event heap, without an event loop or sockets.
 
-For what only time or numbers show: a day of thirty members, a pool of a thousand. Does to the cores what
-`runtime.gossip.pool` does, in the same order; a whole agent under faults is `sim.cluster`. Everything follows from the
-seed.
+Use it for behavior that shows only over time or at scale, such as thirty members for a day or a pool of a thousand. It
+drives the cores in the same way and order as `runtime.gossip.pool`. To test whole agents under faults, use
+`sim.cluster`. A run is fully determined by its seed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from pyconsul_agent.wire.gossip_stream import decode_stream
 from pyconsul_agent.wire.serf_snapshot import replay
 
 SOCKET_PACKETS_MAX = 2048
-"""What the operating system keeps for a process that does not read."""
+"""The number of packets that the operating system buffers for a process that is not reading."""
 REJOIN_INTERVAL_S = 30.0
 REJOIN_STAGGER_S = 1.0
 DATACENTER = "dc1"
@@ -36,7 +36,7 @@ Joined = Callable[[str | None], None]
 
 
 class PoolAgent(MutableRecord, eq=False):
-    """One member. `lives` counts its starts; `lag` is what a wake-up tells its core."""
+    """One simulated member. `lives` counts its starts, and `lag` is the delay reported to its core when it wakes."""
 
     name: str
     node_id: str
@@ -50,19 +50,19 @@ class PoolAgent(MutableRecord, eq=False):
     armed: float = 0.0
     lives: int = 1
     awake_since: float = 0.0
-    """When it last started or came out of a stall."""
+    """When the member last started or recovered from a stall."""
     socket: list[tuple[bytes, Address]] = field(default_factory=list)
     held: list[Callable[[], None]] = field(default_factory=list)
     joins: dict[int, Joined] = field(default_factory=dict)
     snapshot: list[str] = field(default_factory=list)
 
     def statuses(self) -> dict[str, str]:
-        """What it shows as `consul members`."""
+        """Return the member statuses that `consul members` would show on this agent."""
         return {member.name: member.status.word for member in self.serf.members()}
 
     @property
     def present(self) -> bool:
-        """Whether it runs and neither leaves nor has left."""
+        """Whether the member is running, and is not leaving or left."""
         return self.running and self.serf.state is SerfState.ALIVE
 
 
@@ -88,9 +88,9 @@ class PoolWorld:
         self.agents: dict[str, PoolAgent] = {}
         self.by_address: dict[Address, PoolAgent] = {}
         self.island: dict[str, int] = {}
-        """Who is on which side of a cut; who is not in it is on side 0."""
+        """Maps each member to its side of a partition. Unlisted members are on side 0."""
         self.one_way: set[tuple[str, str]] = set()
-        """(from, to) by name: nothing gets through."""
+        """The (sender, receiver) name pairs whose traffic is dropped."""
         self.on_event: Callable[[PoolAgent, MemberEvent], None] | None = None
         self.on_log: Callable[[PoolAgent, LogLine], None] | None = None
         self.packets = 0
@@ -105,12 +105,12 @@ class PoolWorld:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def at(self, when: float, action: Callable[..., None], *arguments: Any) -> None:
-        """Call `action` at `when`; equal times in the order of the calls."""
+        """Schedule `action` for the time `when`. Actions with the same time run in the order they were scheduled."""
         self._sequence += 1
         heapq.heappush(self._heap, (when, self._sequence, action, arguments))
 
     def after(self, seconds: float, action: Callable[..., None], *arguments: Any) -> None:
-        """As `at`, from now."""
+        """Schedule `action` for `seconds` from now."""
         self.at(self.now + seconds, action, *arguments)
 
     def run(self, seconds: float) -> None:
@@ -123,7 +123,7 @@ class PoolWorld:
         self.now = end
 
     def run_until(self, condition: Callable[[], bool], limit_s: float, step_s: float = 0.05) -> float | None:
-        """Seconds until `condition`, or None if it did not come within `limit_s`."""
+        """Run until `condition` is true and return the elapsed seconds, or None after `limit_s`."""
         start = self.now
         while not condition():
             if self.now - start >= limit_s:
@@ -134,13 +134,13 @@ class PoolWorld:
     # --- agents -----------------------------------------------------------------------------------------------------
 
     def fresh_address(self) -> Address:
-        """An address that nobody had yet."""
+        """Return an address that has never been used."""
         self._addresses += 1
         number = self._addresses
         return (f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}", 8301)
 
     def add(self, name: str) -> PoolAgent:
-        """A new agent that knows nobody."""
+        """Add an agent that knows no other members."""
         rng = random.Random(f"{self.seed} {name}")
         node_id = f"{rng.getrandbits(128):032x}"
         address = self.fresh_address()
@@ -167,7 +167,7 @@ class PoolWorld:
         self.settle(agent)
 
     def kill(self, agent: PoolAgent, *, vanish: bool = False) -> None:
-        """As kill -9: the host lives on and refuses connections; `vanish`: the host is gone too and says nothing."""
+        """Kill an agent as SIGKILL would. Its host refuses connections or, with `vanish`, stops responding."""
         agent.running = False
         agent.vanished = vanish
         agent.stalled = False
@@ -176,7 +176,7 @@ class PoolWorld:
         agent.joins.clear()
 
     def restart(self, agent: PoolAgent, *, move: bool = False) -> None:
-        """A new process from its snapshot, `move`: with another address and the same ID. It rejoins by itself."""
+        """Restart an agent from its snapshot and let it rejoin. With `move`, it keeps its ID but changes address."""
         if move:
             del self.by_address[agent.address]
             agent.address = self.fresh_address()
@@ -189,13 +189,13 @@ class PoolWorld:
         self._rejoin(agent, agent.lives, [_address(text) for name, text in known.items() if name != agent.name])
 
     def swap_addresses(self, one: PoolAgent, other: PoolAgent) -> None:
-        """Two that are down have each other's address from now on."""
+        """Swap the addresses of two stopped agents."""
         assert not one.running and not other.running
         one.address, other.address = other.address, one.address
         self.by_address[one.address], self.by_address[other.address] = one, other
 
     def _rejoin(self, agent: PoolAgent, life: int, known: Sequence[Address]) -> None:
-        """In random order, one a second, until one answers; all again later."""
+        """Try known members in random order, one per second, until one responds. If none does, retry later."""
         order = list(known)
         agent.rng.shuffle(order)
         answered = False
@@ -216,7 +216,7 @@ class PoolWorld:
         attempt()
 
     def join(self, agent: PoolAgent, contacts: Sequence[PoolAgent]) -> None:
-        """As `consul join`."""
+        """Join the contacts, like `consul join`."""
         left = len(contacts)
         joined = 0
         agent.serf.begin_join()
@@ -236,7 +236,7 @@ class PoolWorld:
         self.settle(agent)
 
     def leave(self, agent: PoolAgent) -> None:
-        """As `consul leave`: the intent, then memberlist's word, then the end of the process."""
+        """Leave like `consul leave`: broadcast the intent, then memberlist's leave message, then exit."""
         agent.serf.begin_leave(self.now)
         self.settle(agent)
         life = agent.lives
@@ -256,7 +256,7 @@ class PoolWorld:
         self.after(2.0, second)
 
     def form(self, names: Sequence[str], *, at_rest: bool = True) -> list[PoolAgent]:
-        """Agents that all know each other, as after a long time: one push/pull each with all records."""
+        """Create a converged pool by giving each agent one push/pull with all records."""
         agents = [self.add(name) for name in names]
         states = tuple(state for agent in agents for state in _own_state(agent))
         for agent in agents:
@@ -267,13 +267,13 @@ class PoolWorld:
         return agents
 
     def living(self) -> Iterator[PoolAgent]:
-        """Agents that run and have not left."""
+        """Return the agents that are running and have not left."""
         return (agent for agent in self.agents.values() if agent.present)
 
     # --- stalls -----------------------------------------------------------------------------------------------------
 
     def stall(self, agent: PoolAgent, seconds: float) -> None:
-        """Its process does nothing for so long: what comes waits in the socket, its timers run late."""
+        """Freeze an agent for `seconds`. Incoming packets wait in its socket, and its timers fire late."""
         if agent.running and not agent.stalled:
             agent.stalled = True
             self.after(seconds, self._wake, agent, agent.lives)
@@ -296,7 +296,7 @@ class PoolWorld:
     # --- what the driver does -----------------------------------------------------------------------------------------
 
     def settle(self, agent: PoolAgent) -> None:
-        """Carry out the effects of an input, and what they cause; then set the timer."""
+        """Carry out an input's effects and any follow-up effects, then set the agent's timer."""
         swim, serf = agent.swim, agent.serf
         while True:
             effects, told = swim.take(), serf.take()
@@ -389,7 +389,7 @@ class PoolWorld:
         self.settle(agent)
 
     def _dial(self, agent: PoolAgent, order: OpenStream) -> None:
-        """TCP: one round trip to connect, one for the exchange; lost packets are sent again after a while."""
+        """Simulate TCP: one round trip to connect and one for the exchange. Lost packets are resent after a delay."""
         delay = 3 * self._delay()
         if self.loss and self.rng.random() < 3 * self.loss:
             delay += 0.2 + self.rng.random()
@@ -426,7 +426,7 @@ class PoolWorld:
     # --- judging ----------------------------------------------------------------------------------------------------
 
     def disagreements(self) -> list[str]:
-        """Where agents that run are wrong about each other (I15): all must be alive for all, where they are."""
+        """List the violations of I15: all running agents must see each other as alive, at the right addresses."""
         living = list(self.living())
         found = []
         for agent in living:
@@ -439,7 +439,7 @@ class PoolWorld:
         return found
 
     def is_split(self) -> bool:
-        """Whether the living fall into parts of which none knows where any of another is, so that none can find it."""
+        """Return whether the live members form groups that know none of each other's addresses."""
         living = {agent.address: agent for agent in self.living()}
         side = {address: address for address in living}
 
@@ -455,7 +455,7 @@ class PoolWorld:
         return len({root(address) for address in side}) > 1
 
     def zombies(self) -> list[str]:
-        """Where agents that run still hold for alive who does not run."""
+        """List the cases where a running agent still considers a stopped agent alive."""
         return [
             f"{agent.name} holds {name} for {member.status.word}"
             for agent in self.living()
@@ -477,9 +477,9 @@ def _address(text: str) -> Address:
 
 
 def _nothing(error: str | None) -> None:
-    """A reconnect reports to nobody."""
+    """Ignore the result of a reconnect attempt."""
 
 
 def lan_without_compression() -> SwimConfig:
-    """LAN's numbers; the simulator need not compress what nobody measures."""
+    """Return the LAN settings without compression, which the simulator does not measure."""
     return replace(LAN, compression=False)

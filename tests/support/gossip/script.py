@@ -1,9 +1,9 @@
 """Scenario files for the gossip cores, in the style of etcd's data-driven tests.
 
-A file is a list of blocks `verb arguments`, `----`, output, empty line. `node` makes a member that is real: both cores.
-`peers` makes it know others that exist only as names: they answer its pings at once, unless they are `silent`, and what
-is sent to them is shown. Time stands still but for `tick`; what real members send each other arrives at once, unless
-they are cut. Everything is shown that a member sends or tells, but for pings that are answered and their answers.
+Each block in a file consists of `verb arguments`, `----`, the output and a blank line. `node` creates a real member,
+with a `Swim` and a `Serf` core. `peers` introduces it to stub members, which acknowledge its pings immediately unless
+they are `silent`. Time advances only with `tick`. Messages between real members arrive immediately unless their link is
+cut. The output shows everything that a member sends or reports, except for acknowledged pings and their acks.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from tests.support.script import play
 
 START_S = 1000.0
 TERSE = replace(LAN, introduction_steps=0)
-"""What a node is without options: introductions would fill every trace, so the files about them ask for them."""
+"""A node's default configuration. Introductions would fill every trace, so scenarios must enable them explicitly."""
 STREAM_FAILURES = {"refuse": "connection refused", "hang": "i/o timeout"}
 ROUNDS_MAX = 1000
 
@@ -71,11 +71,11 @@ class GossipScript:
         self.cuts: set[frozenset[str]] = set()
 
     def run(self, text: str) -> str:
-        """Perform a whole file; gives it with the outputs that came."""
+        """Run a scenario file, and return its text with the actual outputs."""
         return play(self, text)
 
     def perform(self, words: list[str]) -> None:
-        """One verb. Words with `=` are options."""
+        """Run one command. Arguments that contain `=` are options."""
         verbs: dict[str, Callable[..., None]] = {
             "node": self.node, "peers": self.add_peers, "silent": self.silence, "speaks": self.speak, "cut": self.cut,
             "heal": self.heal, "tick": self.tick, "stall": self.stall, "alive": self.alive, "suspect": self.suspect,
@@ -92,7 +92,7 @@ class GossipScript:
     # --- who there is ----------------------------------------------------------------------------------------------
 
     def node(self, name: str, **options: str) -> None:
-        """A real member. Options: numbers of its configuration, `id` for its tags, `addr`."""
+        """Create a real member. The options are numeric configuration values, `id` for its tags, and `addr`."""
         address = (options.pop("addr", f"10.0.0.{len(self.members) + 1}"), 8301)
         tags = {"id": options.pop("id")} if "id" in options else {}
         swim, serf = _changed(TERSE, options), _changed(SerfConfig(), options)
@@ -105,7 +105,7 @@ class GossipScript:
         self._settle(member)
 
     def add_peers(self, name: str, *peers: str, **options: str) -> None:
-        """Peers that `name` hears of; they exist for everybody after that."""
+        """Introduce stub peers to `name`. Afterwards, any member can reach them."""
         for peer in peers:
             if peer not in self.peers:
                 self.peers[peer] = (f"10.0.1.{len(self.peers) + 1}", 8301)
@@ -113,25 +113,25 @@ class GossipScript:
         self.members[name].swim.forget_broadcasts()
 
     def silence(self, *peers: str) -> None:
-        """These do not answer any more, nor does anybody at their address."""
+        """Make these peers, and anything else at their addresses, stop responding."""
         self.silent.update(peers)
 
     def speak(self, *peers: str) -> None:
-        """These answer again."""
+        """Make these peers respond again."""
         self.silent.difference_update(peers)
 
     def cut(self, one: str, other: str) -> None:
-        """Nothing gets from one real member to the other, in both directions."""
+        """Drop all traffic between two real members, in both directions."""
         self.cuts.add(frozenset((one, other)))
 
     def heal(self) -> None:
-        """All cuts are gone."""
+        """Restore all cut links."""
         self.cuts.clear()
 
     # --- time ------------------------------------------------------------------------------------------------------
 
     def tick(self, seconds: str) -> None:
-        """Let time pass; each deadline is met exactly."""
+        """Advance time, firing each timer exactly at its deadline."""
         end = round(self.now + float(seconds), 6)
         while True:
             due = [(self._deadline(member), member.name) for member in self.members.values()]
@@ -150,7 +150,7 @@ class GossipScript:
         return min(time for time in times if time is not None)
 
     def stall(self, name: str, seconds: str) -> None:
-        """The event loop of `name` stands still; nobody else does anything meanwhile."""
+        """Block the event loop of `name`. No other member acts during that time."""
         member = self.members[name]
         due = self._deadline(member)
         self.now = round(self.now + float(seconds), 6)
@@ -162,7 +162,7 @@ class GossipScript:
     # --- messages of others ------------------------------------------------------------------------------------------
 
     def _give(self, name: str, message: PacketMessage, source: str = "") -> None:
-        """Let a message arrive from a peer (of no name: from nobody known)."""
+        """Deliver a message from a peer, or from an unknown sender if `source` is empty."""
         member = self.members[name]
         member.swim.receive([(encode_message(message), self._where(source, ("10.9.9.9", 8301)))], self.now)
         self._settle(member)
@@ -172,7 +172,7 @@ class GossipScript:
         return member.address if member is not None else self.peers.get(name, default)
 
     def alive(self, name: str, about: str, **options: str) -> None:
-        """`about` is alive: inc, addr, port, meta or id, vsn, by."""
+        """Inject an alive message for `about`. The options are inc, addr, port, meta or id, vsn and by."""
         host, port = self._where(about, ("10.0.9.9", 8301))
         meta = wire_serf.encode_tags({"id": options["id"]}) if "id" in options else options.get("meta", "").encode()
         message = Alive(
@@ -186,32 +186,32 @@ class GossipScript:
         self._give(name, message, options.get("by", ""))
 
     def suspect(self, name: str, about: str, by: str, inc: str = "1", source: str = "") -> None:
-        """`by` suspects `about`."""
+        """Inject a message in which `by` suspects `about`."""
         self._give(name, Suspect(int(inc), about, by), source)
 
     def dead(self, name: str, about: str, by: str, inc: str = "1") -> None:
-        """`by` says that `about` is dead, or about itself that it leaves."""
+        """Inject a message in which `by` declares `about` dead. If they are the same member, it is a leave."""
         self._give(name, Dead(int(inc), about, by))
 
     def ack(self, name: str, seq: str, by: str = "") -> None:
-        """An answer to a ping."""
+        """Inject an ack for a ping."""
         self._give(name, Ack(int(seq), b""), by)
 
     def nack(self, name: str, seq: str, by: str) -> None:
-        """A peer got no answer either."""
+        """Inject a nack, which means that a peer's indirect ping also failed."""
         self._give(name, Nack(int(seq)), by)
 
     def ping(self, name: str, to: str = "", by: str = "", named: str = "") -> None:
-        """A ping for the node `to`; `named`: it says who sends it."""
+        """Inject a ping for the node `to`. With `named`, the ping identifies its sender."""
         self._give(name, Ping(77, to, source_node=named), by)
 
     def indirect(self, name: str, about: str, by: str, nack: str = "1") -> None:
-        """`by` wants `about` pinged."""
+        """Inject a request from `by` to ping `about`."""
         host, port = self._where(about, ("10.0.9.9", 8301))
         self._give(name, IndirectPing(78, address_bytes(host), port, about, nack == "1"), by)
 
     def push_pull(self, name: str, *records: str, by: str = "", join: str = "0") -> None:
-        """`by` brings records `name:state:incarnation`."""
+        """Inject a push/pull from `by`, with records in the form `name:state:incarnation`."""
         states = []
         for record in records:
             about, state, incarnation = record.split(":")
@@ -227,22 +227,25 @@ class GossipScript:
         self._give(name, UserMessage(wire_serf.encode(message)))
 
     def join_intent(self, name: str, about: str, ltime: str) -> None:
-        """serf: `about` is here."""
+        """Inject a serf join intent for `about`."""
         self._give_serf(name, wire_serf.JoinIntent(ltime=int(ltime), node=about))
 
     def leave_intent(self, name: str, about: str, ltime: str, prune: str = "0") -> None:
-        """serf: `about` leaves."""
+        """Inject a serf leave intent for `about`."""
         self._give_serf(name, wire_serf.LeaveIntent(ltime=int(ltime), node=about, prune=prune == "1"))
 
     def event(self, name: str, event: str, ltime: str, payload: str = "", cc: str = "0") -> None:
-        """serf: a user event."""
+        """Inject a serf user event."""
         message = wire_serf.UserEventMessage(
             ltime=int(ltime), name=event, payload=payload.encode() or None, coalesce=cc == "1"
         )
         self._give_serf(name, message)
 
     def query(self, name: str, query: str, ltime: str, by: str, **options: str) -> None:
-        """serf: a query: id, flags, relay, timeout, payload, node or tag (a filter `name` or `tag:expression`)."""
+        """Inject a serf query.
+
+        The options are id, flags, relay, timeout, payload, and the filters node (`name`) and tag (`tag:expression`).
+        """
         filters: list[bytes] = []
         if "node" in options:
             filters.append(wire_serf.encode_filter(wire_serf.NodeFilter(names=(options["node"],))))
@@ -259,7 +262,10 @@ class GossipScript:
         self._give_serf(name, message)
 
     def response(self, name: str, by: str, id: str, ltime: str, payload: str = "", **options: str) -> None:
-        """serf: an answer to a query of ours; `ack=1`: only that it came; `owner=address`: who owns our name."""
+        """Inject a response to the member's query.
+
+        `ack=1` sends only an acknowledgment, and `owner=address` reports who owns the member's name.
+        """
         data = payload.encode()
         if "owner" in options:
             owner = wire_serf.ConflictResponse(name=name, address=address_bytes(options["owner"]), port=8301)
@@ -280,53 +286,53 @@ class GossipScript:
         self._settle(member)
 
     def leave(self, name: str) -> None:
-        """The intent, and memberlist's word."""
+        """Broadcast the leave intent and memberlist's leave message."""
         member = self.members[name]
         member.serf.begin_leave(self.now)
         member.swim.leave(self.now, 5.0)
         self._settle(member)
 
     def force_leave(self, name: str, about: str, prune: str = "0") -> None:
-        """`consul force-leave`."""
+        """Force a member to leave, like `consul force-leave`."""
         member = self.members[name]
         member.serf.force_leave(about, self.now, prune=prune == "1")
         self._settle(member)
 
     def user_event(self, name: str, event: str, payload: str = "") -> None:
-        """`consul event`."""
+        """Fire a user event, like `consul event`."""
         member = self.members[name]
         member.serf.user_event(event, payload.encode())
         self._settle(member)
 
     def ask(self, name: str, query: str, payload: str = "", timeout: str = "5", ack: str = "0") -> None:
-        """A query of its own; its id is shown."""
+        """Send a query from the member, and print its ID."""
         member = self.members[name]
         number = member.serf.ask(query, payload.encode(), self.now, timeout_s=float(timeout), ack=ack == "1")
         self._say(f"{name} = query id={number}")
         self._settle(member)
 
     def respond(self, name: str, ltime: str, id: str, payload: str) -> None:
-        """The application's answer."""
+        """Respond to a query on behalf of the application."""
         member = self.members[name]
         done = member.serf.respond(int(ltime), int(id), payload.encode(), self.now)
         self._say(f"{name} = {'answered' if done else 'too late'}")
         self._settle(member)
 
     def tags(self, name: str, **tags: str) -> None:
-        """New tags."""
+        """Replace the member's tags."""
         member = self.members[name]
         member.serf.set_tags(tags)
         member.swim.update_meta(self.now, 5.0)
         self._settle(member)
 
     def refused(self, name: str, about: str) -> None:
-        """The host of `about` refuses a connection of `name`."""
+        """Report to `name` that the host of `about` refused its connection."""
         member = self.members[name]
         member.swim.note_refused(self._where(about, ("10.0.9.9", 8301)), self.now)
         self._settle(member)
 
     def dials(self, name: str, how: str) -> None:
-        """End the connections that `name` tries: refuse, hang."""
+        """Fail the member's pending connection attempts. `how` is `refuse` or `hang`."""
         member = self.members[name]
         waiting, member.dials = member.dials, []
         for order in waiting:
@@ -337,7 +343,7 @@ class GossipScript:
     # --- looking ------------------------------------------------------------------------------------------------------
 
     def status(self, name: str) -> None:
-        """Memberlist's records."""
+        """Print the member's memberlist records."""
         member = self.members[name]
         self._say(f"{name}: health {member.swim.health_score}, {member.swim.queued_broadcasts()} queued")
         for node in member.swim.nodes():
@@ -346,7 +352,7 @@ class GossipScript:
             self._say(f"  {node.name} {node.state.name.lower()} inc={node.incarnation} {node.address}{more}")
 
     def show_members(self, name: str) -> None:
-        """Serf's members and clocks."""
+        """Print the member's serf member list and clocks."""
         serf = self.members[name].serf
         stats = serf.stats()
         clocks = " ".join(f"{kind}={stats[f'{kind}_time']}" for kind in ("member", "event", "query"))
@@ -355,7 +361,7 @@ class GossipScript:
             self._say(f"  {item.name} {item.status.word} {item.address}")
 
     def local_state(self, name: str) -> None:
-        """What it would tell in a push/pull."""
+        """Print the state that the member would send in a push/pull."""
         message = self.members[name].swim.local_state()
         for state in message.states:
             self._say(f"  {state.name} {NodeState(state.state).name.lower()} inc={state.incarnation}")
@@ -364,7 +370,7 @@ class GossipScript:
         self._say(f"  times={dict(told.status_ltimes or {})} left={list(told.left_members or ())} events={events}")
 
     def state(self, name: str) -> None:
-        """Its place in its life."""
+        """Print the member's lifecycle state."""
         self._say(f"{name} = {self.members[name].serf.state.value}")
 
     # --- machinery ----------------------------------------------------------------------------------------------------
@@ -468,7 +474,7 @@ def _pairs(pairs: Iterable[tuple[str, object]]) -> str:
 
 
 def _short(effect: object) -> str:
-    """An effect without the parts that say nothing."""
+    """Format an effect, omitting its uninformative fields."""
     names = [each.name for each in fields(effect) if each.name not in ("source", "data")]
     values = []
     for name in names:
@@ -480,7 +486,7 @@ def _short(effect: object) -> str:
 
 
 def _text(message: PacketMessage) -> str:
-    """A message in a line."""
+    """Format a message as one line."""
     match message:
         case Ping(number, node):
             return f"Ping {number} {node}"

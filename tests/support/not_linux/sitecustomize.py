@@ -1,4 +1,4 @@
-"""In PYTHONPATH, this takes away what macOS lacks: Linux's calls, 127.0.0.2, more than 256 descriptors."""
+"""Imitates macOS when on PYTHONPATH: removes Linux-only calls and 127.0.0.2, and allows only 256 descriptors."""
 
 import errno
 import os
@@ -26,7 +26,7 @@ def refuse_other_loopback_addresses(event, arguments):
 for module, names in LINUX_ONLY.items():
     for name in names.split():
         vars(module).pop(name, None)
-for name in ("selectors", "uvloop"):  # the first has seen epoll; the second is installed on Linux only
+for name in ("selectors", "uvloop"):  # selectors has already detected epoll; uvloop is installed on Linux only
     sys.modules.pop(name, None)
 sys.modules["uvloop"] = None
 sys.addaudithook(refuse_other_loopback_addresses)

@@ -1,1 +1,1 @@
-"""I13 in the simulator: watchers of every blocking route (`paths`) under random writes (`writes`), judged in `run`."""
+"""Tests I13 in the simulator: `run` checks watchers on every blocking route (`paths`) under random `writes`."""

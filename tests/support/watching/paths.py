@@ -1,4 +1,4 @@
-"""What is watched: at least one path for every blocking route. Names in braces are IDs that `writes.set_up` makes."""
+"""The watched paths, at least one per blocking route. Names in braces are IDs that `writes.set_up` creates."""
 
 CACHED = (
     "/v1/catalog/services",
@@ -17,7 +17,7 @@ CACHED = (
     "/v1/health/ingress/web",
     "/v1/discovery-chain/web",
 )
-"""Also watched with `?cached`."""
+"""The paths that are also watched with `?cached`."""
 
 OF_SERVERS = (
     "/v1/catalog/gateway-services/ingress",
@@ -71,7 +71,7 @@ OF_THE_AGENT = (
 ALWAYS_EMPTY = ("/v1/exported-services", "/v1/peerings", "/v1/peering/east")
 
 CHANGES = "/v1/changes?kind=kv"
-"""The journal: its reader holds all the pages that it was given."""
+"""The journal's path. Its watcher accumulates all the pages that it receives."""
 
 OF_ACLS = (
     "/v1/acl/auth-method/method",
@@ -92,6 +92,6 @@ OF_ACLS = (
 )
 
 CONTENDED = "/v1/health/service/web"
-"""Has several watchers at the client agent, and is changed in close pairs."""
+"""A path that has several watchers on the client agent, and is changed twice in quick succession."""
 
 EVERY = (*CACHED, *OF_SERVERS, *OF_THE_AGENT, *ALWAYS_EMPTY, CHANGES, *OF_ACLS)

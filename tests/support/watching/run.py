@@ -1,7 +1,7 @@
-"""One seed of I13: once writes pause, each watcher holds what a fresh read gives.
+"""Runs one seeded test of I13: once writes pause, each watcher's data must match a fresh read.
 
-The seed draws whether ACLs are on, the presented version, the agent and the consistency of each watcher, bursts of
-writes a few milliseconds apart, a fault or a restore now and then, and how often the loop puts a task off.
+The seed determines whether ACLs are enabled, the presented version, each watcher's agent and consistency mode, bursts
+of writes a few milliseconds apart, occasional faults and restores, and how often the event loop delays a task.
 """
 
 from __future__ import annotations
@@ -29,33 +29,33 @@ from tests.support.watching.writes import READER, Write, Writes
 ROUNDS = 12
 CONTENDERS = 6
 WAIT_S = 600
-"""Longer than a run: no time-out hides a lost wake-up."""
+"""The blocking query timeout. It is longer than a run, so a timeout cannot hide a lost wake-up."""
 RETRY_S = 1.0
 LOOKS_S = (0.2, 1.5, 4.0)
-"""Pauses before each comparison. A change of rights takes a second, and so does a watcher that failed."""
+"""The pauses before each comparison. A permission change takes a second, as does a failed watcher's retry."""
 LOOKS_AFTER_A_FAULT_S = (3.0, 5.0, 15.0, 45.0)
 OF_THE_QUERY = ("Index", "LastContact", "KnownLeader", "ConsistencyLevel")
-"""Some bodies repeat these headers."""
+"""Query metadata that some response bodies repeat from the headers."""
 
 
 @dataclass
 class Watcher:
-    """A client that asks again at once with the index of each answer, as Consul's documentation says."""
+    """A client that immediately repeats its query with each response's index, as Consul's documentation describes."""
 
     path: str
     target: str
-    """The path with its IDs."""
+    """The path with its IDs filled in."""
     agent: Node
     mode: str
     token: str
     version: str = ""
-    """`index=` and `hash=` of the answer that it holds."""
+    """The `index=` and `hash=` parameters from the watcher's latest response."""
     holds: Any = None
     pages: list[Any] = field(default_factory=list)
 
 
 def watch_seed(seed: int, *, rounds: int = ROUNDS, say: Callable[[str], None] | None = None) -> Counter[str]:
-    """How often the answer of each path changed. Raises Violation, Unmet or SimError."""
+    """Run one seed and return how often each path's response changed. Raises Violation, Unmet or SimError."""
     link = LinkOptions(latency_s=(0.0001, 0.0005, 0.002)[seed % 3])
     with World(seed, link=link) as world:
         run = WatchRun(world, say)
@@ -64,7 +64,7 @@ def watch_seed(seed: int, *, rounds: int = ROUNDS, say: Callable[[str], None] | 
 
 
 def outcome(seed: int) -> tuple[str, Counter[str]]:
-    """A seed's failure, empty if there is none, and its changes by path."""
+    """Run one seed. Return its failure message, empty on success, and the change counts by path."""
     try:
         return "", watch_seed(seed)
     except (AssertionError, SimError) as error:
@@ -72,7 +72,7 @@ def outcome(seed: int) -> tuple[str, Counter[str]]:
 
 
 class WatchRun:
-    """The scenario of a seed. Odd seeds have ACLs on."""
+    """One seed's scenario. ACLs are enabled for odd seeds."""
 
     def __init__(self, world: World, say: Callable[[str], None] | None) -> None:
         self.changes: Counter[str] = Counter()
@@ -115,7 +115,7 @@ class WatchRun:
 
         def place(path: str, mode: str, agent: Node | None = None) -> None:
             agent = agent or draw.choice((self._client, draw.choice(self._cluster.servers)))
-            # What a journal's reader was given is not taken back when its rights shrink.
+            # A journal reader keeps the rows that it has received, even if its permissions are later reduced.
             needs_all = path == paths.CHANGES or (path in paths.OF_ACLS and not path.endswith("/self"))
             token = "" if not self._acls else MANAGEMENT if needs_all else READER
             self._watchers.append(Watcher(path, path.format(**self._writes.ids), agent, mode, token))
@@ -131,7 +131,7 @@ class WatchRun:
     # --- asking ---------------------------------------------------------------------------------------------------
 
     async def _ask(self, agent: Node, line: str, body: Any = None, *, token: str | None = None) -> Answer:
-        """Status 0 without an answer."""
+        """Send a request. The status is 0 if there is no response."""
         method, path = line.split(" ")
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
         secret = MANAGEMENT * self._acls if token is None else token
@@ -161,7 +161,7 @@ class WatchRun:
     async def _watch(self, watcher: Watcher) -> None:
         while True:
             answer = await self._read(watcher, watcher.mode, watcher.version, f"wait={WAIT_S}s")
-            if answer.status in (0, 500):  # it keeps what it has, and its index
+            if answer.status in (0, 500):  # the watcher keeps its data and its index
                 await asyncio.sleep(RETRY_S)
                 continue
             asked, watcher.version = watcher.version, _version(answer)
@@ -210,7 +210,7 @@ class WatchRun:
         await self._cluster.ready()
 
     async def _compare(self, watchers: list[Watcher], pauses_s: tuple[float, ...]) -> None:
-        """Raises Violation for a watcher that differs from a fresh read at every look."""
+        """Raise Violation if a watcher differs from a fresh read after each of the pauses."""
         behind = [(watcher, None) for watcher in watchers]
         for pause_s in pauses_s:
             await asyncio.sleep(pause_s)
@@ -233,7 +233,7 @@ class WatchRun:
 
 
 def _version(answer: Answer) -> str:
-    """What the next request waits with; nothing after an answer that names none."""
+    """Return the blocking parameters for the next request, or an empty string if the response has none."""
     named = {}
     if (index := answer.headers.get("x-consul-index", "0")) != "0" and answer.status in (200, 404):
         named["index"] = index
@@ -245,7 +245,7 @@ def _version(answer: Answer) -> str:
 
 
 def _shown(watcher: Watcher, answer: Answer, earlier: list[Any]) -> tuple[int, Any]:
-    """What a client knows after an answer. `earlier` are the journal's changes that it had."""
+    """Return a watcher's data after a response. `earlier` contains the journal changes that it already had."""
     if answer.status != 200:
         return answer.status, []
     body = json.loads(answer.body)

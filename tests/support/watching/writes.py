@@ -1,6 +1,6 @@
-"""Random writes of every family, on so few names that they overwrite, rename and move each other's rows.
+"""Generates random writes of every kind, using so few names that they overwrite, rename and move each other's rows.
 
-A write may be refused; the watchers must follow whatever the servers make of it.
+A write may be rejected. The watchers must track the resulting state either way.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 Write = tuple[str, Any]
-"""`METHOD path`, and the body."""
+"""A write's `METHOD path` and body."""
 
 NODES = ("n1", "n2")
 SERVICES = ("web", "web", "Web", "db")
 STATUSES = ("passing", "passing", "warning", "critical")
 KEYS = ("app/a", "app/b", "other")
 READER = "5f1d0c1e-0000-4000-8000-00000000000a"
-"""The secret of the watchers' token, whose rights change."""
+"""The secret of the watchers' token, whose permissions change."""
 READS = 'operator = "read" mesh = "read" peering = "read" service "web" { policy = "write" intentions = "read" } ' + (
     " ".join(
         f'{kind}_prefix "" {{ policy = "read" }}' for kind in ("service", "node", "key", "session", "query", "event")
@@ -29,7 +29,7 @@ KUBERNETES = {"Host": "https://kubernetes.invalid", "ServiceAccountJWT": "e30.e3
 
 
 class Writes:
-    """Draws writes. `ids` are of the objects that servers name themselves."""
+    """Generates random writes. `ids` contains the object IDs that the servers assigned."""
 
     def __init__(self, draw: random.Random, *, acls: bool) -> None:
         self.ids: dict[str, str] = {}
@@ -38,7 +38,7 @@ class Writes:
         self._count = 0
 
     async def set_up(self, made: Callable[[str, Any], Awaitable[Any]]) -> None:
-        """Make what the paths name. `made` performs a write, and gives the JSON of its answer."""
+        """Create the objects that the paths refer to. `made` performs a write and returns its JSON response."""
         ids = self.ids
         for node in NODES:
             await made(*self._registration(node, Service={"ID": "s1", "Service": "web"}))
@@ -61,7 +61,7 @@ class Writes:
         ids["rule"] = (await made("PUT /v1/acl/binding-rule", self._rule()))["ID"]
 
     def next(self) -> Write:
-        """Any write."""
+        """Return a random write."""
         families = (
             *[self._instance] * 4, *[self._check] * 3, self._node, self._removal, self._proxy, self._gateway,
             self._entry, self._entry, self._intention, self._key, self._key, self._session, self._rare, self.local,
@@ -70,13 +70,13 @@ class Writes:
         return self._draw.choice(families)()
 
     def contended(self) -> Write:
-        """A change of `paths.CONTENDED`."""
+        """Return a write that changes `paths.CONTENDED`."""
         return self._registration(
             "n1", Service={"ID": "s0", "Service": "web", "Port": self._number()}, SkipNodeUpdate=True
         )
 
     def local(self) -> Write:
-        """A change of a service of the agent that is asked."""
+        """Return a write that changes a local service on the receiving agent."""
         return "PUT /v1/agent/service/register", {"Name": "local", "Port": self._number()}
 
     def _number(self) -> int:
