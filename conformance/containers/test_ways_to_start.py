@@ -37,7 +37,7 @@ COMMANDS = [
     ("-v FOLDER:/data:ro", "-server", "/data is read-only", 1),
     ("-e CONSUL_BIND_INTERFACE=eth7", "-server", "interface eth7 has no IPv4 address", 1),
     ("", "-sever", "flag provided but not defined: -sever", 1),
-    ("", "serve", "neither a command of pyconsul", 1),
+    ("", "serve", "neither a pyconsul command", 1),
     ("", "version", "Consul v", 0),
     ("", "-version", "Consul v", 0),
     ("", "sh -c 'docker-entrypoint.sh version'", "Consul v", 0),

@@ -78,7 +78,7 @@ def test_ctrl_c_lets_all_leave_within_ten_seconds(terminal, tmp_path):
     assert "Consul agent running!" in (tmp_path / "server1.log").read_text()
     assert "Consul agent running!" not in terminal.text
     terminal.process.send_signal(signal.SIGINT)
-    terminal.shows("Ctrl-C again ends them at once")
+    terminal.shows("Ctrl-C again to stop them immediately")
     assert terminal.process.wait(10 * SLOWNESS) == 0
     terminal.shows("server3 has left in .* exit code 0")
     assert terminal.agents() == []
@@ -87,7 +87,7 @@ def test_ctrl_c_lets_all_leave_within_ten_seconds(terminal, tmp_path):
 @pytest.mark.parametrize("terminal", [182], indirect=True)
 def test_a_second_ctrl_c_ends_all_at_once(terminal):
     terminal.process.send_signal(signal.SIGINT)
-    terminal.shows("Ctrl-C again ends them at once")
+    terminal.shows("Ctrl-C again to stop them immediately")
     terminal.process.send_signal(signal.SIGINT)
     assert terminal.process.wait(PATIENCE_S) == 130
     assert terminal.agents() == []
@@ -104,7 +104,7 @@ def test_closing_the_terminal_ends_the_agents(terminal):
 def test_the_secure_cluster_denies_by_default_and_its_hint_opens_it(tmp_path):
     terminal = Terminal(own("127.0.184"), tmp_path, "--secure")
     try:
-        terminal.shows("to log a browser in: ")
+        terminal.shows("to log in with a browser: ")
         exported = dict(each.split("=") for each in re.search(r"export (.*)", terminal.text)[1].split())
         put = [sys.executable, "-m", "pyconsul_agent", "kv", "put", "a", "b"]
         bare = os.environ | {"CONSUL_HTTP_ADDR": exported["CONSUL_HTTP_ADDR"]}

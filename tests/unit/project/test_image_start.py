@@ -180,7 +180,7 @@ def test_every_command_of_the_program_is_a_command_of_the_image():
 
 def test_other_programs_run_as_they_are_and_unknown_ones_are_named():
     assert command("sh", "-c", "echo $PATH") == ["sh", "-c", "echo $PATH"]
-    with pytest.raises(start.Refused, match="serve is neither a command of pyconsul nor a program of this image"):
+    with pytest.raises(start.Refused, match="serve is neither a pyconsul command nor a program in this image"):
         command("serve")
 
 
@@ -250,7 +250,7 @@ def test_a_refusal_is_one_line_and_exit_code_1():
         [sys.executable, "-IS", str(ROOT / "docker" / "start"), "no-such-program"], capture_output=True, text=True
     )
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr == "start: no-such-program is neither a command of pyconsul nor a program of this image\n"
+    assert done.stderr == "start: no-such-program is neither a pyconsul command nor a program in this image\n"
 
 
 @pytest.mark.parametrize("before", [(), ("consul",), ("pyconsul",)])

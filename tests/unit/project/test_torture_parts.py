@@ -291,8 +291,8 @@ REFUSAL = "[ERROR] agent: fatal error, stopping: raft storage: it is damaged"
     [
         (REFUSAL, True, False, "", ["wipe", "start"]),
         (REFUSAL, False, True, "", ["wipe", "start"]),
-        (REFUSAL, False, False, "refuses a disk that nobody has damaged", ["wipe", "start"]),
-        ("[ERROR] agent: something else", True, False, "ended by itself with 1", ["start"]),
+        (REFUSAL, False, False, "rejected a disk that was not damaged", ["wipe", "start"]),
+        ("[ERROR] agent: something else", True, False, "exited unexpectedly with 1", ["start"]),
     ],
 )
 def test_a_server_may_end_by_itself_only_when_its_disk_was_damaged_or_full(
