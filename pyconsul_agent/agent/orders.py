@@ -86,7 +86,7 @@ class OrderTaker:
         registry, node = self._registry, self._registry.state.node.name
         if order.action not in (ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DEREGISTER):
             raise OrderRefused(
-                f"The agent on {node} does not support the operation {quote(order.action)}. Upgrade the agent."
+                f"The agent on {node} does not recognize the operation {quote(order.action)}. Upgrade the agent."
             )
         enable = order.action == ENABLE_MAINTENANCE
         if not order.service_id:

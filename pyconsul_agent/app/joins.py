@@ -76,7 +76,8 @@ def cloud_warnings(options: Options) -> list[str]:
     for key in ("start_join", "start_join_wan"):
         if any(map(is_cloud, getattr(options, key))):
             raise ConfigError(
-                f"{key} does not accept provider= or exec=: cloud auto-join is for {key.replace('start', 'retry')}"
+                f"{key} does not accept provider= or exec=: "
+                f"cloud auto-join works only in {key.replace('start', 'retry')}"
             )
     return [f"{key}: {doubt}" for key in ("retry_join", "retry_join_wan") for doubt in _doubts(options, key)]
 

@@ -164,7 +164,7 @@ COMMANDS: dict[str, Entry] = {
     "intention": Entry(
         "Interact with Connect service intentions",
         group_usage=_SUB,
-        help="Intentions control which services may connect to each other. Requires connect.enabled on the servers.",
+        help="Manages which services may connect. Requires connect.enabled on the servers.",
     ),
     "intention check": Entry("Checks whether a connection would be allowed", "intentions:CHECK"),
     "intention create": Entry("Creates intentions for service connections", "intentions:CREATE"),

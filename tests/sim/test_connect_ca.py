@@ -233,7 +233,7 @@ def test_a_refused_configuration_changes_nothing():
             (builtin(PrivateKey=key[:80]), "malformed"),
             (builtin(PrivateKeyBits=7), "key length"),
             (builtin(LeafCertTTL=[1, 2]), "LeafCertTTL"),
-            (builtin(PrivateKeyFile="key.pem"), "send the content as PrivateKey"),
+            (builtin(PrivateKeyFile="key.pem"), "send the file's content as PrivateKey"),
             ({"Provider": "vault"}, "must provide a Vault Address"),
             ({"Provider": "aws-pca"}, '"aws-pca" is not supported'),
         ):

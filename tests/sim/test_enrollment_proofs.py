@@ -122,7 +122,7 @@ def test_a_newer_format_is_refused_by_name_in_the_file_in_the_state_and_in_an_ar
     async def scenario(site):
         server = await site.found(**QUIET)
         await server.server._enrolling._rows._write("upsert", SystemMetadataEntry(key=TRUST, value='{"Format": 2}'))
-        assert "trust has format 2" in (await site.said(f"POST {ROUTES}rotation", {"Subject": "ca"}))[1]
+        assert "trust record has format 2" in (await site.said(f"POST {ROUTES}rotation", {"Subject": "ca"}))[1]
         archive = await site.snapshot()
         server.kill()
         other = site.add()

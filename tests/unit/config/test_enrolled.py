@@ -74,7 +74,7 @@ def test_https_leaves_the_grpc_port_plain_on_the_loopback_of_an_enrolled_agent(o
         ({"join-token": TOKEN, "bootstrap": True}, "bootstrap cannot be combined"),
         ({"init-file": "f"}, "-init-file requires a file name, and can only be used with -init"),
         ({"init": True, "init-file": "f", "restore": "a"}, "-init without -init-file"),
-        ({"init": True, "backup-key-file": "k"}, "and -restore"),
+        ({"init": True, "backup-key-file": "k"}, "only be used with -restore"),
         ({"init": True, "hcl": ["backup { retain = 0 }"]}, "backup.retain must be"),
         ({"init": True, "hcl": ['backup { interval = "-1h" }']}, "backup.interval at least"),
         ({"init": True, "encrypt": "x"}, "encrypt cannot be combined"),

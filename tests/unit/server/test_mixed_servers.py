@@ -153,7 +153,9 @@ async def test_an_entry_whose_service_is_spelled_otherwise_is_refused_beside_con
     mixed, ours = Leader(), Leader(servers=())
     for leader in (mixed, ours):
         leader.entry(kind, name, **fields)
-    with pytest.raises(RPCError, match='naming one service "web" and "Web" is not supported by server c'):
+    with pytest.raises(
+        RPCError, match='spelling one service name as both "web" and "Web" is not supported by server c'
+    ):
         await mixed.write(resolver)
     assert await ours.write(resolver)
     assert (mixed.store.splits, ours.store.splits) == ({}, {mixed_servers.MISSPELLED_ENTRY: 102})
@@ -193,7 +195,9 @@ async def test_beside_consul_an_entry_is_judged_with_those_that_are_not_committe
         await asyncio.wait([first])
     second = await leader.begin("service-resolver", "web")
     leader.commits.set()
-    with pytest.raises(RPCError, match='naming one service "web" and "Web" is not supported by server c'):
+    with pytest.raises(
+        RPCError, match='spelling one service name as both "web" and "Web" is not supported by server c'
+    ):
         await second
     assert (len(leader.log), leader.store.splits) == (1, {})
 
