@@ -22,6 +22,8 @@ pytestmark = pytest.mark.long
 PAUSE_S = 0.25
 AFTER_SIGTERM_S = 2.0
 AFTER_RETURN_S = 5.0
+OUTLASTS_A_WORKER = {"CHECK_TTL": f"{15 * SLOWNESS:.0f}s"}
+"""Nothing renews the check while a server's only worker is replaced, which takes longer on a busy machine."""
 GUNICORN = "-m gunicorn --max-requests=20 --timeout=90 --bind={host}:{port}"
 UVICORN = "-m uvicorn --limit-max-requests=20 --host={host} --port={port} --workers=2"
 
@@ -74,12 +76,14 @@ def test_no_web_server_exits_and_no_request_fails(site):
     called = [server for server in SERVERS if server.path]
     processes, outcomes, is_over = {}, [], threading.Event()
     for server, port in ports.items():
-        variables = site.over_https() if server.name.endswith("https") else {}
+        variables = site.over_https() | OUTLASTS_A_WORKER if server.name.endswith("https") else {}
         words = server.command.format(host=site.agent.ip, port=port).split()
         processes[server] = site.run(
             server.name, server.example, *words, HOST=site.agent.ip, PORT=str(port), **variables
         )
     wait_for(are_passing, "the registrations")
+    # uvicorn starts to listen only after the application's startup, which includes the registration.
+    wait_for(lambda: all(get(server).status == 200 for server in called), "the first responses")
     with ThreadPoolExecutor(len(called)) as pool:
         loads = [pool.submit(load, server) for server in called]
         try:

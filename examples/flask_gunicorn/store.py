@@ -24,7 +24,8 @@ class Settings(BaseSettings, env_prefix="STORE_"):
 
 def started(name):
     """Return the client, the live settings and the application. A worker can start while Consul is down."""
-    service = WebService(name, address=os.environ.get("HOST", "127.0.0.1"), port=int(os.environ["PORT"]))
+    host, port = os.environ.get("HOST", "127.0.0.1"), int(os.environ["PORT"])
+    service = WebService(name, address=host, port=port, ttl=os.environ.get("CHECK_TTL", "15s"))
     application = service.wsgi(Flask(name))
     local_copy = Path.home() / ".cache" / "store" / "settings.json"
     consul = service.sync_consul
