@@ -208,7 +208,10 @@ class RPCPool:
             task.add_done_callback(lambda _: self._dialed(server, dial))
         try:
             # If one caller is cancelled while the dial is in progress, the others must still get the session.
-            return await asyncio.shield(dial)
+            # `asyncio.shield` is unsuitable: Python 3.14 logs a traceback if the dial fails after such a cancellation.
+            if not dial.done():
+                await asyncio.wait([dial])
+            return dial.result()
         except NetError as error:
             raise RPCError(netrpc.dial_failed(str(error))) from error
 
