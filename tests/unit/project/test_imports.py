@@ -318,8 +318,8 @@ def sources():
                 yield name.removesuffix(".__init__"), path
 
 
-def loaded_by(tree, known, *, later, typing=False):
-    """Modules of ours that a module imports: while it is loaded itself, and `later`, by its functions, too.
+def loaded_by(tree, known, *, deferred, typing=False):
+    """Yield the project modules that a module imports at load time and, with `deferred`, inside its functions.
 
     Imports for the type checker alone never run, and count only with `typing`.
     """
@@ -329,7 +329,7 @@ def loaded_by(tree, known, *, later, typing=False):
         if not typing and isinstance(node, ast.If) and getattr(node.test, "id", "") == "TYPE_CHECKING":
             waiting += node.orelse
             continue
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and not later:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and not deferred:
             continue
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names if alias.name in known)
@@ -355,14 +355,14 @@ def test_modules_do_not_import_one_another_in_circles():
     files = dict(sources())
     known = set(files)
     assert {"tests.support.processes", "scripts.cluster", "pyconsul_agent"} <= known
-    graph = {name: set(loaded_by(tree_of(path), known, later=False)) for name, path in files.items()}
+    graph = {name: set(loaded_by(tree_of(path), known, deferred=False)) for name, path in files.items()}
     assert circles(graph) == {}
 
 
 def test_no_file_imports_a_test_file():
     files = dict(sources())
     tests = {name for name in files if name.rpartition(".")[2].startswith("test_")}
-    imported = {name: set(loaded_by(tree_of(path), tests, later=True)) for name, path in files.items()}
+    imported = {name: set(loaded_by(tree_of(path), tests, deferred=True)) for name, path in files.items()}
     assert {name: found for name, found in imported.items() if found} == {}
 
 
@@ -381,7 +381,7 @@ def test_tests_programs_and_scripts_do_not_import_one_another_in_circles():
 
     graph = {top: set() for top in (*TOPS, "support")}
     for name, path in files.items():
-        imported = loaded_by(tree_of(path), known, later=True)
+        imported = loaded_by(tree_of(path), known, deferred=True)
         graph[part(name)] |= {part(module) for module in imported}
     assert circles(graph) == {}
     assert graph["support"] <= {"support", "pyconsul_agent"}
@@ -389,7 +389,9 @@ def test_tests_programs_and_scripts_do_not_import_one_another_in_circles():
 
 def test_the_package_has_no_circle_even_with_imports_in_functions_and_for_types():
     files = {name: path for name, path in sources() if name.startswith("pyconsul_agent")}
-    graph = {name: set(loaded_by(tree_of(path), set(files), later=True, typing=True)) for name, path in files.items()}
+    graph = {
+        name: set(loaded_by(tree_of(path), set(files), deferred=True, typing=True)) for name, path in files.items()
+    }
     assert circles(graph) == {}
 
 
