@@ -253,6 +253,7 @@ def test_a_certificate_is_checked_for_the_name_of_the_service(send, instance, ce
         send("GET", "https://v2.web.service.consul", ca=ca)
 
 
+@pytest.mark.heavy
 def test_requests_goes_on_after_a_handshake_that_hangs(client, instance, certificates):
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificates / "dc1-server-consul-0.pem", certificates / "dc1-server-consul-0-key.pem")

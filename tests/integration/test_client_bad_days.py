@@ -339,6 +339,7 @@ async def empty(request):
     return web.Response()
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("library", ["aiohttp", "async httpx", "httpx", "requests"])
 async def test_an_instance_that_hangs_is_named_and_then_avoided(consul, silent, stack, monkeypatch, library):
     first = port = await serve(stack, empty)

@@ -204,6 +204,7 @@ async def test_the_last_known_instances_serve_for_an_hour_with_one_warning(consu
         assert await call() == 200
 
 
+@pytest.mark.heavy
 async def test_many_clients_are_served_through_the_loss_of_the_quorum_and_consul_is_hardly_asked(port, monkeypatch):
     async def client():
         return [await call() for _ in range(5)]

@@ -35,6 +35,7 @@ def command(*flags):
     return subprocess.run(words, capture_output=True, text=True, cwd=ROOT, timeout=60)
 
 
+@pytest.mark.heavy
 def test_the_bootstrap_names_the_port_that_was_taken_and_xds_is_loaded_only_for_a_connection(agent):
     printed = json.loads(command("-bootstrap", "-sidecar-for=web").stdout)
     assert {"tag_name": "a", "fixed_value": "b"} in printed["stats_config"]["stats_tags"]
@@ -78,6 +79,7 @@ def test_a_gateway_is_registered_with_a_check_of_the_address_where_envoy_is_read
     assert agent.call("GET", "/v1/agent/checks").json()["service:edge"]["Type"] == "tcp"
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize(
     ("flags", "words"),
     [

@@ -39,6 +39,7 @@ async def removed(run, server):
     await asyncio.sleep(21)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("ttl", ["120s", ""])
 def test_a_server_that_autopilot_removed_returns_to_its_vote_and_its_lock(ttl):
     async def scenario(run):
@@ -70,6 +71,7 @@ def test_a_server_whose_sessions_all_ask_for_its_health_is_made_left():
     run_example(scenario)
 
 
+@pytest.mark.heavy
 def test_the_next_leader_keeps_the_session_and_lets_the_server_go_when_it_has_ended():
     async def scenario(run):
         holder, old = run.follower(), run.cluster.leader
@@ -87,6 +89,7 @@ def test_the_next_leader_keeps_the_session_and_lets_the_server_go_when_it_has_en
     run_example(scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("how", ["leave", "force-leave", "force-leave -prune", "reaping"])
 def test_a_server_that_really_leaves_ends_its_sessions(how):
     async def scenario(run):
@@ -108,6 +111,7 @@ def test_a_server_that_really_leaves_ends_its_sessions(how):
     run_example(scenario, reconnect_timeout="90s")
 
 
+@pytest.mark.heavy
 def test_a_replacement_under_the_same_name_gets_a_vote_and_ends_no_session():
     async def scenario(run):
         holder = run.follower()
@@ -123,6 +127,7 @@ def test_a_replacement_under_the_same_name_gets_a_vote_and_ends_no_session():
     run_example(scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("returns", [True, False])
 def test_a_leader_that_has_restarted_waits_for_a_node_that_it_never_met(returns):
     async def scenario(run):

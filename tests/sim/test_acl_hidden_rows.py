@@ -325,6 +325,7 @@ def test_hidden_rows_change_no_answer_but_the_documented_ones(seed):
     assert {where: example for where, example in differences_of(seed).items() if where not in allowed} == {}
 
 
+@pytest.mark.heavy
 def test_the_manual_names_exactly_the_exceptions_that_occur():
     manual = (Path(__file__).parents[2] / "docs/guides/access-control.md").read_text()
     section = manual.partition("### What hidden data can reveal")[2].partition("\n## ")[0]

@@ -92,6 +92,7 @@ def test_the_down_policy_counts_for_cached_answers_and_dns(policy):
     simulate(scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("copies_tokens", [True, False])
 def test_a_secondary_without_copies_judges_by_the_policies_and_roles_of_the_primary(copies_tokens):
     async def scenario(site):

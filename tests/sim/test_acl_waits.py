@@ -63,6 +63,7 @@ async def waits(api, secret):
     return tasks
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("at_client", [False, True])
 @pytest.mark.parametrize("end", ["deleted", "expired", "changed"])
 def test_waits_and_streams_end_with_their_token(end, at_client):

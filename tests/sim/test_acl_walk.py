@@ -243,6 +243,7 @@ def test_no_request_without_a_token_writes_to_raft_or_costs_more_with_more_hidde
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_the_largest_body_without_a_token_is_refused_undecoded_on_every_route():
     async def scenario(site):
         walk = await Walk.start(site)

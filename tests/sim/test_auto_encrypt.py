@@ -98,6 +98,7 @@ def test_a_client_renews_within_seconds_when_a_restore_takes_its_root_away():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_client_whose_root_the_servers_have_lost_gets_a_new_certificate():
     async def scenario(site):
         server, client = await started(site)

@@ -86,6 +86,7 @@ def test_without_pruning_nothing_is_deleted():
     simulate(scenario)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("operation", ["sizes", "copy", "delete"])
 def test_a_refusal_is_one_line_and_a_finding_and_is_retried_with_backoff(operation):
     async def scenario(site):

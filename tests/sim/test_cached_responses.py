@@ -22,6 +22,7 @@ def without_date(response):
     return response.status, {**response.headers, "date": ""}, response.body
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", ["client", "follower"])
 @pytest.mark.parametrize("path", [HEALTH, "/v1/catalog/service/web?cached", "/v1/catalog/services?cached"])
 def test_stored_bytes_equal_the_handlers_response_and_follow_changes(path, place):
@@ -94,6 +95,7 @@ def test_an_entry_that_is_only_served_from_stored_bytes_does_not_expire(monkeypa
     example(scenario)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("path", [HEALTH, "/v1/catalog/service/web?cached"])
 def test_an_entry_does_not_wait_at_a_silent_server_that_is_no_longer_the_first(path):
     async def scenario(site):

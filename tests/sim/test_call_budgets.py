@@ -39,6 +39,7 @@ def measured():
     return calls
 
 
+@pytest.mark.heavy
 def test_requests_stay_within_their_budgets(measured):
     totals = {kind: sum(calls.values()) for kind, calls in measured.items()}
     for kind, calls in measured.items():

@@ -175,6 +175,7 @@ def test_the_same_seed_is_the_same_run_in_every_process():
     assert run_seed(3, PROFILES["quick"]).line() in lines
 
 
+@pytest.mark.heavy
 def test_another_seed_is_another_run():
     assert run_seed(1, PROFILES["quick"]).digest != run_seed(2, PROFILES["quick"]).digest
 
@@ -221,6 +222,7 @@ def test_who_may_write_may_have_sessions():
             world.run(scenario(world))
 
 
+@pytest.mark.heavy
 def test_a_server_without_join_addresses_finds_the_cluster_after_a_power_failure():
     async def scenario(run):
         first = run.nodes["server1"]
@@ -234,6 +236,7 @@ def test_a_server_without_join_addresses_finds_the_cluster_after_a_power_failure
         run_example(scenario, seed=seed)
 
 
+@pytest.mark.heavy
 def test_a_server_that_saw_everybody_fail_finds_the_cluster_after_a_restart():
     async def scenario(run):
         first = run.nodes["server1"]

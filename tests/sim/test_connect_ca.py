@@ -56,6 +56,7 @@ def test_a_client_keeps_one_leaf_per_token_and_only_while_the_token_may_have_it(
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_leaf_is_renewed_late_in_its_life():
     async def scenario(site):
         api = await site.server(connect=HOURLY, **QUIET)

@@ -59,6 +59,7 @@ def test_servers_of_two_datacenters_may_have_the_same_node_name():
     simulate(scenario)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("where", ["secondary", "vault", "secondary on vault"])
 def test_an_intermediate_is_renewed_after_half_of_its_life(where):
     async def scenario(site):

@@ -59,6 +59,7 @@ def test_the_copy_stops_within_30_seconds_and_says_why(name, renamed, joins):
     run_sim(3, scenario)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("name", ["server1", "other"])
 def test_the_original_runs_on_when_it_is_told_to_join_its_copy(name):
     async def scenario(world):

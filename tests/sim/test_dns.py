@@ -84,6 +84,7 @@ def test_a_change_is_in_the_leader_s_next_answer_and_soon_in_everybody_s():
     run_example(scenario, ports={"dns": DNS_PORT})
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("max_stale", ["87600h", "5s"])
 def test_without_a_leader_stale_answers_go_on_as_long_as_max_stale_allows(max_stale):
     async def scenario(run):
@@ -151,6 +152,7 @@ async def fails_at_once(run, node):
         assert (await ask(run, node, name, wait_s=AT_ONCE_S)).rcode == dns.SERVFAIL, name
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("use_cache", [False, True])
 def test_a_survivor_that_was_restarted_fails_at_once_and_denies_nothing(use_cache):
     async def scenario(run):
@@ -175,6 +177,7 @@ def test_a_survivor_that_was_restarted_fails_at_once_and_denies_nothing(use_cach
     run_example(scenario, ports={"dns": DNS_PORT}, dns_config={"use_cache": use_cache}, present_version="1.16.4")
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("config", [{"allow_stale": False}, {"max_stale": "5s"}], ids=["not stale", "too stale"])
 def test_questions_that_need_a_leader_do_not_wait_for_one_that_is_long_gone(config):
     async def scenario(run):

@@ -100,6 +100,7 @@ def counted(monkeypatch):
     return found
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("secured", [False, True])
 def test_any_question_gets_the_bytes_of_the_general_way(place, secured, monkeypatch):
@@ -131,6 +132,7 @@ def test_any_question_gets_the_bytes_of_the_general_way(place, secured, monkeypa
     example(scenario, **(SECURED if secured else {}))
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", PLACES)
 def test_usual_questions_are_answered_without_the_handlers_and_counted_alike(place, counted):
     async def scenario(site):
@@ -202,6 +204,7 @@ def test_the_first_call_for_a_node_gets_the_bytes_of_the_endpoint(secured):
     example(scenario, **(SECURED if secured else {}))
 
 
+@pytest.mark.heavy
 def test_a_damaged_question_is_read_as_the_general_parser_reads_it_or_left_to_that():
     async def scenario(site):
         draw, read, answered = random.Random(1), 0, []

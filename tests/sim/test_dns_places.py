@@ -135,6 +135,7 @@ def test_repeated_questions_are_cached_and_coordinates_end_only_those_by_distanc
     run_example(scenario, **FLAGS)
 
 
+@pytest.mark.heavy
 def test_nearest_fails_over_to_another_datacenter_and_returns():
     async def scenario(run):
         far = run.cluster.add(
@@ -158,6 +159,7 @@ def test_nearest_fails_over_to_another_datacenter_and_returns():
     run_example(scenario, **FLAGS)
 
 
+@pytest.mark.heavy
 def test_a_prepared_query_is_denied_only_if_its_failover_has_answered():
     async def scenario(run):
         far = run.cluster.add(

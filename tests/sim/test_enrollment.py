@@ -18,6 +18,7 @@ from pyconsul_agent.wire.join_token import digest_of, parse_join_token
 from tests.sim.enrollment_support import ROUTES, simulate
 
 
+@pytest.mark.heavy
 def test_an_enrolled_cluster_denies_strangers_and_survives_its_first_server():
     async def scenario(site):
         first, *_, client = await site.whole()

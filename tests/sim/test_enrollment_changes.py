@@ -39,6 +39,7 @@ def test_a_new_admin_token_outlasts_a_restart_and_a_restore_and_nothing_else_cha
     simulate(scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("terms", [{}, {"RetireAfter": 60}], ids=["ordinary", "ephemeral"])
 def test_a_server_token_promotes_a_client_in_place(terms):
     async def scenario(site):
@@ -68,6 +69,7 @@ def test_a_server_token_promotes_a_client_in_place(terms):
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_promoted_server_stays_one_after_a_restore_from_before_its_promotion():
     async def scenario(site):
         first = await site.found(**QUIET)
@@ -117,6 +119,7 @@ def test_a_malformed_name_and_one_that_proves_a_role_are_refused(name):
         check_https_names([name], "dc1", "consul.")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("ahead_s", [7200, -7200], ids=["fast", "slow"])
 def test_a_leader_with_a_wrong_clock_dates_and_expires_join_tokens_by_the_other_servers(ahead_s):
     async def scenario(site):
@@ -134,6 +137,7 @@ def test_a_leader_with_a_wrong_clock_dates_and_expires_join_tokens_by_the_other_
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_promotion_whose_response_was_lost_completes_without_the_token():
     async def scenario(site):
         await site.found(**QUIET)

@@ -16,6 +16,7 @@ async def kinds(site):
     return {each["Kind"] for each in (await site.ok("GET /v1/status/diagnosis"))["Findings"] or ()}
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("restarts", [False, True], ids=["a jump", "a start"])
 def test_a_lone_server_with_a_clock_years_ahead_keeps_its_ca_and_join_tokens(restarts):
     async def scenario(site):
@@ -51,6 +52,7 @@ def test_a_leader_whose_clock_stays_ahead_of_the_others_replaces_no_ca_and_misda
     simulate(scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("ahead_s", [3 * DAY_S, 30 * DAY_S, 6 * YEAR_S])
 def test_a_cluster_founded_with_a_fast_clock_works_once_the_clock_is_corrected(ahead_s):
     async def scenario(site):

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.pem import certificates as der_of
@@ -104,6 +106,7 @@ def test_a_rotation_does_not_wait_for_credentials_and_says_which_it_ends():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_credentials_end_no_later_than_the_ca_is_replaced():
     async def scenario(site):
         await site.found()

@@ -54,6 +54,7 @@ def test_the_secret_goes_to_no_server_that_the_token_does_not_vouch_for_and_no_k
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_client_that_poses_as_a_server_gets_no_raft_no_call_and_no_place():
     async def scenario(site):
         server = await site.found()
@@ -110,6 +111,7 @@ def test_a_stolen_clients_tokens_read_the_catalog_and_write_its_own_node_and_no_
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_hundreds_of_wrong_tokens_write_nothing_log_nothing_and_keep_nobody_out():
     async def scenario(site):
         server = await site.found()
@@ -174,6 +176,7 @@ def test_a_server_whose_clock_is_behind_gives_no_client_an_expired_certificate()
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_client_whose_disk_was_full_throughout_a_rotation_returns_after_a_restart():
     async def scenario(site):
         server = await site.found()
@@ -192,6 +195,7 @@ def test_a_client_whose_disk_was_full_throughout_a_rotation_returns_after_a_rest
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_silent_leader_is_replaced_within_one_and_a_half_seconds():
     async def scenario(site):
         await site.whole(log_level="INFO")

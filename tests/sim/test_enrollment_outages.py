@@ -10,6 +10,7 @@ import pytest
 from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
 
 
+@pytest.mark.heavy
 def test_a_leader_that_is_still_applying_its_log_tells_no_earlier_state():
     async def scenario(site):
         *servers, client = await site.whole()
@@ -34,6 +35,7 @@ def test_a_leader_that_is_still_applying_its_log_tells_no_earlier_state():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_transfer_of_the_lead_fails_no_write_and_makes_none_twice():
     async def scenario(site):
         nodes = await site.whole()
@@ -101,6 +103,7 @@ def test_a_removal_names_the_join_tokens_that_it_revokes():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_login_address_outlasts_a_try_without_a_leader():
     async def scenario(site):
         first, *others, _ = await site.whole()

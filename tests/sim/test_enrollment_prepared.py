@@ -3,6 +3,8 @@
 import asyncio
 import os
 
+import pytest
+
 from pyconsul_agent.runtime.enrollment.init_secret import prepare
 from pyconsul_agent.wire.go import gojson
 from tests.sim.enrollment_support import simulate
@@ -35,6 +37,7 @@ async def started_at_once(site):
     return prepared, nodes
 
 
+@pytest.mark.heavy
 def test_prepared_machines_start_at_once_and_the_file_founds_no_second_cluster():
     async def scenario(site):
         prepared, (first, *others) = await started_at_once(site)

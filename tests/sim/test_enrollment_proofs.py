@@ -60,6 +60,7 @@ def test_a_captured_request_is_refused_on_another_connection(monkeypatch):
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_the_old_proof_works_until_a_machine_uses_the_new_one_and_again_after_a_rollback(monkeypatch):
     async def scenario(site):
         server = await site.found(**QUIET)

@@ -26,6 +26,7 @@ def test_certificates_are_renewed_in_time_and_no_request_fails():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_server_without_a_quorum_renews_its_own_certificate_and_a_clients():
     async def scenario(site):
         first, second, third, client = await site.whole(**SHORT)
@@ -38,6 +39,7 @@ def test_a_server_without_a_quorum_renews_its_own_certificate_and_a_clients():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_client_that_left_returns_without_the_one_server_that_it_names():
     async def scenario(site):
         named, *_, client = await site.whole()
@@ -82,6 +84,7 @@ def test_a_client_returns_with_an_expired_certificate():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_wrong_clock_is_named_and_does_not_flood_the_servers():
     async def scenario(site):
         await site.found()

@@ -49,6 +49,7 @@ def test_a_rotation_replaces_the_secret_everywhere_and_fails_no_request(subject)
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_new_ca_signs_only_when_every_living_machine_has_it():
     async def scenario(site):
         server = await site.found()
@@ -79,6 +80,7 @@ def test_a_join_token_is_good_at_once_at_any_moment_of_a_rotation():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_machines_that_missed_rotations_return_even_where_the_quorum_needs_them():
     async def scenario(site):
         first, second, third, client = await site.whole(autopilot={"cleanup_dead_servers": False})
@@ -99,6 +101,7 @@ def test_machines_that_missed_rotations_return_even_where_the_quorum_needs_them(
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_the_next_leader_finishes_a_rotation():
     async def scenario(site):
         nodes = await site.whole()
@@ -131,6 +134,7 @@ def test_the_ca_is_replaced_before_its_end_again_and_again():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_removed_client_is_cut_off_and_cannot_return_with_what_it_holds(stubborn):
     async def scenario(site):
         server = await site.found()
@@ -158,6 +162,7 @@ def test_a_removed_client_is_cut_off_and_cannot_return_with_what_it_holds(stubbo
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_machine_that_missed_a_removal_leaves_no_trace_of_the_removed_one(stubborn):
     async def scenario(site):
         server = await site.found()
@@ -242,6 +247,7 @@ def test_a_removed_leader_learns_no_new_secret_and_its_ca_key_is_of_no_use(stubb
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_the_removal_of_the_leader_is_answered_though_the_answer_passes_through_it():
     async def scenario(site):
         leader, second, *_ = await site.whole()
@@ -252,6 +258,7 @@ def test_the_removal_of_the_leader_is_answered_though_the_answer_passes_through_
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_removal_that_would_end_the_quorum_or_names_nobody_is_refused():
     async def scenario(site):
         _, _, third, client = await site.whole(autopilot={"cleanup_dead_servers": False})
@@ -268,6 +275,7 @@ def test_a_removal_that_would_end_the_quorum_or_names_nobody_is_refused():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_dead_server_that_gossip_has_forgotten_loses_its_vote_when_it_is_removed():
     async def scenario(site):
         *living, dead, client = await site.whole(autopilot={"cleanup_dead_servers": False}, log_level="INFO")
@@ -284,6 +292,7 @@ def test_a_dead_server_that_gossip_has_forgotten_loses_its_vote_when_it_is_remov
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_machines_that_are_younger_than_a_restored_snapshot_stay_members():
     async def scenario(site):
         await site.found()

@@ -102,6 +102,7 @@ def test_no_wrong_clock_partition_or_outage_of_the_servers_retires_a_living_mach
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_machine_that_was_cut_off_for_too_long_enrolls_again_without_a_restart():
     async def scenario(site):
         await site.found(**QUIET)
@@ -114,6 +115,7 @@ def test_a_machine_that_was_cut_off_for_too_long_enrolls_again_without_a_restart
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_snapshot_restore_keeps_the_token_and_the_living_machines_and_revives_no_retired_key():
     async def scenario(site):
         await site.found(**QUIET)

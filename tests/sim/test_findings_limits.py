@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from pyconsul_agent.server.agreed_time import JUMP_HOLD_S
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.disk import SimFiles
@@ -12,6 +14,7 @@ from tests.support.secured_cluster import simulate
 DAY_S = 86_400
 
 
+@pytest.mark.heavy
 def test_a_token_sees_the_findings_of_its_nodes_and_is_told_that_there_are_others():
     async def scenario(site):
         api = site.api("s1")
@@ -50,6 +53,7 @@ def test_the_recovery_token_is_private_lasts_and_opens_only_its_own_agent(monkey
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_leader_that_starts_with_its_clock_ahead_deletes_no_token():
     async def scenario(site):
         token = await site.api("c1").ok("PUT /v1/acl/token", {"ExpirationTTL": "12h"})
@@ -97,6 +101,7 @@ def test_a_deleted_initial_management_token_stays_deleted():
     acl_cluster.simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_former_leader_shows_no_failure_tolerance():
     async def scenario(site):
         leader = site.cluster.leader

@@ -118,6 +118,7 @@ def test_equally_slow_disks_are_a_finding_from_a_second_on(delay_s, is_slow):
     run(scenario)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize(("servers", "tolerance"), [(3, 0), (5, 1)])
 def test_one_direction_between_followers_that_refuses_new_connections_lowers_the_tolerance(servers, tolerance):
     async def scenario(idle):
@@ -173,6 +174,7 @@ def test_a_client_never_turns_to_a_server_that_nobody_can_connect_to():
     run(scenario)
 
 
+@pytest.mark.heavy
 def test_an_enrolled_server_that_raft_has_lost_is_missing():
     async def scenario(idle):
         gone, gone_id = idle.follower, idle.follower.agent.node_id
@@ -348,6 +350,7 @@ def test_files_that_a_start_would_refuse_are_a_finding_without_a_reload():
     run(scenario, servers=1)
 
 
+@pytest.mark.heavy
 def test_repeated_elections_are_a_finding_until_a_leader_lasts():
     async def scenario(idle):
         for _ in range(4):

@@ -33,6 +33,7 @@ async def found_another_cluster(run, *, restarts=0, **flags):
     return stray
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("restarts", [0, 3], ids=["the same term", "a higher term"])
 def test_a_stray_founder_gets_no_vote_no_entry_and_no_traffic_also_after_a_restart(restarts):
     async def scenario(run):
@@ -85,6 +86,7 @@ def test_a_stray_founder_joins_once_its_raft_directory_is_gone():
     run_example(scenario)
 
 
+@pytest.mark.heavy
 def test_a_disk_from_another_cluster_is_refused_even_without_a_log_id():
     async def scenario(run):
         stray = await found_another_cluster(run)

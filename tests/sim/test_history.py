@@ -211,6 +211,7 @@ def test_a_restart_repeats_and_loses_nothing_and_values_go_with_their_prefix():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_limits_damage_and_a_failing_disk_cost_old_changes_and_never_a_write():
     async def scenario(site):
         api = await site.server(history={**ALL_VALUES, "max_bytes": 65536, "max_age": "160s"})

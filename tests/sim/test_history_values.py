@@ -123,6 +123,7 @@ def test_a_write_that_comes_while_a_rollback_is_planned_is_not_overwritten(monke
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_forgotten_key_leaves_all_journals_also_that_of_a_server_that_was_down():
     async def scenario(site):
         first = await site.server(history=ALL_VALUES)
@@ -151,6 +152,7 @@ def test_a_forgotten_key_leaves_all_journals_also_that_of_a_server_that_was_down
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_dead_server_that_autopilot_has_removed_has_not_confirmed_to_forget_until_it_is_pruned():
     async def scenario(site):
         first = await site.server(history=ALL_VALUES)

@@ -79,6 +79,7 @@ def blocking_reads(api):
     return [f"GET {path}{'&' if '?' in path else '?'}" for path in paths]
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", ["server", "client"])
 def test_every_blocking_route_keeps_the_wait_limits_of_the_agent_that_is_asked(place):
     limits = {"default_query_time": "4s", "max_query_time": "8s"}
@@ -115,6 +116,7 @@ def test_every_blocking_route_keeps_the_wait_limits_of_the_agent_that_is_asked(p
     simulate(scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("place", ["server", "client"])
 def test_without_a_leader_every_route_answers_stale_reads_only_and_within_max_stale(place):
     async def scenario(site):
@@ -139,6 +141,7 @@ def test_without_a_leader_every_route_answers_stale_reads_only_and_within_max_st
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_wait_above_the_usual_limit_outlasts_the_time_out_of_calls():
     limits = {"max_query_time": "20m"}
 

@@ -49,6 +49,7 @@ async def until_hint_is_leader(site):
     raise AssertionError("the client agent does not find the leader")
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize(
     ("line", "method", "at_leader"),
     [
@@ -88,6 +89,7 @@ def test_a_bad_request_leaves_the_hint_in_use():
     example(scenario)
 
 
+@pytest.mark.heavy
 def test_a_hint_that_missed_an_election_is_corrected_at_the_next_rebalance(monkeypatch):
     monkeypatch.setattr(Router, "leader_elected", lambda router, name: None)
 
@@ -133,6 +135,7 @@ def test_a_frozen_leader_costs_one_write_and_is_not_tried_again(first):
     example(scenario)
 
 
+@pytest.mark.heavy
 def test_a_leader_that_only_the_client_cannot_reach_is_called_through_a_follower():
     async def scenario(site):
         await until_hint_is_leader(site)

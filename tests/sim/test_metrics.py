@@ -3,6 +3,8 @@
 import asyncio
 import json
 
+import pytest
+
 from pyconsul_agent.serf.effects import ReplaceSnapshot
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper
 from pyconsul_agent.server.request_limits import RequestRates
@@ -337,6 +339,7 @@ async def whole(world):
     return m.fed
 
 
+@pytest.mark.heavy
 def test_every_metric_is_fed_by_what_it_counts():
     with World(7) as world:
         fed = world.run(whole(world))

@@ -197,6 +197,7 @@ def test_calls_that_wait_at_a_silent_leader_end_soon_after_it_is_replaced(multip
     run_example(scenario, seed=24, performance={"raft_multiplier": multiplier})
 
 
+@pytest.mark.heavy
 def test_t_client_retry_twice():
     """A write whose outcome nobody learned is in the log once or not at all, whoever passed it on."""
 
@@ -328,6 +329,7 @@ def test_t_leave_last_quorum():
     run_example(scenario, seed=29)
 
 
+@pytest.mark.heavy
 def test_t_same_id_twice():
     """A second machine with a copy of a server's data directory gets no entries and no place, and stops."""
 
@@ -594,6 +596,7 @@ def test_t_lock_pause():
     run_example(scenario, seed=39)
 
 
+@pytest.mark.heavy
 def test_t_clock_jump_ttl():
     """The wall clock jumps a day either way on every machine: no session ends early or lives on, no lock delay too."""
 

@@ -82,6 +82,7 @@ def test_t_vote_of_another_at_the_address(first):
     run_example(scenario, seed=51, **IMAGE)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("key", ["", "cHljb25zdWxfYWdlbnRfaw=="], ids=["by ID", "by key"])
 def test_t_no_address_is_left(key):
     """All come back in another network, where neither memory nor configuration names anybody."""
@@ -289,6 +290,7 @@ def test_t_joined_nobody_who_stays():
     run_example(scenario, seed=61)
 
 
+@pytest.mark.heavy
 def test_who_left_for_good_and_reaches_nobody_to_join_ends():
     """It looks for nobody by itself, so it must not stay alone in silence."""
 
@@ -313,6 +315,7 @@ def test_containers_come_back_as_one_cluster(seed):
     assert not outcome.failure, outcome.line()
 
 
+@pytest.mark.heavy
 def test_a_quorum_that_runs_without_a_leader_is_noticed_and_less_than_a_quorum_is_not(monkeypatch):
     async def watch(run, soon):
         for _ in range(30):

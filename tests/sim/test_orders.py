@@ -37,6 +37,7 @@ async def passing(site, service):
     return len(await site.ok(f"GET /v1/health/service/{service}?passing"))
 
 
+@pytest.mark.heavy
 def test_a_service_is_drained_in_the_callers_name_and_stays_drained_without_the_callers_token():
     async def scenario(site):
         _, client = await start(site)

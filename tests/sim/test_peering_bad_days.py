@@ -57,6 +57,7 @@ def test_a_new_leader_counts_the_imports_that_it_still_serves():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_follower_shows_the_leaders_state_and_a_dialer_says_that_its_peer_has_no_leader():
     async def scenario(east, west):
         for _ in range(2):

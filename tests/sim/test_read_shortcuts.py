@@ -74,6 +74,7 @@ EVERYWHERE = pytest.mark.parametrize("place", PLACES)
 # --- equal answers --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.heavy_variants
 @EVERYWHERE
 @pytest.mark.parametrize("secured", [False, True])
 def test_every_route_answers_as_the_general_path_does(place, secured, counts):
@@ -109,6 +110,7 @@ def test_every_route_answers_as_the_general_path_does(place, secured, counts):
     example(scenario, http_config={"response_headers": {"X-Share": "100%d"}}, **flags)
 
 
+@pytest.mark.heavy_variants
 @EVERYWHERE
 @pytest.mark.parametrize("path", ["/v1/kv/a", "/v1/health/service/web"])
 def test_headers_of_tracing_change_neither_the_answer_nor_the_path(place, path, counts, monkeypatch):
@@ -145,6 +147,7 @@ def question(name, kind=dns.A):
     return dns.pack(dns.Message(7, dns.RD, (name, kind, dns.IN)))
 
 
+@pytest.mark.heavy_variants
 @EVERYWHERE
 @pytest.mark.parametrize("stale", [True, False])
 def test_dns_answers_as_the_general_path_does_and_follows_the_catalog(place, stale, counts):
@@ -174,6 +177,7 @@ def test_dns_answers_as_the_general_path_does_and_follows_the_catalog(place, sta
     example(scenario, dns_config={"allow_stale": stale})
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", ["follower", "client before follower"])
 @pytest.mark.parametrize("path", ["/v1/kv/a?stale", "/v1/health/service/web?stale"])
 def test_a_stale_answer_tells_its_present_age_and_that_the_leader_is_lost(place, path):
@@ -191,6 +195,7 @@ def test_a_stale_answer_tells_its_present_age_and_that_the_leader_is_lost(place,
     example(scenario)
 
 
+@pytest.mark.heavy_variants
 @EVERYWHERE
 def test_answers_follow_the_rights_of_their_token_and_the_default_token(place):
     async def scenario(site):
@@ -237,6 +242,7 @@ def test_a_read_of_a_cluster_peer_gets_no_local_rows():
 # --- connections and failures ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.heavy_variants
 @EVERYWHERE
 @pytest.mark.parametrize("path", ["/v1/kv/a", "/v1/kv/none?raw", "/v1/kv/a?dc=dc9"])
 def test_a_read_that_closes_its_connection_gets_the_same_bytes_and_is_the_last(place, path, counts):

@@ -42,6 +42,7 @@ class Register:
             operation.read = str(operation.index)
 
 
+@pytest.mark.heavy_variants
 @EVERYWHERE
 @READS
 def test_no_reply_is_kept_across_a_restore(place, path):

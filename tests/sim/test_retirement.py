@@ -41,6 +41,7 @@ def test_a_retired_client_loses_its_key_and_name_and_nothing_else_changes():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_retired_server_leaves_raft_and_the_ca_admin_token_and_join_tokens_stay():
     async def scenario(site):
         first, _, gone, _ = await site.whole(**QUIET)
@@ -62,6 +63,7 @@ def test_a_retired_server_leaves_raft_and_the_ca_admin_token_and_join_tokens_sta
     simulate(scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("way", ["restore", "recover"])
 def test_servers_that_were_lost_with_the_quorum_can_be_retired_and_replaced(way):
     async def scenario(site):
@@ -89,6 +91,7 @@ def test_servers_that_were_lost_with_the_quorum_can_be_retired_and_replaced(way)
     simulate(scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("retired_before_its_return", [False, True])
 def test_a_surviving_client_forgets_retired_servers_that_the_restored_one_has_never_seen(retired_before_its_return):
     async def scenario(site):
@@ -157,6 +160,7 @@ def test_the_plan_of_a_removal_names_its_effects_and_changes_nothing():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_the_gossip_key_is_replaced_later_and_only_once(monkeypatch):
     monkeypatch.setattr(retirement, "GOSSIP_KEY_KEPT_S", 30)
 
@@ -177,6 +181,7 @@ def test_the_gossip_key_is_replaced_later_and_only_once(monkeypatch):
     simulate(scenario)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("restored", ["snapshot", "anew"])
 def test_dropping_old_records_changes_no_secret_and_lets_no_removed_key_back(monkeypatch, restored):
     monkeypatch.setattr(stages, "REMOVED_MAX", 2)

@@ -27,6 +27,7 @@ def asleep(site):
     return len(site.leader.server._core.store.watchers)
 
 
+@pytest.mark.heavy_variants
 @AGENTS
 def test_equal_watchers_wait_on_one_call_also_when_the_first_has_gone_and_all_see_the_change(place):
     async def scenario(site):

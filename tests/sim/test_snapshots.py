@@ -3,6 +3,8 @@
 import asyncio
 import json
 
+import pytest
+
 from pyconsul_agent.sim.world import World
 from tests.sim.cluster_support import Example
 
@@ -12,6 +14,7 @@ async def exchange(example, node, method, path, body=b""):
     return answer.status, answer.body
 
 
+@pytest.mark.heavy
 def test_archive_taken_through_a_client_is_restored_through_a_follower():
     async def scenario(world):
         example = await Example(world).up()

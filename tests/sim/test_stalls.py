@@ -43,6 +43,7 @@ async def write_for(run, duration_s, writers):
     await asyncio.gather(*(write(f"key{number}") for number in range(writers)))
 
 
+@pytest.mark.heavy
 def test_writes_resume_through_every_agent_within_ten_seconds_after_the_leaders_disk_hangs():
     async def scenario(run):
         leader, elected = run.cluster.leader, elections_of(run)
@@ -83,6 +84,7 @@ def test_a_leader_whose_disk_is_far_slower_than_the_others_gives_way_once():
     run_example(scenario, **DEFAULT_TIMING)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("leader_s", "followers_s"), [(0.5, (0.5, 0.5)), (2.0, (2.0, 2.0)), (2.0, (2.0, 0.0)), (0.4, (0.0, 0.0))]
 )
@@ -114,6 +116,7 @@ def test_one_pause_of_three_seconds_is_no_stall():
     run_example(scenario)
 
 
+@pytest.mark.heavy
 def test_a_watcher_at_a_follower_whose_disk_hangs_sees_the_next_change():
     async def scenario(run):
         await run.put("client1", "key", "old")
@@ -133,6 +136,7 @@ def test_a_watcher_at_a_follower_whose_disk_hangs_sees_the_next_change():
     run_example(scenario)
 
 
+@pytest.mark.heavy
 def test_a_leader_that_nobody_can_connect_to_gives_way():
     async def scenario(run):
         leader, elected = run.cluster.leader, elections_of(run)

@@ -25,6 +25,7 @@ async def has_later(site, node):
     return (await site.said("GET /v1/kv/later", at=node))[0] == 200
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("clock_s", [300, -300])
 def test_a_drill_takes_no_client_in_a_later_power_cut_and_then_stays_stopped(clock_s):
     async def scenario(site):
@@ -100,6 +101,7 @@ def test_removing_the_servers_in_a_drill_stops_none_that_had_a_leader():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_client_that_was_off_returns_after_the_removal_and_the_removed_server_does_not():
     async def scenario(site):
         server, client, archive = await small(site)
@@ -119,6 +121,7 @@ def test_a_client_that_was_off_returns_after_the_removal_and_the_removed_server_
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_trial_has_the_data_and_sends_nothing_also_after_a_restart_without_the_flag(monkeypatch):
     async def scenario(site):
         server, client, archive = await small(site)

@@ -12,6 +12,7 @@ from pyconsul_agent.sim.world import World
 SECONDS_MAX = 900.0
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("seed", [1, 4])
 def test_a_verified_cluster_survives_faults(seed):
     outcome = run_seed(seed, PROFILES["quick"], tls=True)

@@ -85,6 +85,7 @@ async def compared(site, fast, *parts):
     return wanted[0], bool(fast)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("secured", [False, True])
 def test_answers_and_entries_are_those_of_the_general_path(secured, fast):
     async def scenario(site):
@@ -172,6 +173,7 @@ def test_metrics_are_those_of_the_general_path(fails, fast):
     example(scenario)
 
 
+@pytest.mark.heavy_variants
 @BOTH_PATHS
 def test_without_a_quorum_a_write_is_neither_acknowledged_nor_repeated(general, fast):
     async def scenario(site):

@@ -144,6 +144,7 @@ def test_a_silent_failover_target_holds_up_only_an_upstream_that_needs_it(status
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_proxy_gets_a_new_leaf_before_its_old_one_expires():
     async def scenario(site):
         quiet = {name: {"gossip_interval": "30s", "probe_interval": "60s"} for name in ("gossip_lan", "gossip_wan")}

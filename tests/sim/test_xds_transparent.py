@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import asynccontextmanager
 
+import pytest
+
 from conformance.differences.envoy import allows
 from conformance.differences.xds_stream import Stream
 from pyconsul_agent.agent.proxy_watch import ProxyWatch
@@ -161,6 +163,7 @@ def test_virtual_ips_are_off_until_the_first_use_and_then_cover_what_was_stored(
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_virtual_ips_wait_for_a_server_of_an_earlier_release(monkeypatch):
     async def scenario(site):
         api = await site.server(**ON)

@@ -26,6 +26,7 @@ from tests.support.downloads import run_download  # noqa: E402
 from tests.support.processes import ROOT  # noqa: E402
 from tests.support.tiers import FIRST_FRESH  # noqa: E402
 
+TIER_MARKERS = ("heavy", "process", "docker", "long")
 TOGETHER = re.compile(
     r"cli/test_recordings.py::\w+\[\w+|test_the_interface\[\w+|test_(install|matrix|tutorials|vectors)\.py"
 )
@@ -59,6 +60,19 @@ def pytest_collection() -> Generator[None, object, object]:
     """What the imports of tests make stays, so each worker would look for garbage in it in vain."""
     with without_collections():
         return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Apply the `heavy_variants` marker, before `-m` selects tests. Variants that already have a tier keep it."""
+    seen: set[str] = set()
+    for item in items:
+        markers = {marker.name for marker in item.iter_markers()}
+        if "heavy_variants" in markers and markers.isdisjoint(TIER_MARKERS):
+            function = item.nodeid.partition("[")[0]
+            if function in seen:
+                item.add_marker(pytest.mark.heavy)
+            seen.add(function)
 
 
 class Scheduling(LoadScopeScheduling):

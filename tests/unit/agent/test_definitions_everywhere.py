@@ -5,6 +5,7 @@ import io
 import json
 from types import SimpleNamespace
 
+import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
@@ -283,6 +284,7 @@ def meaning(definition):
     return service_of(definition), checks_of(definition)
 
 
+@pytest.mark.heavy
 def test_a_service_is_the_same_by_whatever_way_it_comes(monkeypatch):
     told = Told()
 

@@ -97,6 +97,7 @@ async def assert_is_free(consul, kind, step):
         pass
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("way", [ByAsyncio, InEachTurn, ByAnyio])
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_cancellation_at_any_step_arrives_and_leaves_nothing(consul, kind, way):

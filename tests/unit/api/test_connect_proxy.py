@@ -123,6 +123,7 @@ async def test_a_starting_proxy_outlasts_an_outage_once_its_agent_has_answered(m
         assert proxy.credentials is not None and "".join(lines).count("Waiting for the CA") == 2
 
 
+@pytest.mark.heavy
 async def test_a_rotation_of_the_root_refuses_no_connection(consul):
     turns = iter(range(40))  # a leaf is valid from a minute before the agent's time
 

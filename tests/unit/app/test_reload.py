@@ -143,6 +143,7 @@ def test_the_web_interface_comes_and_goes():
 SERVER = {**BASE, "server": True, "bootstrap": True, "performance": {"raft_multiplier": 1}}
 
 
+@pytest.mark.heavy
 def test_a_server_takes_snapshots_and_connections_by_the_new_numbers():
     async def scenario(it):
         raft = it.agent.delegate._raft._raft

@@ -101,6 +101,7 @@ QUESTIONS = st.builds(
 )
 
 
+@pytest.mark.heavy
 @settings(max_examples=250, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(catalogs(), CONFIGS, st.lists(QUESTIONS, min_size=1, max_size=4))
 def test_any_question_gets_the_same_reply_with_and_without_preparation(catalog, config, questions):

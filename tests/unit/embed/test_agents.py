@@ -83,6 +83,7 @@ async def test_a_cancelled_start_leaves_nothing():
             await task
 
 
+@pytest.mark.heavy
 async def test_an_agent_that_is_told_to_leave_has_ended(consul):
     assert (await consul.send("PUT", "/v1/agent/leave")).status == 200
     while consul.is_running:

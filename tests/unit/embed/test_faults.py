@@ -19,6 +19,7 @@ async def stale(agent, key):
     return (await agent.send("GET", f"/v1/kv/{key}?stale&raw")).body
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("tls", [False, True])
 async def test_the_majority_goes_on_and_the_minority_catches_up(tls, tmp_path):
     files = ServerFiles(tmp_path)

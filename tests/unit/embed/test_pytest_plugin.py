@@ -31,6 +31,7 @@ def tests(tmp_path):
     return run
 
 
+@pytest.mark.heavy
 def test_the_examples_of_the_page(tests):
     page = (ROOT / "docs/guides/pytest.md").read_text()
     outcome, output = tests("\n".join(re.findall(r"^```python\n(.*?)^```$", page, flags=re.MULTILINE | re.DOTALL)))
@@ -88,16 +89,19 @@ async def test_cluster(consul_cluster):
 """
 
 
+@pytest.mark.heavy
 def test_a_function_gets_the_form_that_fits_it(tests):
     outcome, output = tests(FORMS)
     assert outcome == {"passed": 6}, output
 
 
+@pytest.mark.heavy
 def test_it_works_in_several_processes(tests):
     outcome, output = tests(FORMS, "-n", "2", plugins=("-p", "pytest_asyncio.plugin", "-p", "xdist.plugin"))
     assert outcome == {"passed": 6}, output
 
 
+@pytest.mark.heavy
 def test_without_a_fixture_nothing_is_imported_and_without_asyncio_nothing_missed(tests):
     code = """
 import sys
@@ -112,6 +116,7 @@ def test_blocking(consul):
     assert outcome == {"passed": 2}, output
 
 
+@pytest.mark.heavy
 def test_a_failure_shows_the_log_and_the_catalog(tests):
     code = """
 import pytest, urllib.request
@@ -145,6 +150,7 @@ def test_scope(wide):
     assert "ScopeMismatch" in output
 
 
+@pytest.mark.heavy
 def test_the_same_tests_run_against_a_running_consul(tests):
     code = """
 from pyconsul_agent import Txn
@@ -207,6 +213,7 @@ def test_after_them():
 """
 
 
+@pytest.mark.heavy
 def test_a_report_never_ends_the_run(tests):
     outcome, output = tests(FAILS_FIRST)
     assert outcome == {"failed": 2, "passed": 1}, output
@@ -220,6 +227,7 @@ def pytest_addoption(parser):
 """
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("folder", [".", "found/late"])
 def test_an_option_of_the_project_keeps_its_name(tests, tmp_path, folder):
     (tmp_path / folder).mkdir(parents=True, exist_ok=True)
@@ -232,6 +240,7 @@ def test_it(pytestconfig, consul):
     assert outcome == {"passed": 1}, output
 
 
+@pytest.mark.heavy
 def test_the_environment_names_the_agent_of_the_test_and_no_proxy(tests):
     code = """
 import os, pytest, urllib.request
@@ -257,6 +266,7 @@ def test_marked(consul_session):
     assert "@pytest.mark.consul configures the fixture `consul`, not `consul_session`" in output
 
 
+@pytest.mark.heavy
 def test_anyio_awaits_an_agent_that_a_fixture_passed_on_also_on_trio(tests):
     code = """
 import anyio, pytest
@@ -296,6 +306,7 @@ async def test_it(agent, pytestconfig):
     assert outcome == {"passed": 1}, output
 
 
+@pytest.mark.heavy
 def test_an_agent_keeps_its_time_whatever_a_test_patches(tests):
     code = """
 import freezegun, pytest
@@ -342,6 +353,7 @@ def test_marked(consul):
 """
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("options", "version", "header"),
     [
@@ -373,6 +385,7 @@ def test_a_version_that_cannot_be_presented_is_refused(tmp_path, options, text):
     assert done.returncode == pytest.ExitCode.USAGE_ERROR and text in done.stderr
 
 
+@pytest.mark.heavy
 def test_pytest_does_not_rewrite_the_modules_of_the_installed_package(tmp_path):
     (tmp_path / "pyconsul_agent").symlink_to(ROOT / "pyconsul_agent")
     (info := tmp_path / "pyconsul_agent-0.dist-info").mkdir()

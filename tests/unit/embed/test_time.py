@@ -87,6 +87,7 @@ def test_a_server_of_the_program_is_waited_for():
     assert len(asked) >= 5
 
 
+@pytest.mark.heavy
 async def test_a_cluster_has_one_clock():
     async with Cluster(servers=3, clients=1) as cluster:
         leader, (lost,) = cluster.leader, cluster.clients

@@ -28,6 +28,7 @@ with Agent(enable_script_checks=True, data_dir="data") as agent, Cluster(servers
 """
 
 
+@pytest.mark.heavy
 def test_agents_run_without_the_calls_and_addresses_of_linux(tmp_path):
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}/tests/support/not_linux:{ROOT}"}
     done = subprocess.run(

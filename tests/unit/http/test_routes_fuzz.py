@@ -150,6 +150,7 @@ class Cluster:
         self.world.close()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("asked", "examples"), [(LEADER, 50), (FOLLOWER, 12), (CLIENT, 12)])
 def test_no_route_answers_a_stranger_with_an_internal_error(asked, examples):
     server = Cluster(asked)
@@ -178,6 +179,7 @@ def test_no_route_answers_a_stranger_with_an_internal_error(asked, examples):
         server.close()
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("asked", [LEADER, FOLLOWER, CLIENT])
 def test_every_route_survives_hostile_bodies_with_each_of_its_methods(asked):
     hostile = [b"", b"null", b"[null]", b"{}", b"[]", b"1e999", b'"\xff"', b"[" * 100_000, b'{"a":1,"a":2}',

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 
+import pytest
+
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.errors import ConnectionLost, RPCError
 from pyconsul_agent.interfaces.http.server.body import WAITING_BYTES_MAX, BodyStream
@@ -76,6 +78,7 @@ def test_handler_begins_before_the_body_is_there_and_gets_all_of_it():
     on(scenario)
 
 
+@pytest.mark.heavy
 def test_client_is_not_read_while_the_handler_takes_nothing():
     async def scenario(bench, streaming):
         streaming.go.clear()

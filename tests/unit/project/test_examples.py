@@ -49,6 +49,7 @@ def pytest_in(folder):
     return done.stdout
 
 
+@pytest.mark.heavy
 def test_the_shop_notices_that_a_stock_failed():
     assert re.search(r"\b3 passed in", pytest_in("discovery"))
 

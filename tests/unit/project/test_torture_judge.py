@@ -17,6 +17,7 @@ GOOD = range(200)
 SPOILED_EACH = 20
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("block", range(4))
 def test_nothing_is_found_in_right_histories(block):
     for seed in GOOD[block::4]:

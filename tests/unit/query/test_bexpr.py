@@ -331,6 +331,7 @@ WORDS = st.sampled_from(
 )  # fmt: skip
 
 
+@pytest.mark.heavy
 @settings(max_examples=120, deadline=None)
 @given(st.one_of(st.lists(WORDS, max_size=25).map("".join), st.text(max_size=60)))
 def test_any_text_is_a_filter_or_a_filter_error(text):

@@ -117,6 +117,7 @@ def test_no_other_state_is_taken_while_one_is_restored():
     simulate(scenario, count=1)
 
 
+@pytest.mark.heavy
 def test_snapshot_of_a_leader_is_installed_after_the_own_one_was_restored():
     async def scenario(cluster):
         leader = await cluster.boot()

@@ -10,6 +10,7 @@ from pyconsul_agent.sim.raft.harness import FaultRates, Simulation, run_seed
 from pyconsul_agent.sim.raft.invariants import InvariantBroken
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("block", range(8))
 def test_invariants_hold_over_many_seeds(block):
     writes = sum(run_seed(seed).acknowledged_writes for seed in range(block * 25, block * 25 + 25))
@@ -56,6 +57,7 @@ def test_judge_sees_commitment_of_an_older_term(monkeypatch):
     assert broken_within(40)
 
 
+@pytest.mark.heavy
 def test_judge_sees_a_log_check_left_out(monkeypatch):
     monkeypatch.setattr(follower, "_has", lambda s, index, term: index <= s.log.last)
     assert broken_within(100)
@@ -74,6 +76,7 @@ def test_judge_sees_a_follower_that_breaks_its_lease_promise(monkeypatch):
     assert broken_within(40, weather=CUT_AND_SUSPECT)
 
 
+@pytest.mark.heavy
 def test_lease_holds_against_wrong_evidence_in_a_partition():
     assert not broken_within(10, weather=CUT_AND_SUSPECT)
 

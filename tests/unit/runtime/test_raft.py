@@ -591,6 +591,7 @@ async def keep_writing(cluster, acknowledged, stop):
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("seed", range(4))
 def test_acknowledged_writes_survive_kills_pauses_and_cuts(seed):
     async def scenario(cluster):

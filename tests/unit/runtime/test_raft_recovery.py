@@ -210,6 +210,7 @@ def test_last_server_of_three_leads_again_with_every_write_after_peers_json():
     run_sim(11, scenario)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("never_committed", [1, 12, 60])
 def test_survivor_that_led_before_gives_up_what_it_alone_held_and_takes_the_best_ones_state(never_committed):
     """Its log ends before, near and far behind the other one's, in an older term."""

@@ -111,6 +111,7 @@ def test_splitters_without_end_are_refused_before_they_exhaust_the_stack():
     assert all("too many splitters in a row" in text for text in texts if text)
 
 
+@pytest.mark.heavy
 def test_splits_that_multiply_are_refused():
     store = Store()
     assert write(store, 1, "PUT", "", splitters(0)[0]) == ""

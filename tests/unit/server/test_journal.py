@@ -315,6 +315,7 @@ def rights_of(*rules):
     return Authorizer(Rules(named, {}), default_allow=False)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize(
     ("rules", "asked", "indexes"),
     [

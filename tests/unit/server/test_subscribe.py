@@ -386,6 +386,7 @@ async def test_streams_opened_and_reset_without_end_end_the_connection(world):
         assert not await client.read(5)
 
 
+@pytest.mark.heavy
 @in_world
 async def test_pings_after_messages_are_no_flood(world):
     world.write(register("web"))

@@ -238,6 +238,7 @@ def test_every_read_is_watched_here_or_named_as_an_exception(monkeypatch):
     assert reads == {*CATALOG, *MESH, *KEYS, *ACLS, *NEVER_WAIT, *NEVER_CHANGE, *NOT_WALKED}
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("walk", WALKS)
 async def test_a_changed_answer_wakes_its_watcher_and_has_a_higher_index(walk, seed, monkeypatch):
@@ -261,6 +262,7 @@ async def test_a_changed_answer_wakes_its_watcher_and_has_a_higher_index(walk, s
         assert {watcher.name for watcher in watchers if watcher.changes} == set(reads)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("connect", [False, True])
 async def test_a_subscriber_gets_every_change_with_a_higher_index(connect, seed, monkeypatch):

@@ -12,6 +12,7 @@ from tests.support.gossip.pool import PoolWorld, lan_without_compression
 from tests.support.tiers import seeds
 
 
+@pytest.mark.heavy
 def test_a_join_and_a_death_are_known_by_a_pool_of_a_hundred_in_time():
     seen = pool_measure.convergence(1, 100)
     assert seen.join_rounds <= pool_measure.JOIN_ROUNDS_MAX
@@ -39,6 +40,7 @@ def test_with_loss_and_a_sick_member_nobody_healthy_fails_and_the_dead_are_seen(
     assert not report.broken(), report.text()
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("seed", [*range(1, 7), *seeds(range(7, 21), pytest.mark.long, long=0)])
 def test_after_mixed_faults_all_that_live_agree(seed):
     outcome = run_faults(seed)
@@ -102,6 +104,7 @@ def test_a_stalled_member_is_failed_for_the_others_and_alive_again_soon_after():
     assert world.run_until(lambda: not world.disagreements(), 5.0) is not None
 
 
+@pytest.mark.heavy
 def test_after_a_cut_of_minutes_all_agree_within_seconds():
     world, agents = pool(10)
     world.island = {agent.name: 1 for agent in agents[:3]}
@@ -144,6 +147,7 @@ def test_a_killed_member_is_failed_for_its_three_peers_within_four_to_eight_seco
     assert 4.0 <= took <= 8.0
 
 
+@pytest.mark.heavy
 def test_odd_bytes_get_nothing_but_decode_errors_out_of_a_member():
     report = FuzzReport()
     GossipFuzzer(7).run(15_000, report)

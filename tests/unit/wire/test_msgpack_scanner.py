@@ -20,12 +20,14 @@ def scanned(buffer, start=0, **limits):
     return scanner.end(buffer)
 
 
+@pytest.mark.heavy
 @given(VALUES, st.binary(max_size=40), st.integers(0, 3))
 def test_a_value_ends_where_its_bytes_end(value, rest, start):
     data = bytes(start) + msgpack.pack(value)
     assert scanned(data + rest, start) == len(data)
 
 
+@pytest.mark.heavy
 @given(VALUES)
 def test_a_value_that_comes_byte_by_byte_ends_with_its_last_byte(value):
     data = msgpack.pack(value)
@@ -52,6 +54,7 @@ def test_depth_is_limited():
             scanned(deep)
 
 
+@pytest.mark.heavy
 @given(st.lists(VALUES, min_size=1, max_size=5), st.integers(1, 200))
 def test_one_scanner_finds_each_value_of_a_stream_however_it_is_cut(values, step):
     data, scanner, ends = b"".join(map(msgpack.pack, values)), ValueScanner(1 << 20), []
