@@ -285,6 +285,18 @@ def test_closing_the_pool_while_it_dials_fails_the_calls(turns):
     run(main())
 
 
+@in_world()
+async def test_a_dial_that_fails_after_its_caller_was_cancelled_is_not_reported_as_unhandled(world):
+    reported = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
+    call = asyncio.create_task(world.pool.call(SERVER._replace(port=9), STATUS_PING, Empty()))
+    await asyncio.sleep(0)
+    call.cancel()
+    await asyncio.sleep(1)
+    assert call.cancelled()
+    assert reported == []
+
+
 @in_world(RPCLimits(streams_per_session_max=4))
 async def test_streams_above_the_limit_wait_their_turn(world):
     calls = [world.pool.call_raw(SERVER, "Test.Slow", msgpack.encode(i)) for i in range(12)]
