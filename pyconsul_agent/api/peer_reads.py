@@ -29,7 +29,7 @@ def peer_reader(path: str, peer: str, read: Callable[[Any], T]) -> Callable[[Any
         return read
     if not path.startswith(_WITH_ROWS):
         raise ValueError(
-            f"Consul does not support peer on {path}: only nodes, services and checks are imported from a peer"
+            f"Consul does not support peer= on {path}: only nodes, services and checks are imported from a peer"
         )
 
     def read_imported(value: Any) -> T:

@@ -236,7 +236,7 @@ class RestoreRejoin:
             fix = "to keep this cluster, stop the earlier servers, run `cluster takeover`, and start them one at a time"
             self._throttled.say(self._log.error, f"{cause}, and some machines have left it: {fix}")
         else:
-            fix = "empty the data directory, then enroll this machine there, or rehearse with -trial"
+            fix = "empty the data directory, then enroll this machine in the original cluster or rehearse with -trial"
             self._fatal(Removed(f"{cause}, so this server will remain stopped: {fix}"))
 
     async def _call_all(self, *, merges: bool) -> None:

@@ -154,7 +154,7 @@ SAMPLES = _all(
     ("memberlist.pushPullNode", "duration of a state exchange started by this agent, in ms"),
     ("prepared-query.apply", "time to handle the PreparedQuery.Apply RPC, in ms"),
     ("prepared-query.execute", "time to handle the PreparedQuery.Execute RPC, in ms"),
-    ("raft.commitTime", "time from proposing an entry to its result, in ms"),
+    ("raft.commitTime", "time from proposing an entry to receiving its result, in ms"),
     ("raft.compactLogs", "time to delete old log entries, in ms"),
     ("raft.fsm.apply", "time to apply a command to the state machine, in ms"),
     ("raft.fsm.restore", "time to rebuild the state from a snapshot, in ms"),

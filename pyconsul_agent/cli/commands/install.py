@@ -88,7 +88,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             "root access\n"
         )
     if context.on("dry-run"):
-        context.say(f"Would create the user {NAME}, {DATA} and {CONFIG} if they are missing, and start this unit.")
+        context.say(
+            f"Would create the user {NAME} and the directories {DATA} and {CONFIG} if they are missing, "
+            "and start this unit."
+        )
         if options.enrolled:
             context.say(
                 f"The flags and secrets for the first start would be passed in {HANDED}, which is then deleted."

@@ -99,9 +99,11 @@ class Renewal:
         """Why a client's last attempt failed on every server, or "" after a success."""
 
     async def follow(self) -> None:
-        """Keep a client's credentials current until cancelled: wait for each new generation, and renew in time.
+        """Keep a client's credentials current until cancelled.
 
-        The loop restarts when the client joins a restored cluster, because it may be waiting for a server that is lost.
+        This fetches new credentials whenever the cluster's trust record changes, and renews the certificate before it
+        expires. The loop restarts when the client joins a restored cluster, because a request may still be blocked on
+        a server that no longer exists.
         """
         while True:
             await together(self._follow_servers(), self._until_taken_over())

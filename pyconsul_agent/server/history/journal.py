@@ -84,7 +84,7 @@ OTHER_LOG = "the server's journal was ahead of its raft log"
 DAMAGED = "the server's journal was damaged, or one of its files was removed"
 UNWRITTEN = "the server could not write its journal"
 DEFECT = "the server could not record a commit"
-EARLIER = "the changes were dropped before the server's last start"
+EARLIER = "the changes were removed from the journal before the server's last start"
 
 _INDEX = itemgetter(INDEX)
 
