@@ -339,7 +339,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "Hidden keys, nodes and services of a node look as if they did not exist.",
+        "Keys, nodes and a node's services that ACLs hide from the caller appear not to exist.",
         Case(
             r"^watch: @catalog/node index did not rise$|^index: @?catalog/node(-services)? lower$",
             holds=lambda found, _: str(found.ours).split()[-1] == "1",
@@ -353,7 +353,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "Permissions follow the name that the catalog has for an instance",
+        "Access to a service instance is authorized against the service name stored in the catalog",
         Case(r"^status: 200 for 409 Permission denied", r"^PUT /v1/txn .*\(token ", _refuses_only_unnamed_checks),
         Case(r"^answer: @catalog/node \.Services\.\*$", holds=_is_judged_by_name),
     ),
@@ -393,7 +393,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "A change of `proxy-defaults` is validated by the protocol in its `Config`.",
+        "A change to `proxy-defaults` is validated against the protocol in the entry's `Config`.",
         Case(
             r"^status: (200 for 500|500 for 200) |^text: |^state: config \.(ModifyIndex|Hash)$"
             r"|^answer: true for false$",
@@ -412,7 +412,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "A name in two letter cases is one name.",
+        "Names that differ only in letter case are treated as the same name.",
         Case(
             r"^(state|answer): .*\.(Node|ModifyIndex)$",
             NODE_WRITE + r'.*"Node": "[nN]1"',
@@ -435,7 +435,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "A change of `SocketPath` or `Locality` alone is stored.",
+        "A registration that changes only `SocketPath` or `Locality` is stored.",
         Case(
             r"^(state|answer): .*\.(SocketPath|Locality)\b",
             NODE_WRITE,
@@ -454,7 +454,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "A gateway's `*` covers the same services in any order of writes.",
+        "A gateway's wildcard (`*`) covers the same services regardless of the order",
         Case(
             r"^state: catalog/gateway-services "
             r"(rows|null for .*|.* for null|\.(FromWildcard|CAFile|SNI|Hosts|Service\.Name|ServiceKind|\w+Index))$",
@@ -476,12 +476,12 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "A sidecar stops using a terminating gateway that no longer lists its destination.",
+        "A sidecar stops using a terminating gateway for a destination that the gateway no longer lists.",
         Case(r"^answer: ENVOY:\{p\} \.Clusters\.\*\.Endpoints rows$", holds=_keeps_an_unlinked_gateway),
     ),
     Documented(
         PAGE,
-        "A listed upstream that intentions deny cannot be dialed directly.",
+        "An explicitly configured upstream cannot be dialed directly if intentions deny access to it.",
         Case(r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Dialed\.\*)?)$", holds=_dials_a_denied_upstream),
     ),
     Documented(
@@ -501,7 +501,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "The same intention decides in `match`, in `check` and in Envoy",
+        "The intention `match` and `check` endpoints and Envoy all apply the same intention",
         Case(r"^answer: ENVOY:\{p\} \.Listeners\.\*\.Chains\.Denied$", holds=_follows_a_lower_intention),
         Case(r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Dialed\.\*)?)$", holds=_calls_a_denied_destination),
         Case(
@@ -524,7 +524,7 @@ EXCEPTIONS = [
     ),
     Documented(
         PAGE,
-        "A target that its peer does not offer has no endpoints.",
+        "An upstream target at a cluster peer has no endpoints if the peer does not export that service.",
         Case(r"^answer: ENVOY:\S+ \.Clusters\.\*\.Endpoints rows$", holds=_has_only_a_gateway_to_nothing),
     ),
 ]
