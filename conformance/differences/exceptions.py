@@ -135,7 +135,7 @@ def _lacks_an_allowed_destination(found: Difference, steps: Steps) -> bool:
     return bool(is_extra and found.real in EMPTY and _bodies(steps, r'service-intentions", "Name": "\*".*"deny"'))
 
 
-def _keeps_an_unlinked_gateway(found: Difference, steps: Steps) -> bool:
+def _keeps_a_destination_gateway(found: Difference, steps: Steps) -> bool:
     """Consul's index for a destination's gateways falls when the last link is removed, so its cache misses that."""
     entries = [step for step in steps if "terminating-gateway" in str(step) and "/v1/config" in step.path]
     is_gateway = found.ours in EMPTY and [each["Address"] for each in found.real] == ["<self>:80"]
@@ -477,7 +477,7 @@ EXCEPTIONS = [
     Documented(
         PAGE,
         "A sidecar stops using a terminating gateway for a destination that the gateway no longer lists.",
-        Case(r"^answer: ENVOY:\{p\} \.Clusters\.\*\.Endpoints rows$", holds=_keeps_an_unlinked_gateway),
+        Case(r"^answer: ENVOY:\{p\} \.Clusters\.\*\.Endpoints rows$", holds=_keeps_a_destination_gateway),
     ),
     Documented(
         PAGE,
