@@ -1,6 +1,7 @@
 """Once the faults end, each side's imports equal the other's exports, and no watcher has missed a change."""
 
 import asyncio
+import itertools
 import json
 
 import pytest
@@ -54,8 +55,9 @@ class Faults:
         site = self.draw.choice(self.sites)
         leader = await site.led()
         match self.draw.choice(["line", "isolate", "kill", "transfer", "restore", "rotate"]):
-            case "line":
-                self.network.partition([[node.host for node in each.nodes] for each in self.sites])
+            case "line":  # the test's writers and watchers must still reach both sites
+                for one, other in itertools.product(*(each.nodes for each in self.sites)):
+                    self.network.cut(one.host, other.host)
             case "isolate":  # the old leader still reaches the peer
                 for node in site.nodes:
                     if node is not leader:
