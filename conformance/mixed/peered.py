@@ -53,6 +53,11 @@ def peer(acceptor: Agent, dialer: Agent, name: str, *addresses: str) -> None:
     """Create a peering that has the same name at both ends."""
     asked = {"PeerName": name, "ServerExternalAddresses": addresses}
     token = ok(acceptor, "POST", "/v1/peering/token", asked)["PeeringToken"]
+    establish(dialer, name, token)
+
+
+def establish(dialer: Agent, name: str, token: str) -> None:
+    """Establish a peering with the cluster that generated the token."""
     asked = {"PeerName": name, "PeeringToken": token}
 
     def establishes() -> bool:

@@ -6,7 +6,18 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from conformance.mixed.peered import await_import, await_state, export, founder, member, ok, peer, register, resolved
+from conformance.mixed.peered import (
+    await_import,
+    await_state,
+    establish,
+    export,
+    founder,
+    member,
+    ok,
+    peer,
+    register,
+    resolved,
+)
 from tests.support.processes import OURS
 from tests.support.waiting import becomes, wait_for
 
@@ -100,7 +111,7 @@ def test_a_client_agent_peers_and_reads_imports_under_servers_of_the_other_kind(
     register(server, "db", "198.51.100.1")
     export(far, "db", "in", "out")
     token = run("peering", "generate-token", "-name=in").split()[0]
-    ok(far, "POST", "/v1/peering/establish", {"PeerName": "in", "PeeringToken": token})
+    establish(far, "in", token)
     token = ok(far, "POST", "/v1/peering/token", {"PeerName": "out"})["PeeringToken"]
     established = run("peering", "establish", "-name=out", f"-peering-token={token}")
     assert "Successfully established" in established
