@@ -14,7 +14,7 @@ from pyconsul_agent.app.joins import Find
 from pyconsul_agent.app.leader_polls import LeaderPolls
 from pyconsul_agent.app.restore_rejoin import RestoreRejoin
 from pyconsul_agent.app.survivor import Survivor
-from pyconsul_agent.config.enrolled import stored_identity
+from pyconsul_agent.config.enrolled import refuse_other_names, stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env
@@ -66,13 +66,8 @@ class Enrollment:
         identity = stored_identity(env.files, options.data_dir)
         if identity is None:
             raise ConfigError(f"{options.data_dir}/{IDENTITY_FILE} is missing")
+        refuse_other_names(options, env.files)
         trust = identity.grant.trust
-        enrolled_as = (identity.name, trust.datacenter, trust.domain)
-        if enrolled_as != (options.node_name, options.datacenter, options.domain.strip(".")):
-            flags = "-node={} -datacenter={} -domain={}".format(*enrolled_as)
-            raise ConfigError(
-                f"this machine is enrolled with {flags}: remove the conflicting settings, or enroll it again"
-            )
         self._options = options
         self._env = env
         self._log = log.named("enrollment")

@@ -26,7 +26,12 @@ def configure(sources: Sources, *, files: Files, interfaces: Sequence[InterfaceA
         )
     try:
         with locating(options.origins):
-            return validate(options, interfaces, hostname)
+            validated = validate(options, interfaces, hostname)
+            if validated.enrolled is not None:
+                from pyconsul_agent.config.enrolled import refuse_other_names
+
+                refuse_other_names(validated, files)
+            return validated
     except ConfigError as error:
         # The missing setting may be in a file that was skipped.
         skipped = [text for text in options.warnings if text.startswith(SKIPPED)]

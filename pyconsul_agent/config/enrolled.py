@@ -57,6 +57,18 @@ def remembered_names(files: Files, data_dir: str) -> Mapping[str, str]:
     return {"node_name": identity.name, "datacenter": trust.datacenter, "domain": trust.domain}
 
 
+def refuse_other_names(options: Options, files: Files) -> None:
+    """Raise ConfigError if the node name, datacenter or domain differs from the one that the machine enrolled with."""
+    configured = {"node_name": options.node_name, "datacenter": options.datacenter, "domain": options.domain.strip(".")}
+    for key, remembered in remembered_names(files, options.data_dir).items():
+        if configured[key] != remembered:
+            flag = "node" if key == "node_name" else key
+            raise ConfigError(
+                f'{key} is "{configured[key]}", but this machine is enrolled with -{flag}={remembered}: '
+                "remove the setting, or enroll the machine again"
+            )
+
+
 def stored_identity(files: Files, data_dir: str) -> Identity | None:
     """Read `enrollment.json`, or return None if it does not exist. Raises ConfigError."""
     path = f"{data_dir}/{IDENTITY_FILE}"

@@ -89,6 +89,7 @@ def test_flags_that_the_agent_refuses_leave_the_earlier_service_running(site):
     first, *_ = site
     before = first.ok(f"cat {UNIT}")
     assert "enrolled with -node=m1" in refusal(first, "pyconsul install -node other")
+    assert "cannot assign requested address" in refusal(first, "pyconsul install -client 10.77.0.99")  # only at startup
     assert first.ok(f"cat {UNIT}") == before
     healthy(first)
 

@@ -1,5 +1,7 @@
 """The options of an enrolled agent, and the text of join tokens."""
 
+import tarfile
+
 import pytest
 
 from pyconsul_agent.cli.commands.agent import sources_of
@@ -9,6 +11,7 @@ from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
+from tests.support.processes import ROOT
 
 INTERFACES = [InterfaceAddress("eth0", "10.0.0.1", is_loopback=False, is_default_route=True)]
 TOKEN = JoinToken("server", "ab" * 32, bytes(range(24))).text()
@@ -39,6 +42,17 @@ def test_a_token_is_given_in_four_ways_and_decides_the_role(options, given, envi
     found = options(given, environ)
     assert (found.server, found.enrolled.join_token.strip(), found.warnings) == (True, TOKEN, ())
     assert TOKEN not in repr(found)
+
+
+@pytest.mark.parametrize("key", ["node_name", "datacenter", "domain"])
+def test_a_name_that_differs_from_the_enrollment_is_refused_with_its_file_and_line(options, tmp_path, key):
+    with tarfile.open(ROOT / "conformance/released/0.3.0/i.tar.gz") as archive:
+        (tmp_path / "enrollment.json").write_bytes(archive.extractfile("data/enrollment.json").read())
+    assert options({}).enrolled.role == "server"
+    (tmp_path / "names.hcl").write_text(f'{key} = "other"\n')
+    with pytest.raises(ConfigError, match=f'{key} is "other", but this machine is enrolled with') as refused:
+        options({"paths": ["names.hcl"]})
+    assert "names.hcl:1" in str(refused.value)
 
 
 def test_the_defaults_are_secure_and_the_configuration_changes_them(options):
