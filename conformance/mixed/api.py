@@ -126,6 +126,7 @@ TAIL = {
 LASTING = {"event/fire-list": ("deploy", "nopayload", "another")}
 """The names of objects in each scenario that cannot be deleted."""
 STRETCHED = {
+    "agent/service-validation": {'"TTL": "1s"': '"TTL": "1h"'},
     "kv/locks": {'"LockDelay": "1s"': '"LockDelay": "5s"', '"sleep": 1.3': '"sleep": 5.3'},
     "kv/blocking-prefix": {"&wait=1s": "&wait=20s"},
     "agent/service-blocking": {"&wait=3s": "&wait=20s"},
