@@ -107,10 +107,11 @@ KINDS: Mapping[str, Kind] = {
     ),
     "no-leader": Kind(
         "If other agents have a leader, fix this agent's connection to it. Otherwise, bring a majority of the "
-        "servers back. Use quorum recovery only if the servers are permanently lost."
+        "servers back. Use `operator recover` only if a majority is permanently lost."
     ),
     "commits-stalled": Kind(
-        "Check the servers' disks and the network between them. Stop any server whose disk is unresponsive."
+        "Check the servers' disks and the network between them. Stop a server whose disk is unresponsive, "
+        "provided that the other servers are healthy and form a majority."
     ),
     "commits-slow": Kind("Check the servers' disks and load, and the network between them."),
     "elections-repeated": Kind("Check the servers' disks and load, and the network between them."),
@@ -193,7 +194,7 @@ KINDS: Mapping[str, Kind] = {
         ),
     ),
     "trial": Kind("When you have checked the data, stop this agent and delete its data directory."),
-    "no-failure-tolerance": Kind("Do not restart any server until at least three voters are healthy.", HOLD_S),
+    "no-failure-tolerance": Kind("Do not restart a healthy server until at least three voters are healthy.", HOLD_S),
     "divergence": Kind(
         'See "Mixed servers" on the "Differences from Consul" page of the manual.',
         public="The servers' data has diverged or may diverge. Run `troubleshoot` on the reporting server for details.",
@@ -242,11 +243,13 @@ _RENEWS = (
     "servers, and its log. If the certificate comes from a file in its configuration, replace the file and "
     "reload the agent."
 )
-_OR_REMOVE = "If the machine is permanently gone, run `cluster retire` for it."
+_OR_REMOVE = "If the machine is permanently gone, run `cluster retire` for it (this needs a leader)."
 ENROLLED_ACTIONS: Mapping[str, str] = {
     "certificate-expired": _RENEWS,
     "certificate-expiring": _RENEWS,
-    "certificate-refused": _RENEWS,
+    "certificate-refused": (
+        f"{_RENEWS} If the cluster was restored from a backup that predates the agent's CA, enroll the machine again."
+    ),
     "gossip-key-wrong": (
         "An enrolled agent fetches the key automatically once it reaches a server's port 8300. If the agent was "
         "removed, stop it. If it is new, enroll it with a join token. Give a Consul agent new files from `cluster "
@@ -254,7 +257,10 @@ ENROLLED_ACTIONS: Mapping[str, str] = {
         "existing cluster."
     ),
     "server-silent": f"{KINDS['server-silent'].action} {_OR_REMOVE} A server that has lost its disk must enroll again.",
-    "server-missing": f"Read that server's log and start it. {_OR_REMOVE}",
+    "server-missing": (
+        "Read that server's log and start it. After a restore or `operator recover`, start old servers one at a time, "
+        f"and wait for each to rejoin. {_OR_REMOVE}"
+    ),
     "agent-failed": f"Start that agent. {_OR_REMOVE}",
 }
 """The remedies for an enrolled cluster, where the usual ones would be refused or leave a machine enrolled."""

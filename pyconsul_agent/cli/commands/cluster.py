@@ -171,6 +171,8 @@ def _new_token(context: Context, wanted: Mapping[str, object]) -> Any:
         try:
             return ask(context, "POST", "tokens", wanted)
         except APIError as error:
+            if 'unknown field "RetireAfter"' in str(error):
+                raise Failure(f"Error: {OLDER_RELEASE}") from None
             if error.status == 403 and not context.api().connection.token:
                 refusals += 1
             elif error.status and NO_LEADER not in str(error):

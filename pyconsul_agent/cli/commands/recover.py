@@ -12,7 +12,7 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.errors import ConsulError, reason_of
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 
@@ -46,7 +46,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     try:
         survivors = [_examined(context, env, path) for path in arguments]
     except (ConsulError, OSError) as error:
-        return context.complain(f"Error reading a data directory: {error}. All servers must be stopped")
+        reason = reason_of(error) if isinstance(error, OSError) else error
+        return context.complain(f"Error reading a data directory: {reason}. Pass the directories of stopped servers")
     best = max(survivors, key=lambda one: one.progress)
     _show(context, survivors, best, compared_all=not others)
     if wrong := _objection(survivors, best, others):
@@ -56,12 +57,12 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         for name, address in best.voters.items()
         if name not in others and all(name != one.node_id for one in survivors)
     ]
-    context.say(
-        f"\nLost servers: {', '.join(lost) or 'none'}. Data stored only on them is lost; they must never start again"
-    )
-    context.say(
-        "with their old data. Afterwards, start the surviving servers in any order. Once all of them are running,"
-    )
+    context.say(f"\nLost servers: {', '.join(lost) or 'none'}. Data stored only on them is lost.")
+    if best.is_enrolled:
+        context.say("If they come back, start them one at a time: together they could form a second cluster.")
+    else:
+        context.say("They must never start again with their old data.")
+    context.say("After this command, start the surviving servers in any order. Once all of them are running,")
     context.say(
         "the one with the most data becomes the leader. To continue without a server, run this again and omit it."
     )

@@ -28,7 +28,7 @@ from pyconsul_agent.hostport import split
 from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
-from pyconsul_agent.structs.member import OURS
+from pyconsul_agent.structs.member import OURS, MemberStatus
 from pyconsul_agent.version import CONSUL_VERSION
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
@@ -52,7 +52,7 @@ ID_CONFLICT = "has conflicting node ID"
 OTHER_PORTS = {"8300": "RPC", "8500": "HTTP", "8501": "HTTPS", "8600": "DNS"}
 ACL_ADVICE = (
     "use a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
-    "on the agent's machine, -data-dir needs no token and works without servers"
+    "or pass this agent's own -data-dir on its machine, which needs no token and works without servers"
 )
 
 
@@ -141,6 +141,11 @@ def faults_of(seen: Seen) -> list[str]:
 
 def _alone(seen: Seen) -> list[str]:
     """Return the reasons why the agent has not found any other cluster members."""
+    if not seen.dialled and MemberStatus.FAILED in seen.members.values():
+        return [
+            "the agent cannot reach any of the members that it knows: check that they are running. "
+            "If their addresses have changed, start it with -retry-join=<member address>"
+        ]
     if not seen.dialled:
         return [
             "the agent has not found other members and has no join address: start it with -retry-join=<member address>"

@@ -45,7 +45,7 @@ class NodeOrders(ServerHandlers):
         try:
             outcome = await self._caller.call(ORDER_GIVE, asked)
         except UnknownMethod:
-            text = "The servers run Consul or an earlier pyconsul. Run the command on that machine, without -node."
+            text = f"The servers run Consul or an earlier pyconsul. Run the command on {asked.node}, without -node."
             raise HTTPError(409, text) from None
         if outcome.problem:
             raise HTTPError(409, outcome.problem)

@@ -94,13 +94,14 @@ class Exchange:
             if abs(ahead_s := greeted.ahead_ms // 1000) > CLOCKS_APART_S_MAX:
                 side = "ahead of" if ahead_s > 0 else "behind"
                 wrong_clock(
-                    f"the clock of this machine is {abs(ahead_s)} s {side} the server's: synchronize the clocks"
+                    f"the clock of this machine is {abs(ahead_s)} s {side} that of the server at {host}: "
+                    "check both clocks, and correct the one that is wrong"
                 )
             proof = certificates.request_for(self._key, certificates.audience(greeted.fingerprint, greeting.nonce))
             async with timeout(ANSWER_TIMEOUT_S + request.wait_ms / 1000):
                 reply = await _call(*streams, GRANT, replace(request, csr=proof))
         if reply.grant is not None and reply.grant.trust.format > FORMAT:
-            raise Unfit(NewerFormat("the server's cluster's trust record", reply.grant.trust.format).reason)
+            raise Unfit(NewerFormat("the server's trust record", reply.grant.trust.format).reason)
         return reply
 
     async def greet(self, host: str, port: int, authorities: Collection[str], pinned: Collection[str] = ()) -> Greeted:

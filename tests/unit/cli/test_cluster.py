@@ -122,6 +122,12 @@ def test_a_removal_shows_its_plan_in_a_dry_run_and_before_it_asks_on_a_terminal(
     assert run("remove", ["-yes", "b"], progress(2, "", "a"), stdin=Terminal())[0] == 0
 
 
+def test_an_older_agent_that_refuses_an_ephemeral_token_is_named_as_the_cause(run):
+    code, _, errors, _ = run("token", ["-ephemeral"], APIError('json: unknown field "RetireAfter"', 400))
+    assert code == 1
+    assert "release 0.3.0" in errors
+
+
 def test_an_ordinary_token_that_an_older_agent_makes_instead_of_an_ephemeral_one_is_revoked(run):
     code, out, errors, asked = run("token", ["-ephemeral"], {"ID": "abc", "Token": "PYC1-x"}, {})
     assert (code, out) == (1, "") and "release 0.3.0" in errors

@@ -144,7 +144,8 @@ def test_a_copied_directory_is_refused(tmp_path):
 def test_what_is_no_servers_directory_or_in_use_is_refused(tmp_path):
     code, _, err = recover(str(tmp_path))
     assert (code, err) == (
-        1, f"Error reading a data directory: {tmp_path} is not a server's data directory. All servers must be stopped\n"
+        1, f"Error reading a data directory: {tmp_path} is not a server's data directory. "
+        "Pass the directories of stopped servers\n"
     )  # fmt: skip
     path = server(tmp_path, 1, term=3, index=9)
     unlock = real_env().files.lock(f"{path}/agent.lock")

@@ -35,7 +35,8 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ({"is_server": True, "members": {"a": 1}, "catalog": {"a": "1"}}, []),
         ({"leader": "", "reason": "no quorum"}, ["there is no leader: no quorum"]),
         ({"leader": "", "reason": "missing: s (DialRefused: dial tcp: refused)"}, [r"s \(dial tcp: refused\)"]),
-        (ALONE, ["has not found other members and has no join address", "no leader: No known Consul servers"]),
+        (ALONE, ["cannot reach any of the members that it knows", "no leader: No known Consul servers"]),
+        ({**ALONE, "members": {"a": 1}}, ["has not found other members and has no join address", "no leader"]),
         ({**ALONE, "dialled": {"s1": "no such host"}}, ["configured to join s1: no such host", "no leader"]),
         (
             {**ALONE, "dialled": {"s1": ""}, "join_error": "no installed keys could decrypt the message"},
@@ -44,7 +45,7 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ({"catalog": {"s": "2"}}, ["the node a is not in the catalog yet"]),
         ({"catalog": {"a": "9", "s": "2"}}, [r"another node is named a \(ID 9\)"]),
         ({"has_acls": True, "members": {"a": 1}}, ["needs node:read on all nodes"]),
-        ({"has_acls": True, **ALONE}, ["has not found other members", "no leader"]),
+        ({"has_acls": True, **ALONE}, ["cannot reach any of the members", "no leader"]),
         ({"is_refused": True, "catalog": {}}, ["the servers do not recognize the token"]),
         (
             {**ALONE, "dialled": {"s:8500": ""}, "join_error": "2 errors occurred:\n\t* a: EOF\n\t* b: EOF\n\n"},
