@@ -149,6 +149,8 @@ def _copy_checkout(target: Path) -> Path:
     target.mkdir()
     parts = ("pyconsul_agent", "scripts", "pyproject.toml", "README.md", "LICENSE")
     subprocess.run(["cp", "-a", *(ROOT / part for part in parts), target], check=True)
+    # Tests that run under `umask 077` leave private bytecode files, which `install` cannot fix on a read-only mount.
+    subprocess.run(["chmod", "-R", "a+rX", target], check=True)
     return target
 
 
