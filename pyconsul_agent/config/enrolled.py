@@ -49,7 +49,7 @@ def defaults(role: str) -> Mapping[str, Any]:
 
 
 def remembered_names(files: Files, data_dir: str) -> Mapping[str, str]:
-    """Return the configuration keys that an enrolled machine takes from its enrollment unless overridden."""
+    """Return the configuration keys that an enrolled machine takes from its enrollment."""
     identity = stored_identity(files, data_dir)
     if identity is None:
         return {}

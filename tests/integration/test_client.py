@@ -238,7 +238,7 @@ async def test_a_lock_that_may_no_longer_be_watched_is_given_up(consul):
                 raise APIError("Permission denied", 403)
             return await super().send(method, target, body, **options)
 
-    with pytest.raises(LockLost, match="cannot be watched: Permission denied"):
+    with pytest.raises(LockLost, match="could not be watched: Permission denied"):
         async with Refused(consul.url) as client, client.lock("jobs"):
             await asyncio.sleep(PATIENCE_S)
 

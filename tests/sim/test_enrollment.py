@@ -88,7 +88,7 @@ def test_each_bad_token_ends_the_start_with_its_cause_and_blocks_no_later_one():
             assert cause in await site.refusal(node)
             node.flags = before
         node.host.wall_offset_s += 7200
-        assert "s ahead of the server's" in await site.refusal(node)
+        assert "s ahead of that of the server at" in await site.refusal(node)
         node.host.wall_offset_s -= 7200
         node.host.disk.fail("write", errno.ENOSPC, prefix=f"{DATA_DIR}/")
         assert "no space left" in await site.refusal(node)

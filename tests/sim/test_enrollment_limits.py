@@ -171,7 +171,7 @@ def test_a_server_whose_clock_is_behind_gives_no_client_an_expired_certificate()
         for _ in range(60):
             await asyncio.sleep(1)
             assert site.is_current(client)
-        assert any("s ahead of the server's" in line for line in site.log)
+        assert any("s ahead of that of the server at" in line for line in site.log)
 
     simulate(scenario)
 

@@ -40,11 +40,12 @@ def start(directory, interfaces, join_token=None, **flags):
     return options
 
 
-def test_names_come_from_the_enrollment_unless_they_are_given(tmp_path):
+def test_names_come_from_the_enrollment_and_cannot_be_overridden(tmp_path):
     enroll(tmp_path)
     options = start(tmp_path, "")
     assert (options.node_name, options.datacenter, options.domain) == ("db1", "east", "corp.")
-    assert start(tmp_path, "", node_name="other").node_name == "other"
+    with pytest.raises(ConfigError, match="enrolled with -node=db1"):
+        start(tmp_path, "", node_name="other")
 
 
 @pytest.mark.parametrize(

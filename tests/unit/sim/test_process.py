@@ -217,7 +217,7 @@ def test_a_restarted_process_finds_its_files_again():
         assert process.lives == 2
         assert process.env.files.read("/life") == b"xx"
         assert process.env.uuid() != first.uuid()
-        with pytest.raises(OSError, match="dead"):
+        with pytest.raises(OSError, match="no longer running"):
             first.files.read("/life")
 
     run_sim(1, test)
