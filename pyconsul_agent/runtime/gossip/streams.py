@@ -109,7 +109,8 @@ class GossipStreams:
         """Abort the remaining incoming streams, since a task that is cancelled before it starts closes nothing."""
         self._is_closed = True
         while self._serving:
-            self._serving.pop().transport.abort()
+            writer = self._serving.pop()  # keep a reference: asyncio warns if an open writer is garbage collected
+            writer.transport.abort()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         try:

@@ -117,7 +117,8 @@ async def test_a_connection_that_is_cut_is_no_end(here, there):
 async def test_bytes_that_are_no_tls_break_the_connection(here, there):
     (_, _), (other_reader, _) = await shaken(here, there)
     here[1].transport.write(b"GET / HTTP/1.1\r\n\r\n" * 10)
-    with pytest.raises(ConnectionResetError, match="tls: first record does not look like a TLS handshake"):
+    reasons = "first record does not look like a TLS handshake|record layer failure"  # depends on OpenSSL's version
+    with pytest.raises(ConnectionResetError, match=f"tls: ({reasons})"):
         await other_reader.read()
 
 
