@@ -95,6 +95,7 @@ def test_a_repeated_answer_is_kept_only_while_its_token_allows_the_same():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_cached_answers_subscriptions_and_dns_follow_the_rights_of_their_token():
     async def scenario(site):
         server = await site.server()

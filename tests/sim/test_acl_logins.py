@@ -4,6 +4,7 @@ import asyncio
 import hmac
 import json
 
+import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from pyconsul_agent.acl.logins.kubernetes import NAME_ANNOTATION, REVIEWS
@@ -115,6 +116,7 @@ def test_rules_bind_policies_and_templates_and_nothing_once_their_claim_is_unmap
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_published_keys_are_followed_and_their_server_is_spared():
     async def scenario(site):
         async with Provider(site.env.net, USER_ADDRESS) as provider:

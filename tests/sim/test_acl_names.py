@@ -253,6 +253,7 @@ def test_an_error_text_is_cut_however_much_of_the_request_it_quotes():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_large_write_with_the_right_to_it_passes_a_client_agent_and_a_follower():
     async def scenario(site):
         leader = await site.server(connect=CONNECT)

@@ -205,6 +205,7 @@ def test_while_the_leader_has_acls_off_the_default_policy_counts(default_policy,
     simulate(scenario)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("copies_tokens", [True, False])
 def test_a_secondary_datacenter_goes_on_without_the_primary_and_catches_up(copies_tokens):
     async def scenario(site):

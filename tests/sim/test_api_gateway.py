@@ -297,6 +297,7 @@ def test_what_consul_1_16_would_drop_is_refused_while_it_is_a_server(entry, part
     assert refusal == (f"{part} is not supported by server c, which is Consul 1.16.4" if part else None)
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("may_read_keys", [True, False])
 def test_a_secondary_datacenter_binds_routes_itself_and_copies_no_hidden_key(may_read_keys):
     async def scenario(site):

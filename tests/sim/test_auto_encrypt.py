@@ -39,6 +39,7 @@ async def started(site, node_name="client", name="client", cloud=None):
     return server, API(site.env.net, client)
 
 
+@pytest.mark.heavy
 def test_a_client_follows_a_rotation_and_is_admitted_under_the_new_root():
     async def scenario(site):
         server, client = await started(site)
@@ -57,6 +58,7 @@ def test_a_client_follows_a_rotation_and_is_admitted_under_the_new_root():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_client_renews_at_a_server_that_its_configuration_does_not_name():
     async def scenario(site):
         server, client = await started(site)

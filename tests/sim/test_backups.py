@@ -16,6 +16,7 @@ from tests.sim.enrollment_support import ROUTES, simulate
 OFTEN = {"interval": "20s", "retain": 3}
 
 
+@pytest.mark.heavy
 def test_the_first_backup_comes_soon_shows_no_secret_and_restarts_add_none():
     async def scenario(site):
         node = await site.found()
@@ -55,6 +56,7 @@ def test_a_damaged_key_file_is_kept_beside_the_new_one():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_failing_disk_is_named_and_costs_no_backup_and_no_room_of_raft():
     async def scenario(site):
         node = await site.found(backup=OFTEN)

@@ -82,6 +82,7 @@ def test_nothing_is_stored_when_the_agent_cache_is_off():
     example(scenario, http_config={"use_cache": False})
 
 
+@pytest.mark.heavy
 def test_an_entry_that_is_only_served_from_stored_bytes_does_not_expire(monkeypatch):
     monkeypatch.setattr(cache, "STREAM_IDLE_S", 5.0)
 

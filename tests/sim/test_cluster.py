@@ -77,6 +77,7 @@ def test_kill_of_the_leader_loses_nothing_that_was_acknowledged():
     run_example(scenario, seed=2)
 
 
+@pytest.mark.heavy
 def test_a_leader_cut_off_answers_no_default_read_once_another_may_lead():
     async def scenario(run):
         old = await run.cluster.ready()
@@ -253,6 +254,7 @@ def test_a_server_that_saw_everybody_fail_finds_the_cluster_after_a_restart():
     run_example(scenario, seed=10)
 
 
+@pytest.mark.heavy
 def test_a_suspicion_is_logged_under_its_own_pool(monkeypatch):
     async def scenario(run):
         lines = []

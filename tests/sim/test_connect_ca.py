@@ -209,6 +209,7 @@ def test_an_old_root_goes_after_two_lives_of_a_leaf():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_the_end_of_the_root_is_logged_once_a_day_from_four_weeks_before():
     async def scenario(site):
         api = await site.server(connect={**ON, "ca_config": {"root_cert_ttl": "720h"}}, **QUIET)

@@ -167,6 +167,7 @@ def test_a_sealed_vault_is_waited_for_and_a_bad_configuration_changes_nothing():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_intentions_and_entries_of_the_primary_hold_in_a_secondary():
     async def scenario(site):
         primary = await site.server(connect=ON)

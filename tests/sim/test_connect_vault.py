@@ -219,6 +219,7 @@ def test_a_raised_lifetime_reaches_the_mount():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_long_outage_of_vault_is_one_line_and_its_end_another():
     async def scenario(site):
         vault, api = await vault_of(site), await site.server(connect=ON_VAULT)

@@ -39,6 +39,7 @@ def test_when_the_leader_and_another_leave_together_the_third_leads_on(which):
     run_example(scenario)
 
 
+@pytest.mark.heavy
 def test_servers_that_all_leave_at_once_elect_nobody_and_return_as_one_cluster():
     async def scenario(run):
         await run.put("client1", "key", "value")

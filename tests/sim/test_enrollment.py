@@ -62,6 +62,7 @@ def test_a_client_has_no_secret_of_the_servers_and_no_answer_shows_one():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_each_bad_token_ends_the_start_with_its_cause_and_blocks_no_later_one():
     async def scenario(site):
         await site.found()

@@ -14,6 +14,7 @@ from tests.sim.fleet_support import disk_of, machines, what_works
 from tests.sim.takeover_support import QUIET, leading, restore
 
 
+@pytest.mark.heavy
 def test_a_new_admin_token_outlasts_a_restart_and_a_restore_and_nothing_else_changes():
     async def scenario(site):
         server = await site.found(**QUIET)

@@ -64,6 +64,7 @@ async def found_at(site, node):
     return {each["Kind"]: each["Action"] for each in (await site.ok("GET /v1/status/diagnosis", at=node))["Findings"]}
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("is_removed", [False, True], ids=["missed a rotation", "removed"])
 def test_a_machine_that_comes_once_with_an_old_gossip_key_is_no_finding(is_removed):
     async def scenario(site):
@@ -91,6 +92,7 @@ def test_an_agent_that_keeps_a_wrong_gossip_key_is_named_with_a_cure_that_enroll
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_removal_names_the_join_tokens_that_it_revokes():
     async def scenario(site):
         await site.found()

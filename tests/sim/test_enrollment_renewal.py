@@ -100,6 +100,7 @@ def test_a_wrong_clock_is_named_and_does_not_flood_the_servers():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_full_disk_stops_no_renewal_and_the_file_follows_later():
     async def scenario(site):
         await site.found(**SHORT)

@@ -65,6 +65,7 @@ def test_a_new_ca_signs_only_when_every_living_machine_has_it():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_join_token_is_good_at_once_at_any_moment_of_a_rotation():
     async def scenario(site):
         server = await site.found()
@@ -196,6 +197,7 @@ def test_a_services_certificate_does_not_pass_for_an_agents():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_removed_machine_stops_and_its_name_is_free_again():
     async def scenario(site):
         await site.found()

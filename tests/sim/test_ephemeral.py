@@ -12,6 +12,7 @@ from tests.sim.fleet_support import disk_of, machines, retirements, what_works
 from tests.sim.takeover_support import QUIET, cut_off, leading, restore
 
 
+@pytest.mark.heavy
 def test_a_machine_is_retired_after_its_time_and_returns_with_a_new_key_though_its_token_has_expired():
     async def scenario(site):
         server = await site.found(**QUIET)
@@ -142,6 +143,7 @@ def test_a_snapshot_restore_keeps_the_token_and_the_living_machines_and_revives_
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_after_a_restore_anew_a_living_machine_takes_its_name_from_the_one_in_the_archive():
     async def scenario(site):
         server = await site.found(**QUIET)

@@ -95,6 +95,7 @@ async def attendance(run, query=""):
     return {row["CheckID"]: row for row in await run.json("server1", f"/v1/health/external{query}")}
 
 
+@pytest.mark.heavy
 def test_the_servers_tell_when_and_by_whom_a_check_last_ran_for_a_write_a_minute():
     async def scenario(run, target):
         await register(run, NodeMeta=EXTERNAL, Checks=[http("a", "1s"), {"CheckID": "by hand"}])

@@ -27,6 +27,7 @@ def test_a_token_sees_the_findings_of_its_nodes_and_is_told_that_there_are_other
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_the_recovery_token_is_private_lasts_and_opens_only_its_own_agent(monkeypatch):
     modes, write = {}, SimFiles.write_atomic
 
@@ -71,6 +72,7 @@ def test_a_leader_that_starts_with_its_clock_ahead_deletes_no_token():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_single_server_believes_a_jump_of_its_clock_only_after_a_while():
     async def scenario(site):
         api = await site.server()

@@ -363,6 +363,7 @@ def test_repeated_elections_are_a_finding_until_a_leader_lasts():
     run(scenario)
 
 
+@pytest.mark.heavy
 def test_a_client_that_no_server_renews_is_named(monkeypatch):
     async def refuse(*_, **__):
         raise RPCError("refused by the test")
@@ -378,6 +379,7 @@ def test_a_client_that_no_server_renews_is_named(monkeypatch):
     run(scenario, is_enrolled=True, servers=1)
 
 
+@pytest.mark.heavy
 def test_one_failed_round_of_renewal_is_no_finding():
     async def scenario(idle):
         await idle.leader.stop()  # cuts the request at which the client waits

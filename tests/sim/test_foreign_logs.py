@@ -139,6 +139,7 @@ def wipe(node):
     del node.host.disk.store["raft"]
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("lose", [damage, wipe])
 def test_a_server_that_lost_its_log_elects_nobody_who_lacks_what_it_had_acknowledged(lose):
     async def scenario(run):
@@ -180,6 +181,7 @@ def test_a_damaged_follower_of_an_idle_cluster_recovers_without_an_operator():
     run_example(scenario)
 
 
+@pytest.mark.heavy
 def test_two_damaged_servers_of_three_wait_for_an_operator():
     async def scenario(run):
         await run.equal()

@@ -73,6 +73,7 @@ def test_a_new_leader_reads_and_rolls_back_with_the_journal_of_another_server(fr
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_concurrent_requests_cannot_drop_each_others_prefixes_without_consent():
     async def scenario(site):
         api = await site.server()
@@ -83,6 +84,7 @@ def test_concurrent_requests_cannot_drop_each_others_prefixes_without_consent():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_one_request_changes_the_kept_values_on_all_servers_and_lasts():
     async def scenario(site):
         first = await site.server(history={"kv_prefixes": ["old/"]})

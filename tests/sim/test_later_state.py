@@ -3,6 +3,8 @@
 import asyncio
 from ipaddress import ip_address
 
+import pytest
+
 from tests.sim.dns_support import DNS_PORT, ask
 from tests.sim.single import register, send, with_agents
 from tests.sim.versions_support import EACH_VERSION
@@ -35,6 +37,7 @@ def test_a_sidecar_gets_a_virtual_ip_that_its_agent_leaves_alone_and_every_serve
     with_agents(scenario, "1.16.4", ports={"dns": DNS_PORT}, **MESH)
 
 
+@pytest.mark.heavy
 def test_features_wait_until_the_last_earlier_server_has_left():
     async def scenario(run):
         flags = {"server": True, "retry_join": ["10.0.0.11"], "present_version": "1.22", **MESH}

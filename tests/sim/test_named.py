@@ -307,6 +307,7 @@ def test_t_unknown_entry_type():
 # --- membership ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.heavy
 def test_t_leave_last_quorum():
     """All servers leave, one after the other, and are started again: they form the same cluster with all its data."""
 
@@ -429,6 +430,7 @@ async def wait_for(run, node, key, index, wait_s, timeout_s=60.0):
     return int(answer.headers["x-consul-index"]), value, now(run) - began
 
 
+@pytest.mark.heavy
 def test_t_watch_missed():
     """A chain of blocking queries sees the last write soon, its indexes rise, also across a change of leaders."""
 
@@ -492,6 +494,7 @@ def test_t_watch_backwards():
     run_example(scenario, seed=34)
 
 
+@pytest.mark.heavy
 def test_t_watch_starved():
     """A watch sleeps through any number of writes elsewhere and still wakes at its own."""
 
@@ -525,6 +528,7 @@ def test_t_watch_future_index():
 # --- sessions and locks -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.heavy
 def test_t_session_ttl_failover():
     """A change of leaders never shortens a session; it ends within twice its time on the new one."""
 
@@ -574,6 +578,7 @@ def test_t_lockdelay_failover():
     run_example(scenario, seed=38)
 
 
+@pytest.mark.heavy
 def test_t_lock_pause():
     """A holder that slept past its time cannot write with what it knows of the lock: LockIndex and session moved on."""
 

@@ -155,6 +155,7 @@ def test_t_renamed_agent():
     run_example(scenario, seed=54, **IMAGE)
 
 
+@pytest.mark.heavy
 def test_t_leave_while_another_is_down():
     """One is down, a second leaves and returns: with the third it is a quorum again, whoever led."""
 
@@ -175,6 +176,7 @@ def test_t_leave_while_another_is_down():
     run_example(scenario, seed=55, **IMAGE)
 
 
+@pytest.mark.heavy
 def test_t_lone_leader_moved():
     """A lone server that returns elsewhere is in raft with its new address at once, and others can join it."""
 
@@ -195,6 +197,7 @@ def test_t_lone_leader_moved():
     run_example(scenario, seed=56, **IMAGE)
 
 
+@pytest.mark.heavy
 def test_t_joined_once():
     """Containers that were started with `-join` of an address return when that address is somebody else's."""
 
@@ -216,6 +219,7 @@ def test_t_joined_once():
     run_example(scenario, seed=57, **IMAGE)
 
 
+@pytest.mark.heavy
 def test_t_silent_before_promotion():
     """The only voter stays leader when a returning server freezes while it waits for its vote."""
 
@@ -239,6 +243,7 @@ def test_t_silent_before_promotion():
     run_example(scenario, seed=60, **IMAGE)
 
 
+@pytest.mark.heavy
 def test_t_replaced_under_a_new_leader():
     """The leader that gives a replacement its vote removes the old server, though another one took the new one in."""
 

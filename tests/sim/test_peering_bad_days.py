@@ -137,6 +137,7 @@ def test_datacenters_with_one_trust_domain_peer_but_do_not_trust_each_others_ser
     simulate(scenario, connect=connect)
 
 
+@pytest.mark.heavy
 def test_only_the_removal_of_a_server_names_the_peerings():
     async def scenario(site):
         await site.found()

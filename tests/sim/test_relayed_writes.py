@@ -44,6 +44,7 @@ async def warm_line(site):
     return line
 
 
+@pytest.mark.heavy_variants
 @pytest.mark.parametrize("behind", ["leader", "follower"])
 def test_results_and_entries_are_those_of_the_general_path(behind):
     async def scenario(site):

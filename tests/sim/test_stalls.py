@@ -151,6 +151,7 @@ def test_a_leader_that_nobody_can_connect_to_gives_way():
     run_example(scenario, **DEFAULT_TIMING)
 
 
+@pytest.mark.heavy
 def test_one_follower_that_cannot_connect_deposes_no_leader():
     async def scenario(run):
         elected = elections_of(run)

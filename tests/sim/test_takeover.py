@@ -54,6 +54,7 @@ def test_a_drill_takes_no_client_in_a_later_power_cut_and_then_stays_stopped(clo
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_unreachable_servers_count_as_lost_only_after_the_operator_says_so():
     async def scenario(site):
         server, client, archive = await small(site)
@@ -161,6 +162,7 @@ def test_init_is_refused_if_retry_join_names_a_living_server():
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_the_snapshot_of_a_drill_brings_its_data_to_production_and_not_its_ca():
     async def scenario(site):
         server, client, archive = await small(site)
@@ -196,6 +198,7 @@ def test_a_machine_that_is_younger_than_a_restored_snapshot_can_be_removed_while
     simulate(scenario)
 
 
+@pytest.mark.heavy
 def test_a_name_that_a_restore_has_forgotten_cannot_return_after_its_removal():
     async def scenario(site):
         server, _, archive = await small(site)
