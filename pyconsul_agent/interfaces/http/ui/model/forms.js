@@ -235,7 +235,12 @@ export const AUTH_METHOD_FIELDS = {
     { path: "Config.OIDCDiscoveryURL", label: "OIDC discovery URL" },
     { path: "Config.BoundIssuer", label: "Bound issuer" },
     { path: "Config.BoundAudiences", label: "Bound audiences", kind: "words" },
-    { path: "Config.ClaimMappings", label: "Claims", kind: "pairs", hint: "For example, sub=user lets binding rules use value.user." },
+    {
+      path: "Config.ClaimMappings",
+      label: "Claims",
+      kind: "pairs",
+      hint: "For example, sub=user lets binding rules use value.user.",
+    },
     {
       path: "Config.ListClaimMappings",
       label: "List claims",

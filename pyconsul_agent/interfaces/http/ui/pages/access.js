@@ -29,11 +29,7 @@ const LISTS = {
     about: "Anyone with a token's secret has its permissions.",
     columns: ["Token", "Grants", "Accessor ID"],
     cells: (/** @type {Token} */ token) => [
-      h(
-        "a",
-        { class: "main", href: to("acls", "tokens", token.AccessorID) },
-        token.Description || "No description",
-      ),
+      h("a", { class: "main", href: to("acls", "tokens", token.AccessorID) }, token.Description || "No description"),
       [
         grants(token) || h("span", { class: "soft" }, "nothing"),
         token.ExpirationTime

@@ -128,11 +128,7 @@ function peersView({ leader, peers, diagnosis }, isDenied) {
         ),
       ),
     ),
-    h(
-      "p",
-      { class: "soft" },
-      isDenied ? "Viewing server health needs operator:read." : "Server health is unknown.",
-    ),
+    h("p", { class: "soft" }, isDenied ? "Viewing server health needs operator:read." : "Server health is unknown."),
   ];
 }
 

@@ -136,13 +136,7 @@ function changesView({ recent, unknown }, seesAll) {
     h("h2", { id: "changes" }, "Recent health changes"),
     list ??
       (recent
-        ? h(
-            "p",
-            { class: "calm" },
-            seesAll ? "None since " : "None visible to you since ",
-            timeView(recent.from),
-            ".",
-          )
+        ? h("p", { class: "calm" }, seesAll ? "None since " : "None visible to you since ", timeView(recent.from), ".")
         : h("p", { class: "calm" }, unknown && `Not known. ${unknown}`)),
   );
 }

@@ -125,8 +125,6 @@ function nothing(all, search, seesAll) {
     );
   return empty(
     "No service matches",
-    search
-      ? `Nothing has “${search}” in its name, its tags or its nodes.`
-      : "No visible service needs attention.",
+    search ? `Nothing has “${search}” in its name, its tags or its nodes.` : "No visible service needs attention.",
   );
 }

@@ -59,7 +59,11 @@ export function topologyView(self, { isLoading, error, isFiltered, upstreams, do
         ),
     beyond > 0 && h("p", { class: "soft" }, `${count(beyond, "more neighbor")} not drawn.`),
     error &&
-      h("p", { class: "soft" }, `Only declared upstreams are shown. The servers returned no topology: ${error.message}`),
+      h(
+        "p",
+        { class: "soft" },
+        `Only declared upstreams are shown. The servers returned no topology: ${error.message}`,
+      ),
   ];
 }
 
