@@ -122,7 +122,7 @@ def test_every_setting_reaches_the_store(tmp_path, backup):
     [
         ("PUT", 403, "AccessDenied", "PutObject failed with AccessDenied: allow s3:PutObject"),
         ("PUT", 403, "SignatureDoesNotMatch", "PutObject failed with SignatureDoesNotMatch: correct the secret"),
-        ("PUT", 409, "HUSH1", "PutObject failed with status 409: check backup.s3"),
+        ("PUT", 409, "HUSH1", "PutObject failed with status 409: check the backup.s3 settings"),
         ("GET", 200, "", "the uploaded copy differs from the backup"),
     ],
 )
