@@ -6,13 +6,14 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 
 import pytest
 
 from pyconsul_agent import Consul, ConsulError, LockConflict, LockTimeout, sync
 from pyconsul_agent.api import elections, holds, jobs
 from pyconsul_agent.api.caller import BlockingCaller, finish
-from pyconsul_agent.api.election_holds import ElectionHold
+from pyconsul_agent.api.election_holds import NO_LOCK_DELAY_S, ElectionHold
 from pyconsul_agent.api.holds import Terms
 from tests.support.waiting import PATIENCE_S, wait_for
 
@@ -85,6 +86,7 @@ def test_a_term_between_a_candidates_read_and_its_write_is_noticed(consul):
     finish(slow._open())
     finish(quick.acquire())
     consul.client.sessions.destroy(quick.session)
+    time.sleep(2 * NO_LOCK_DELAY_S)  # until then, the server refuses the lock even without the index check
     finish(slow._try([]))
     assert not consul.kv.entry(KEY).session
 
