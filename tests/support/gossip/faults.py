@@ -19,6 +19,8 @@ CALM_LIMIT_S = 90.0
 """The time allowed to reach agreement after the faults stop. The last stall may use up 25 s of it."""
 QUIET_S = 60.0
 """How long to keep checking, after agreement, that no member is marked as failed."""
+IN_FLIGHT_S = 1.5
+"""The time until everything that a member sent on waking up has arrived, including TCP retransmissions."""
 RETRY_JOIN_S = 10.0
 WEIGHTS = {
     "kill": 4, "vanish": 2, "restart": 5, "move": 4, "leave": 1, "cut": 2, "heal": 3, "one_way": 1, "loss": 2,
@@ -86,6 +88,10 @@ class PoolFaults:
         ):
             return False
         living = list(world.living())
+        # A member that wakes up may start a push/pull before it has read its backlog. The outdated member list is then
+        # still in flight when all views already match, so the stall is not over yet.
+        if any(world.now < agent.awake_since + IN_FLIGHT_S for agent in living):
+            return False
         return not any(
             agent.stalled or node.state is NodeState.SUSPECT for agent in living for node in agent.swim.nodes()
         )

@@ -41,7 +41,7 @@ def test_with_loss_and_a_sick_member_nobody_healthy_fails_and_the_dead_are_seen(
 
 
 @pytest.mark.heavy_variants
-@pytest.mark.parametrize("seed", [*range(1, 7), *seeds(range(7, 21), pytest.mark.long, long=0)])
+@pytest.mark.parametrize("seed", [*range(1, 7), *seeds([*range(7, 21), 794965717], pytest.mark.long, long=0)])
 def test_after_mixed_faults_all_that_live_agree(seed):
     outcome = run_faults(seed)
     assert not outcome.failure, "\n".join(outcome.done)
