@@ -14,6 +14,7 @@ import math
 
 from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.sim.http_client import NoAnswer
+from pyconsul_agent.structs.raft import Suffrage
 from tests.support.acl_cluster import API
 
 QUIET_S = 30.0
@@ -240,13 +241,25 @@ class Faults:
         stray.start()
         self.outsiders.append(stray)
 
+    def _is_additional_server(self, node):
+        """Return whether this is the stray founder, and it has joined the cluster instead of founding its own.
+
+        That happens if the leader reaches it before it has elected itself. The quorum may then depend on it.
+        """
+        if node.name != "stray" or not node.running:
+            return False
+        configuration, _ = node.raft.configuration()
+        voters = {server.address for server in configuration.servers if server.suffrage == Suffrage.VOTER}
+        return any(f"{member.ip}:{SERVER_PORT}" in voters for member in self._oracle.members)
+
     def repair(self):
-        """Undo the faults of disks and network, start the members that are down, and switch the outsiders off."""
+        """Undo the disk and network faults, start the members that are down, and stop the outsiders."""
         self._network.heal()
         for node in self._cluster.nodes.values():
             node.host.disk.clear_faults()
         for node in self.outsiders:
-            node.kill()
+            if not self._is_additional_server(node):
+                node.kill()
         for node in self._oracle.members:
             if not node.process.running:
                 node.start()

@@ -30,7 +30,7 @@ def few_heartbeats(monkeypatch):
     monkeypatch.setattr(replication, "HEARTBEAT_S", HEARTBEAT_S)
 
 
-@pytest.mark.parametrize("seed", [1, *seeds([2, 3, 4, 407922744, 407922752], long=200)])
+@pytest.mark.parametrize("seed", [1, *seeds([2, 3, 4, 407922744, 407922752, 794965148], long=200)])
 def test_what_a_cluster_claims_about_its_health_is_true(seed):
     async def scenario(site):
         draw = site.world.draw("layout")
