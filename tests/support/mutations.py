@@ -30,6 +30,7 @@ SUITES = {
     "reads": ("../sim/test_read_shortcuts_history",),
     "shortcuts": ("../sim/test_read_shortcuts", "../sim/test_dns_direct"),
     "watchers": ("../sim/test_watchers",),
+    "subscriptions": ("server/test_subscribe",),
     "waits": ("../sim/test_shared_calls",),
     "writes": ("state/test_write_shortcut_commands", "../sim/test_write_shortcuts", "../sim/test_relayed_writes"),
     "peering": ("../sim/test_peering_faults", "server/test_peer_stream", "../sim/test_peering"),
@@ -258,7 +259,7 @@ MUTANTS = (
     # --- watchers -----------------------------------------------------------------------------------------------
     Mutant("cache_gives_up_a_turn_between_look_and_wait", "agent/cache.py", "        deadline = asyncio.get_running_loop().time() + wait_s\n", "        deadline = asyncio.get_running_loop().time() + wait_s\n        await sleep(0)\n        seen = slot.fetches.version\n", "watchers"),
     Mutant("query_gives_up_a_turn_before_it_registers", "server/blocking.py", "            if basis.watch is not None:\n", "            await asyncio.sleep(0)\n            if basis.watch is not None:\n", "server"),
-    Mutant("subscription_clears_its_event_after_sending", "server/subscribe.py", "            await _send_all(reader.take(), send)\n", "            await _send_all(reader.take(), send)\n            await sleep(0)\n            reader.changed.clear()\n", "watchers"),
+    Mutant("subscription_clears_its_event_after_sending", "server/subscribe.py", "            await _send_all(reader.take(), send)\n", "            await _send_all(reader.take(), send)\n            reader.changed.clear()\n", "subscriptions"),
     Mutant("renamed_instance_leaves_unseen", "state/indexes.py", "    catalog.SERVICES: _instance,\n", "", "watchers"),
     Mutant("query_after_a_restore_sleeps_on_a_lost_index", "server/blocking.py", "return self._applied() if", "return 0 if", "watchers"),
     # --- the journal of changes ---------------------------------------------------------------------------------

@@ -22,6 +22,17 @@ def test_mutant_changes_one_place_of_a_program_that_still_compiles(mutant):
     compile(text.replace(mutant.old, mutant.new), mutant.file, "exec")
 
 
+@pytest.mark.heavy
+def test_no_mutant_uses_an_undefined_name(tmp_path):
+    """Such a mutant raises NameError instead of causing the fault that it is named after."""
+    for mutant in MUTANTS:
+        text = (ROOT / "pyconsul_agent" / mutant.file).read_text(encoding="utf-8")
+        (tmp_path / f"{mutant.name}.py").write_text(text.replace(mutant.old, mutant.new), encoding="utf-8")
+    command = [sys.executable, "-m", "ruff", "check", "--no-cache", "--select=F821", str(tmp_path)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_every_mutant_has_a_name_and_a_suite_of_tests():
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 30
     assert len(TRIED) == len(IN_CI)

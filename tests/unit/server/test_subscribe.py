@@ -206,6 +206,24 @@ async def test_many_instances_arrive_whole_through_small_windows(world):
         assert len(ids) == 500
 
 
+@in_world
+async def test_a_change_during_a_blocked_send_is_sent_without_a_further_change(world):
+    async with world.raw(INITIAL_WINDOW_SIZE=100) as client:
+        number = client.subscribe()
+        assert await client.read()
+        # The first event exceeds the window, so the second one sets `changed` while the server is still sending. If the
+        # server cleared the flag after the send, it would then wait although an event is pending.
+        for instance in (1, 2):
+            world.write(register("web", instance, meta={"k": "v" * 400}))
+            assert await client.read(credit=False)
+        assert [event.end_of_snapshot for event in client.messages(number)] == [True]
+
+        client.h2.increment_flow_control_window(10_000, number)
+        client.flush()
+        assert await client.read()
+        assert [event.index for event in client.messages(number)[1:]] == [11, 12]
+
+
 # --- what is refused --------------------------------------------------------------------------------------------
 
 
