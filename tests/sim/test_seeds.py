@@ -31,7 +31,15 @@ def test_readers_of_the_journal_get_every_change_once(seed):
     assert journal_run.run_seed(seed).total()
 
 
-@pytest.mark.parametrize("seed", [*seeds([2], HEAVY, long=0), *seeds([*range(3, 8), 309970315], LONG, long=150)])
+WATCHER_REGRESSIONS = [
+    309970315,
+    794965154,  # every comparison coincided with a periodic write of coordinates
+]
+
+
+@pytest.mark.parametrize(
+    "seed", [*seeds([2], HEAVY, long=0), *seeds([*range(3, 8), *WATCHER_REGRESSIONS], LONG, long=150)]
+)
 def test_no_watcher_sleeps_through_a_change(seed):
     failure, changes = outcome(seed)
     assert not failure

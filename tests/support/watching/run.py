@@ -33,7 +33,11 @@ WAIT_S = 600
 RETRY_S = 1.0
 LOOKS_S = (0.2, 1.5, 4.0)
 """The pauses before each comparison. A permission change takes a second, as does a failed watcher's retry."""
-LOOKS_AFTER_A_FAULT_S = (3.0, 5.0, 15.0, 45.0)
+LOOKS_AFTER_A_FAULT_S = (3.0, 4.0, 14.0, 47.0)
+"""No pause is a multiple of 5 s, the interval at which the leader writes coordinates even when clients write nothing.
+
+Otherwise, every comparison could fall between such a commit and the moment when a follower applies it.
+"""
 OF_THE_QUERY = ("Index", "LastContact", "KnownLeader", "ConsistencyLevel")
 """Query metadata that some response bodies repeat from the headers."""
 
