@@ -56,6 +56,20 @@ class Watcher:
     """The `index=` and `hash=` parameters from the watcher's latest response."""
     holds: Any = None
     pages: list[Any] = field(default_factory=list)
+    complete_after: int = 0
+    """For a stale journal reader, `Since.Index` in the response that its pages start with."""
+
+    def matches(self, fresh: tuple[int, Any]) -> bool:
+        """Return whether the watcher holds everything that it is guaranteed to have from a fresh read, and no more.
+
+        A stale read uses one server's journal, which may lack commits up to the `Since` that it reports. Later
+        responses excuse nothing: a reader that follows changes must receive each of them, or a 410.
+        """
+        status, body = fresh
+        if self.complete_after:
+            held = {row["Index"] for row in self.pages}
+            body = [row for row in body if row["Index"] > self.complete_after or row["Index"] in held]
+        return self.holds == (status, body)
 
 
 def watch_seed(seed: int, *, rounds: int = ROUNDS, say: Callable[[str], None] | None = None) -> Counter[str]:
@@ -170,6 +184,8 @@ class WatchRun:
                 continue
             asked, watcher.version = watcher.version, _version(answer)
             holds = _shown(watcher, answer, watcher.pages if asked else [])
+            if watcher.path == paths.CHANGES and watcher.mode == "stale" and answer.status == 200 and not asked:
+                watcher.complete_after = json.loads(answer.body)["Since"]["Index"]
             self.changes[watcher.path] += watcher.holds not in (None, holds)
             watcher.holds, watcher.pages = holds, holds[1]
             if not watcher.version:
@@ -226,7 +242,7 @@ class WatchRun:
                 (each, _shown(each, reads[each.target, each.agent.name if each.path in paths.OF_THE_AGENT else ""], []))
                 for each, _ in behind
             )
-            if not (behind := [(each, shown) for each, shown in fresh if each.holds != shown]):
+            if not (behind := [(each, shown) for each, shown in fresh if not each.matches(shown)]):
                 return
         watcher, shown = behind[0]
         raise Violation(
