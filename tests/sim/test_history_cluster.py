@@ -5,10 +5,13 @@ import json
 
 import pytest
 
+from pyconsul_agent.errors import RPCError
 from pyconsul_agent.serf import consul as tags
+from pyconsul_agent.server.history.journal import REPLACED
+from pyconsul_agent.server.history.peers import PeerJournals
 from tests.sim import enrollment_support
 from tests.support.acl_cluster import rule, simulate
-from tests.support.journal_api import ALL_VALUES, changes, files_of, fill, present, restart
+from tests.support.journal_api import ALL_VALUES, Stream, changes, files_of, fill, gone, present, restart
 
 KEPT = "/v1/changes/kept"
 
@@ -69,6 +72,83 @@ def test_a_new_leader_reads_and_rolls_back_with_the_journal_of_another_server(fr
         await new.ok("DELETE /v1/kv/app/color")
         status, said = await new.said(rollback)
         assert status == 409 and "no other server has the changes" in said
+
+    simulate(scenario)
+
+
+async def servers_with_short_logs(site):
+    first = await site.server(raft_trailing_logs=1)
+    return first, *[await joined(site, first, name, raft_trailing_logs=1) for name in ("second", "third")]
+
+
+async def restore_without(site, leader, absent, writes):
+    """Make `absent` skip `writes` by installing a restored snapshot, and then make it the leader."""
+    saved = (await leader.ask("GET /v1/snapshot")).body
+    await asyncio.sleep(1)  # the followers apply all earlier writes
+    await absent.node.stop()
+    for write in writes:
+        await leader.ok(write)
+    await leader.ok("PUT /v1/session/create")  # the one trailing log entry, which has no journal row
+    await leader.ask("GET /v1/snapshot")  # removes the writes from the log
+    await asyncio.sleep(1)  # the remaining follower applies them
+    assert (await leader.ask("PUT /v1/snapshot", saved)).status == 200
+    absent.node.start()
+    await asyncio.sleep(30)
+    await lead(site, absent)
+
+
+@pytest.mark.heavy
+def test_a_new_leader_returns_the_commits_that_it_skipped_before_a_restore():
+    async def scenario(site):
+        async def keys(query):
+            page = await third.ok(f"GET /v1/changes?kind=kv&{query}")
+            return "".join(row["Key"] for row in page["Changes"]), page["More"]
+
+        first, second, third = await servers_with_short_logs(site)
+        await first.ok("PUT /v1/kv/a")
+        await restore_without(site, first, second, ["PUT /v1/kv/b", "PUT /v1/kv/c"])
+        await restore_without(site, second, third, ["PUT /v1/kv/d"])
+        await third.ok("PUT /v1/kv/e")
+        first.node.kill()  # it has the only journal with all rows
+
+        assert await keys("stale") == ("abce", False)
+        assert await keys("") == ("abcde", False)
+        for limit in range(1, 6):
+            assert await keys(f"limit={limit}") == ("abcde"[:limit], True)
+            assert await keys(f"limit={limit}&newest") == ("abcde"[-limit:], True)
+        page = await third.ok("GET /v1/changes?kind=kv&limit=4")
+        assert page["Index"] == page["Changes"][-1]["Index"] < page["Since"]["Index"]
+        assert await keys(f"newest&before={page['Index']}") == ("abc", False)
+        await gone(third, page["Index"])
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_a_new_leader_returns_all_parts_of_a_large_commit_that_it_skipped(monkeypatch):
+    read = PeerJournals.read
+
+    async def read_only_the_first_part(self, server, request, through):
+        if request.rest:
+            raise RPCError("the server is down")
+        return await read(self, server, request, through)
+
+    async def scenario(site):
+        first, second, _ = await servers_with_short_logs(site)
+        await fill(first, "app/", 2500)
+        await restore_without(site, first, second, ["DELETE /v1/kv/app/?recurse"])
+
+        assert await changes(second, "kind=kv&op=delete&stale") == []
+        deleted = [row["Key"] for row in await changes(second, "kind=kv&op=delete")]
+        assert deleted == [f"app/{number:05}" for number in range(2500)]
+
+        monkeypatch.setattr(PeerJournals, "read", read_only_the_first_part)
+        stream = await Stream.open(site, second, "kind=kv&op=delete")
+        while (event := await stream.event())[0] == "message":
+            pass
+        stream.writer.close()
+        assert event[0] == "gone" and event[1]["Reason"].startswith(REPLACED)
+        assert "did not respond" in event[1]["Reason"]
 
     simulate(scenario)
 

@@ -33,6 +33,8 @@ def test_readers_of_the_journal_get_every_change_once(seed):
 
 WATCHER_REGRESSIONS = [
     309970315,
+    794965064,  # a new leader lacks the last commit before a restore
+    794965069,  # a new leader lacks all KV commits before a restore
     794965113,  # a stale reader starts again on a follower that skipped a commit before a restore
     794965154,  # every comparison coincided with a periodic write of coordinates
 ]

@@ -275,6 +275,8 @@ MUTANTS = (
     Mutant("journal_lacks_deleted_trees", "state/store.py", "self._undo, self._cleared)\n        if self.store.watchers", "self._undo, ())\n        if self.store.watchers", "journal"),
     Mutant("journal_misses_a_status", "server/history/rows.py", 'attrgetter("status", "node",', 'attrgetter("node",', "journal"),
     Mutant("journal_tells_the_last_write_as_what_was_before", "server/history/rows.py", "before.setdefault((table.name, key), each)", "before[table.name, key] = each", "journal"),
+    Mutant("leader_omits_the_commits_that_it_skipped", "server/history/peers.py", "    best = _with_skipped_commits(request, best, pages)\n", "", "journal"),
+    Mutant("leader_truncates_a_large_commit_that_it_skipped", "server/endpoints/history.py", "if request.rest and not changes and request.after <= journal.complete_after:", "if False:", "journal"),
     Mutant("page_ends_inside_a_commit", "server/history/pages.py", "if changes and row[INDEX] != changes[-1].index and self.is_full:", "if self.is_full:", "journal"),
     Mutant("full_page_tells_the_present_as_its_end", "server/endpoints/history.py", "if more and not request.newest else through", "if False else through", "journal"),
     Mutant("woken_reader_skips_the_commit_that_woke_it", "server/endpoints/history.py", "max(after, journal.applied())", "max(after, journal.applied() + 1)", "journal"),

@@ -17,7 +17,7 @@ from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.dispatch import RESTORING
 from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.history.journal import Journal
+from pyconsul_agent.server.history.journal import REPLACED, Journal
 from pyconsul_agent.server.history.lifecycle import JournalLifecycle
 from pyconsul_agent.server.history.pages import Page, Reader
 from pyconsul_agent.server.history.peers import PeerJournals, lacks_value, merged, nobody_has
@@ -113,9 +113,14 @@ class History:
         responses = await self._peers.read_all(request, self._applied() if reply.gone else reply.index)
         # Servers running an older release ignore some filters.
         pages = [page for page in responses.pages if page.knows_actors]
-        if not reply.gone:
-            return merged([reply, *pages])
-        return merged(pages) if pages else replace(reply, gone=nobody_has(reply.gone, responses.silent))
+        if reply.gone:
+            return merged(request, pages) if pages else replace(reply, gone=nobody_has(reply.gone, responses.silent))
+        reply = merged(request, [reply, *pages])
+        # The server that returned the first part of a commit may have failed since. An empty reply would make that part
+        # look like the whole commit.
+        if request.rest and not reply.changes and responses.silent:
+            return replace(reply, gone=nobody_has(REPLACED, responses.silent))
+        return reply
 
     def _others_may_know_more(self, request: ChangesRequest, reply: IndexedChanges) -> bool:
         if self._parts is None:
@@ -123,6 +128,8 @@ class History:
         journal, changes = self._parts[0], reply.changes or ()
         if reply.gone:
             return reply.gone != OTHER_HISTORY and request.after <= reply.index
+        if request.rest and not changes and request.after <= journal.complete_after:
+            return True  # the first part of this commit may have come from another server
         is_full_of_recent = request.newest and reply.more and changes[0].index > journal.complete_after
         if not request.follows and journal.is_young and not is_full_of_recent:
             return True

@@ -32,6 +32,27 @@ TURN_BYTES = BLOCK_BYTES // 4
 """How many bytes of packed rows are processed before yielding to the event loop."""
 
 
+def _limit_of(request: ChangesRequest) -> int:
+    return min(request.limit, LIMIT_MAX) if request.limit > 0 else LIMIT_DEFAULT
+
+
+def _bytes_of(change: Change) -> int:
+    values = len(change.value or b"") + len(change.previous_value or b"")
+    return len(change.key) + values + len(change.output) + len(change.fields)
+
+
+def within_limits(request: ChangesRequest, changes: Sequence[Change]) -> tuple[Sequence[Change], bool]:
+    """Return the first (or newest) changes that fit on a page, by the rules of `Page`, and whether they fill it."""
+    limit, size = _limit_of(request), 0
+    for count, change in enumerate(reversed(changes) if request.newest else changes, 1):
+        size += _bytes_of(change)
+        if count >= limit or size >= PAGE_BYTES:
+            if request.newest:
+                return changes[-count:], True
+            return [each for each in changes if each.index <= change.index], True
+    return changes, False
+
+
 class Page:
     """Collects changes up to a limit.
 
@@ -47,7 +68,7 @@ class Page:
         self.rest = b""
         self.is_closed = False
         self.behind = request.rest
-        self._limit = min(request.limit, LIMIT_MAX) if request.limit > 0 else LIMIT_DEFAULT
+        self._limit = _limit_of(request)
         self._bytes = 0
 
     @property
@@ -57,8 +78,7 @@ class Page:
 
     def _add(self, change: Change) -> None:
         self.changes.append(change)
-        self._bytes += len(change.key) + len(change.value or b"") + len(change.previous_value or b"")
-        self._bytes += len(change.output) + len(change.fields)
+        self._bytes += _bytes_of(change)
 
     def take(self, rows: Sequence[Row], after: int, through: int) -> None:
         """Add the matching changes with an index in (`after`, `through`], oldest first."""

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from itertools import groupby
+from operator import attrgetter
 
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.serf.consul import ServerInfo
+from pyconsul_agent.server.history.pages import within_limits
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.history import Change, ChangesRequest, IndexedChanges, JournalHeadRequest
 from pyconsul_agent.structs.member import MemberStatus
@@ -92,9 +95,42 @@ def lacks_value(change: Change) -> bool:
     return change.kind == "kv" and not (change.previous_index if change.deleted else change.has_value)
 
 
-def merged(pages: Sequence[IndexedChanges]) -> IndexedChanges:
-    """Return the page that goes back furthest, with missing values filled in from the others. The first wins a tie."""
+def _with_skipped_commits(
+    request: ChangesRequest, best: IndexedChanges, pages: Sequence[IndexedChanges]
+) -> IndexedChanges:
+    """Add the commits that `best` lacks, which all precede the complete part of its journal.
+
+    A leader commits a write and then restores a snapshot. A follower installs that snapshot before it has applied the
+    write, and later becomes the leader. Both journals are complete from the same index, but only one has the write.
+    After several snapshots, it is possible that no journal has all the rows.
+    """
+    commits: dict[int, tuple[IndexedChanges, list[Change]]] = {}
+    for page in (best, *pages):
+        for index, rows in groupby(page.changes or (), attrgetter("index")):
+            if index not in commits and (page is best or index <= best.since_index):
+                commits[index] = page, list(rows)
+    if all(page is best for page, _ in commits.values()):
+        return best
+    # A journal may have more rows beyond the end of its truncated page, so the result must not go past that end.
+    indexes, truncated = sorted(commits), [page.changes for page in pages if page.more and page.changes]
+    for cut in truncated:
+        indexes = [index for index in indexes if (index >= cut[0].index if request.newest else index <= cut[-1].index)]
+    changes, is_full = within_limits(request, [change for index in indexes for change in commits[index][1]])
+    combined = replace(best, changes=tuple(changes), more=is_full or bool(truncated))
+    if request.newest or not (combined.more and changes):
+        return combined
+    last = changes[-1].index
+    source = commits[last][0]
+    return replace(combined, index=last, rest=source.rest if source.index == last else b"")
+
+
+def merged(request: ChangesRequest, pages: Sequence[IndexedChanges]) -> IndexedChanges:
+    """Return the page that goes back furthest, with missing commits and values filled in from the others.
+
+    The first page wins a tie.
+    """
     best = min(pages, key=lambda page: (page.since_index, -sum(not lacks_value(each) for each in page.changes or ())))
+    best = _with_skipped_commits(request, best, pages)
     with_values = {
         (change.index, change.key): change
         for page in pages
