@@ -53,6 +53,23 @@ def test_a_leader_whose_clock_stays_ahead_of_the_others_replaces_no_ca_and_misda
 
 
 @pytest.mark.heavy
+def test_a_jump_of_all_clocks_past_the_cas_expiry_delays_its_replacement_only_for_the_hold():
+    async def scenario(site):
+        nodes = await site.whole()
+
+        def succession():
+            return site.grant(nodes[0])["Trust"]["Succession"]
+
+        site.jump(6 * YEAR_S)
+        await asyncio.sleep(JUMP_HOLD_S - 20)
+        await site.serving(*nodes, within_s=1)
+        assert len(succession()) == 1
+        await site.cluster.until("the CA is replaced", lambda: len(succession()) == 2, 20)
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
 @pytest.mark.parametrize("ahead_s", [3 * DAY_S, 30 * DAY_S, 6 * YEAR_S])
 def test_a_cluster_founded_with_a_fast_clock_works_once_the_clock_is_corrected(ahead_s):
     async def scenario(site):

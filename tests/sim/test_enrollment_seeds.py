@@ -10,6 +10,7 @@ import pytest
 
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.renewal import Renewal
+from pyconsul_agent.server import agreed_time
 from pyconsul_agent.server.enrollment import stages
 from pyconsul_agent.sim.http_client import NoAnswer
 from pyconsul_agent.structs.enrollment import CLIENT, Authority
@@ -19,6 +20,12 @@ from tests.support.tiers import seeds
 
 SETTINGS = {"enrollment": {"certificate_ttl": "30s"}, "autopilot": {"cleanup_dead_servers": False}, "log_level": "INFO"}
 AUTHORITY_LIFE_S, AUTHORITY_USED_S = 200, 70
+CALM_JUMP_HOLD_S = AUTHORITY_USED_S / 2
+"""How long a leader distrusts a clock jump in the final calm. The storms run with the real ten minutes.
+
+That is negligible for a real CA, but three lifetimes of this test's CA. It delays a renewal in this order of events:
+all clocks jump; a server starts, trusts the new time, and creates a CA; a server that saw the jump becomes the leader.
+"""
 STORMS, FAULTS_OF_A_STORM = 2, 5
 RETURN_S = 150
 """From the end of a storm until all serve. A stage may wait 90 s for a machine that was cut off."""
@@ -196,8 +203,8 @@ class Run:
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("seed", [1, *seeds([5, 634632009], pytest.mark.long, long=40)])
-def test_no_operator_is_needed_no_renewal_fails_a_request_and_no_removed_machine_returns(seed):
+@pytest.mark.parametrize("seed", [1, *seeds([5, 634632009, 794965019], pytest.mark.long, long=40)])
+def test_no_operator_is_needed_no_renewal_fails_a_request_and_no_removed_machine_returns(seed, monkeypatch):
     async def scenario(site):
         run = Run(site, [*await site.whole(**SETTINGS), await site.join(await site.token())])
         logged = len(site.log)
@@ -209,6 +216,7 @@ def test_no_operator_is_needed_no_renewal_fails_a_request_and_no_removed_machine
         if certificates.end_of(secrets(site, run.members[0])["ca"][0]) > site.now + AUTHORITY_LIFE_S:
             await run.year(None)  # a leader whose clock was ahead has made this CA
             await run.recover()
+        monkeypatch.setattr(agreed_time, "JUMP_HOLD_S", CALM_JUMP_HOLD_S)
         await run.calm()
         await run.check_removed()
 
