@@ -28,7 +28,7 @@ from pyconsul_agent.runtime.enrollment.exchange import Greeted
 from pyconsul_agent.runtime.enrollment.grants import SECRET_BYTES
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.runtime.enrollment.leader_record import LeaderRecord
-from pyconsul_agent.runtime.enrollment.renewal import generation_of
+from pyconsul_agent.runtime.enrollment.renewal import generation_in
 from pyconsul_agent.runtime.gossip.cipher import GossipSeal
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.structs.enrollment import Span
@@ -185,9 +185,10 @@ class RestoreRejoin:
 
     def _returned(self) -> list[Member]:
         """Return the other members that have stored this cluster's trust record."""
-        first, own_name = self._own.trust.restored, self._options.node_name
-        last = first + takeover.GENERATIONS_SKIPPED // 2
-        return [each for each in self._lan.members() if first <= generation_of(each) < last and each.name != own_name]
+        trust = self._own.trust
+        last = trust.restored + takeover.GENERATIONS_SKIPPED // 2
+        others = (each for each in self._lan.members() if each.name != self._options.node_name)
+        return [each for each in others if trust.restored <= generation_in(trust, each) < last]
 
     def _update(self, hosts: Callable[[], Mapping[str, str]]) -> None:
         awaited = self._awaited

@@ -31,6 +31,8 @@ GENERATION_TAG = "enrolled"
 """The gossip tag that advertises which generation of the cluster's trust record a machine has stored."""
 PROOF_TAG = "proof"
 """The gossip tag that advertises support for signing a server's nonce. It is set together with GENERATION_TAG."""
+AUTHORITY_TAG, AUTHORITY_TAG_CHARACTERS = "ca", 12
+"""The gossip tag that advertises the start of the fingerprint of a machine's CA, after a restore or a recovery."""
 EPHEMERAL = "ephemeral"
 """The marker for an ephemeral machine. Like a role, it is the first label of a name in the machine's certificate."""
 RETIRE_AFTER_S_MIN, RETIRE_AFTER_S_MAX = 1, 365 * 86400

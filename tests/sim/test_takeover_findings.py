@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.app.compose import REMOVED
-from tests.sim.enrollment_support import ROUTES, remove, simulate
+from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
 from tests.sim.takeover_support import QUIET, authority, cut_off, leading, recover, restore
 
 
@@ -160,5 +160,70 @@ def test_a_trial_advises_no_removal_and_pretends_none():
             body = f'{{"Subject": "{subject}"}}'.encode()
             response = await trial.agent.ask(method, f"{ROUTES}{route}", body=body, token=admin)
             assert b"would not affect production" in response.body
+
+    simulate(scenario)
+
+
+async def take_over(site, archive):
+    """Restore the archive on a new machine, run `cluster takeover`, and wait as long as that command does."""
+    new = restore(site, site.add(), archive)
+    await leading(site, new)
+    await site.ok(f"POST {ROUTES}takeover")
+    await asyncio.sleep(60)
+    return new
+
+
+async def is_current(site, node):
+    """Return whether `cluster takeover` counts the machine as returned."""
+    machines = (await site.ok(f"GET {ROUTES}machines"))["Machines"]
+    return next(each["Current"] for each in machines if each["Name"] == node.name)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(
+    ("first", "remedy"), [("the same backup", "restore"), ("a later backup", "enroll"), ("a recovery", "restore")]
+)
+def test_a_client_that_followed_another_restore_is_reported_until_the_advice_is_followed(first, remedy):
+    async def scenario(site):
+        site.flags = QUIET
+        server = await site.found()
+        client = await site.join(await site.token())
+        archive = await site.snapshot()
+        await rotate(site, "admin")
+        await site.settled()
+        later = await site.snapshot()
+        server.kill()
+        if first == "a recovery":
+            await asyncio.sleep(5)
+            recover(site, server)
+            server.start()
+        else:
+            server = await take_over(site, archive if first == "the same backup" else later)
+        await site.serving(client)
+        await asyncio.sleep(12)
+        assert await is_current(site, client)
+        newest = await site.snapshot()
+        server.kill()
+
+        stale = await take_over(site, archive)
+        assert site.grant(client)["Trust"]["Generation"] >= site.grant(stale)["Trust"]["Generation"]
+        assert stale.statuses()[client.name] == "alive"
+        assert authority(site, client) == authority(site, server), "a replaced CA must not be trusted again"
+        assert not await is_current(site, client)
+        assert ("client-not-returned", client.name) in await reported(site, stale)
+
+        if remedy == "restore":
+            stale.kill()
+            await take_over(site, newest)
+        else:
+            await client.leave()
+            await site.ok(f"POST {ROUTES}retirement", {"Subject": client.name})
+            client.host.disk.wipe()
+            client.join_token, client.flags["retry_join"] = await site.token(), [stale.ip]
+            client.start()
+        await site.serving(client)
+        await asyncio.sleep(12)
+        assert await is_current(site, client)
+        assert ("client-not-returned", client.name) not in await reported(site, site.cluster.leader)
 
     simulate(scenario)

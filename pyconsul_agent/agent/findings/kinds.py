@@ -187,7 +187,8 @@ KINDS: Mapping[str, Kind] = {
     ),
     "client-not-returned": Kind(
         "Start the client, or read its log. If the earlier servers are lost, run `cluster takeover`. If the client is "
-        "permanently gone, run `cluster retire` for it.",
+        "permanently gone, run `cluster retire` for it. If it followed a CA rotation, restore or recovery after the "
+        "backup, it cannot return: stop it, retire it, and enroll it again with an empty data directory.",
         public=(
             "Some clients have not rejoined since a restore or recovery. Run `troubleshoot` on the reporting server "
             "to list them."

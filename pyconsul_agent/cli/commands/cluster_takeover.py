@@ -24,7 +24,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     at_most(arguments, 0)
     with failing("Error", APIError):
         ask(context, "POST", "takeover")
-        context.say("The previous servers are now considered lost. The surviving machines will join this cluster.")
+        context.say("The previous servers are now considered lost. Waiting for the surviving machines to join.")
         context.out.flush()
         time.sleep(SPREAD_S)
         progress = ask(context, "GET", "machines")
@@ -34,6 +34,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             progress = ask(context, "GET", "machines")
     if clients := _absent(progress, "client"):
         context.say(f"Clients that have not returned yet: {', '.join(clients)}")
+        context.say(
+            "Start them, or read their logs. A client that followed a CA rotation, restore or recovery after the "
+            "backup cannot return: stop it, run `cluster retire` for it, and enroll it again with an empty data "
+            "directory."
+        )
     if servers := _absent(progress, "server"):
         context.say(
             f"Servers that have not returned: {', '.join(servers)}. "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from functools import partial
+from functools import lru_cache, partial
 
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.base import Address, Env, Resolver
@@ -23,19 +23,44 @@ from pyconsul_agent.runtime.enrollment.takeover import GENERATIONS_SKIPPED
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import parse_server
-from pyconsul_agent.structs.enrollment import GENERATION_TAG, PROOF_TAG, Grant, GrantReply
+from pyconsul_agent.structs.enrollment import (
+    AUTHORITY_TAG,
+    AUTHORITY_TAG_CHARACTERS,
+    GENERATION_TAG,
+    PROOF_TAG,
+    Grant,
+    GrantReply,
+    Trust,
+)
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
 PAUSE_S, PAUSE_S_MAX = 1.0, 15.0
 LOOK_S = 5.0
 SERVERS_KEPT_MAX = 16
+SUCCESSIONS_CACHED_MAX = 4
 
 
 def generation_of(member: Member | None) -> int:
     """Return the trust record generation that a member reports as stored, or 0 if it reports none."""
     text = "" if member is None else member.tags.get(GENERATION_TAG, "")
     return int(text) if text.isdecimal() else 0
+
+
+def generation_in(trust: Trust, member: Member | None) -> int:
+    """Return the generation that a member reports, or 0 if it reports a CA that is not in this server's `trust`.
+
+    Generations alone are ambiguous after this order of events: a backup is saved; a machine follows a restore or a
+    recovery; the backup is restored. Both clusters have then skipped to similar generations and share a gossip key, so
+    the machine looks alive and current here, although it trusts only the other cluster's CA.
+    """
+    authority = "" if member is None else member.tags.get(AUTHORITY_TAG, "")
+    return 0 if authority and authority not in _authority_tags(trust.succession) else generation_of(member)
+
+
+@lru_cache(maxsize=SUCCESSIONS_CACHED_MAX)
+def _authority_tags(succession: tuple[str, ...]) -> frozenset[str]:
+    return frozenset(each[:AUTHORITY_TAG_CHARACTERS] for each in certificates.authorities_in(succession))
 
 
 class Seeds:
@@ -234,16 +259,18 @@ class Renewal:
             # Announce only what is on disk. The leader advances a rotation once all machines report the generation. If
             # this machine announced first and then crashed, it would restart with keys that the cluster has since
             # dropped.
-            await self._show(str(identity_store.stored.grant.trust.generation))
+            await self._show(identity_store.stored.grant.trust)
             await identity_store.changed.until(
                 lambda: identity_store.identity is not identity_store.stored, self._now() + LOOK_S
             )
 
-    async def _show(self, generation: str) -> None:
-        tags = self._lan.local_member().tags
-        if tags.get(GENERATION_TAG) != generation:
+    async def _show(self, trust: Trust) -> None:
+        tags, shown = self._lan.local_member().tags, {GENERATION_TAG: str(trust.generation)}
+        if trust.generation >= GENERATIONS_SKIPPED:
+            shown[AUTHORITY_TAG] = certificates.fingerprint_of(trust.authorities[0])[:AUTHORITY_TAG_CHARACTERS]
+        if not shown.items() <= tags.items():
             try:
-                await self._lan.set_tags({**tags, GENERATION_TAG: generation, PROOF_TAG: "nonce"})
+                await self._lan.set_tags({**tags, **shown, PROOF_TAG: "nonce"})
             except NetTimeout as error:  # the tag is set, and gossip keeps spreading it
                 self._log.debug("the generation tag has not been gossiped yet", error=str(error))
 

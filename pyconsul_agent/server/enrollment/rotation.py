@@ -11,7 +11,7 @@ from pyconsul_agent.fsm.opaque.peering import standing_peerings
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
-from pyconsul_agent.runtime.enrollment.renewal import generation_of
+from pyconsul_agent.runtime.enrollment.renewal import generation_in
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment import stages
@@ -260,7 +260,7 @@ class Rotation(Family):
             return machine.ends > self._identity_store.now and machine.holds == stages.secrets_digest(
                 trust, machine.role
             )
-        return generation_of(self._lan.member(machine.name)) >= trust.generation
+        return generation_in(trust, self._lan.member(machine.name)) >= trust.generation
 
     def _progress(self, *, with_tokens: bool = False) -> Progress:
         trust = self._rows.trust()

@@ -83,6 +83,13 @@ def test_a_takeover_waits_for_the_clients_and_names_the_lost_servers(run, monkey
     assert "Servers that have not returned: s1. " in out and "Clients" not in out
 
 
+def test_a_takeover_names_a_running_client_that_has_not_followed_and_says_what_to_do(run, monkeypatch):
+    monkeypatch.setattr(cluster_takeover, "SPREAD_S", 0)
+    listed = {"Machines": [{"Name": "c1", "Role": "client", "Alive": True, "Current": False}]}
+    out = run("takeover", ["-wait=0s"], listed, listed)[1]
+    assert "Clients that have not returned yet: c1\n" in out and "enroll it again" in out
+
+
 def test_machines_are_listed_as_a_table_and_as_json(run):
     web = {"Name": "web", "Role": "client", "Alive": False, "LastContact": 60, "JoinToken": "abc", "RetireAfter": 3600}
     listed = {"Machines": [{"Name": "s1", "Role": "server", "Alive": True, "Release": "9.9"}, web]}
