@@ -9,6 +9,7 @@ from cryptography import x509
 from pyconsul_agent.config.https_names import check_https_names
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.wire.backup import public_key_of
 from tests.sim.enrollment_support import ROUTES, rotate, secrets, simulate
 from tests.sim.fleet_support import disk_of, machines, what_works
 from tests.sim.takeover_support import QUIET, leading, restore
@@ -156,5 +157,24 @@ def test_a_promotion_whose_response_was_lost_completes_without_the_token():
         node.start()
         await asyncio.sleep(40)
         assert await site.voters() == ["n1", "n2"]
+
+    simulate(scenario)
+
+
+def test_a_restore_across_a_new_backup_key_revokes_the_join_tokens_and_says_so():
+    async def scenario(site):
+        def warnings():
+            return sum("revoked the join tokens" in line for line in site.log)
+
+        await site.found()
+        token, archive, later = await site.token(), await site.snapshot(), await site.token()
+        await site.ok("PUT /v1/snapshot", archive)
+        await site.join(token)
+        assert "by a restore" in await site.refusal(site.add(later))
+        assert warnings() == 0
+        await site.ok(f"PUT {ROUTES}backup-key", {"Subject": public_key_of(bytes(range(32))).hex()})
+        await site.ok("PUT /v1/snapshot", archive)
+        assert "by a restore" in await site.refusal(site.add(token))
+        assert warnings() == 1
 
     simulate(scenario)

@@ -215,7 +215,10 @@ class Admission(Family):
         digest = digest_of(request.secret)
         token = self._rows.join_token(digest[:ID_CHARACTERS])
         if token is None or not compare_digest(token.digest, digest):
-            return GrantReply(refusal=f"the join token is unknown or was revoked: {NEW_TOKEN}")
+            return GrantReply(
+                refusal=f"the join token is unknown or was revoked: {NEW_TOKEN}. Join tokens can also be revoked by a "
+                "restore, a recovery or a machine's removal"
+            )
         if refusal := self._refusal(token, request, trust, holder):
             return GrantReply(refusal=refusal)
         return replace(_row(request, token.role), join_token=token.id, retire_after_s=token.retire_after_s)

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import NoReturn
 
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
@@ -35,8 +36,15 @@ class MachineList:
     """Changes the enrolled machines. All methods raise RPCError or RaftError if this server is not the leader."""
 
     def __init__(
-        self, rows: Rows, tokens: EnrollmentTokens, proposer: Proposer, identity_store: IdentityStore, roster: Roster
+        self,
+        rows: Rows,
+        tokens: EnrollmentTokens,
+        proposer: Proposer,
+        identity_store: IdentityStore,
+        roster: Roster,
+        log: Log,
     ) -> None:
+        self._log = log
         self._roster = roster
         self._rows = rows
         self._tokens = tokens
@@ -153,6 +161,11 @@ class MachineList:
         if rows.trust().generation < newest.generation:  # a new cluster, or a restored state
             if not own.identity.founding:  # restored join tokens may have been revoked since the snapshot
                 await self._delete([each for each in rows.join_tokens() if each not in ephemeral_tokens])
+                self._log.warn(
+                    "the restore or recovery revoked the join tokens, which does not affect enrolled machines: "
+                    "create new tokens with `cluster token`",
+                    ephemeral_tokens_kept=len(ephemeral_tokens),
+                )
             await self.publish(self._with_removals_of_state(newest))
         await self._delete(self._of_removed(rows.trust()))
         if rows.machine(own.identity.name) is None and own.fingerprint in rows.trust().servers:

@@ -76,7 +76,12 @@ class EnrollmentService:
         self._rows = rows = Rows(core.store, core.raft, lambda: identity_store.trust)
         self._roster = Roster(rows, env, core.config.data_dir, self._log)
         self._roll = MachineList(
-            rows, EnrollmentTokens(core.store, core.raft, env.clock.wall_ns), core.raft, identity_store, self._roster
+            rows,
+            EnrollmentTokens(core.store, core.raft, env.clock.wall_ns),
+            core.raft,
+            identity_store,
+            self._roster,
+            self._log,
         )
         self._presence = presence = Presence(core, rows)
         self._admission = Admission(
