@@ -4,6 +4,9 @@ import asyncio
 
 import pytest
 
+from pyconsul_agent.errors import NetError, RPCError
+from pyconsul_agent.runtime.enrollment.exchange import Exchange
+from tests.sim.backup_support import findings
 from tests.sim.enrollment_support import YEAR_S, simulate
 
 SHORT = {"enrollment": {"certificate_ttl": "30s"}}
@@ -111,5 +114,20 @@ def test_a_full_disk_stops_no_renewal_and_the_file_follows_later():
         client.host.disk.full = False
         await asyncio.sleep(6)
         assert site.grant(client)["Ends"] > stored
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_the_finding_quotes_a_servers_refusal_before_the_network_errors_of_the_others(monkeypatch):
+    async def fail(self, host, *_, **__):
+        raise RPCError("refused") if host == "10.0.0.2" else NetError("i/o timeout")
+
+    async def scenario(site):
+        *_, client = await site.whole()
+        monkeypatch.setattr(Exchange, "ask", fail)
+        await asyncio.sleep(60)
+        summary = (await findings(site, client))["renewal-failing"]
+        assert "(10.0.0.2:8300: refused; 10.0.0.1:8300, 10.0.0.3:8300: i/o timeout)" in summary
 
     simulate(scenario)

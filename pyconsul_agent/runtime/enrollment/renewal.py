@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import lru_cache, partial
 
@@ -63,6 +63,14 @@ def _authority_tags(succession: tuple[str, ...]) -> frozenset[str]:
     return frozenset(each[:AUTHORITY_TAG_CHARACTERS] for each in certificates.authorities_in(succession))
 
 
+def _summary(failures: Mapping[str, ConsulError]) -> str:
+    """Describe each distinct error once. Network errors come last, because they say least and findings are cut off."""
+    servers: dict[str, list[str]] = {}
+    for server in sorted(failures, key=lambda each: (isinstance(failures[each], NetError), each)):
+        servers.setdefault(str(failures[server]), []).append(server)
+    return "; ".join(f"{', '.join(names)}: {error}" for error, names in servers.items()) or "no server is known"
+
+
 class Seeds:
     """The servers named in the configuration. `find` resolves cloud auto-join strings, or raises NetError."""
 
@@ -119,7 +127,8 @@ class Renewal:
         self._throttled = ThrottledLog(env.clock.monotonic)
         self._removed = removed
         self._take = take
-        self._last_failure = "no server is known"
+        self._failures: dict[str, ConsulError] = {}
+        """Each server's error in the latest round of requests."""
         self.error = ""
         """Why a client's last attempt failed on every server, or "" after a success."""
 
@@ -154,7 +163,7 @@ class Renewal:
             reply = await (self._wait(wait_s) if waits else self.ask())
             is_fresh = reply is not None and reply.grant is not None
             failures = failures + 1 if reply is None else 0
-            self.error = self._last_failure if failures else ""
+            self.error = _summary(self._failures) if failures else ""
             if failures:
                 await sleep(backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0))
 
@@ -209,6 +218,7 @@ class Renewal:
         self, wait_s: float, wrong_clock: Callable[[str], object], *, only_later: bool = False
     ) -> GrantReply | None:
         identity_store = self._identity_store
+        self._failures = {}
         async with aclosing(self._addresses()) as addresses:
             async for host, port in addresses:
                 trust, failed = identity_store.trust, partial(self._failed, endpoint(host, port))
@@ -293,7 +303,7 @@ class Renewal:
                     yield address
 
     def _failed(self, server: str, error: ConsulError) -> None:
-        self._last_failure = f"{server}: {error}"
+        self._failures[server] = error
         self._throttled.say(
             self._log.warn, "cannot renew the enrollment with a server", server=server, error=str(error)
         )
