@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.app.compose import REMOVED
+from tests.sim.backup_support import findings
 from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
 from tests.sim.takeover_support import QUIET, authority, cut_off, leading, recover, restore
 
@@ -81,6 +82,8 @@ def test_a_restored_server_with_followers_reports_that_the_earlier_cluster_is_ru
         site.world.network.heal()
         await asyncio.sleep(25)
         assert (await reported(site, new))["takeover-contested", "n3"] == "critical"
+        summary = (await findings(site, new))["takeover-contested"]
+        assert "has split in two" in summary and f"(at {server.ip}:8300)" in summary
         server.kill()
         await asyncio.sleep(60)
         assert ("takeover-contested", "n3") not in await reported(site, new)

@@ -60,11 +60,12 @@ KINDS: Mapping[str, Kind] = {
         "and reload the agent."
     ),
     "takeover-contested": Kind(
-        "Both clusters accept writes. To keep the restored one, stop the earlier servers, run `cluster takeover`, and "
-        "start them one at a time.",
+        "Choose which cluster's data to keep. To keep the restored cluster, stop all original servers, run "
+        "`cluster takeover` on the restored server, and start the original servers one at a time. To keep the original "
+        "cluster, stop the restored servers, then retire the machines that joined them and enroll those again.",
         public=(
-            "The cluster from before the restore is still running. Run `troubleshoot` on the restored server to see "
-            "where."
+            "The cluster has split in two: both the restored server and the original servers have had a leader since "
+            "the restore or recovery. Run `troubleshoot` on the restored server for details."
         ),
     ),
     "takeover-unconfirmed": Kind(

@@ -288,7 +288,8 @@ def _takeover(seen: Observations) -> Iterator[Fault]:
     status = seen.takeover
     if status.rival:
         summary = (
-            f"The cluster from before the restore has a leader, or has had one since the restore ({status.rival})."
+            "The cluster has split in two: machines have joined this restored or recovered server, but the original "
+            f"servers have also had a leader since then ({status.rival}). Writes to one cluster do not reach the other."
         )
         yield Fault("takeover-contested", CRITICAL, seen.node, summary)
     if status.waits_for:
