@@ -38,12 +38,16 @@ class LeaderPolls:
             await sleep(POLL_S * (1 + members // MEMBERS_PER_POLL))
 
     async def _keeps_leader(self, node: Node) -> bool:
-        """Return whether this server knows a leader in two consecutive polls.
+        """Return whether this server knows a leader in two consecutive polls, or for the first time.
 
         A server that resumes after a pause briefly still reports its old leader.
         """
         if not node.stats()["consul"]["leader_addr"]:
             return False
+        # The first leader is recorded at once. A new server may become a voter, crash, and be removed after a recovery.
+        # If it then returns without any record, it cannot tell that its cluster was down, and ignores the removal.
+        if not self._record.spans:
+            return True
         await sleep(POLL_S)
         return bool(node.stats()["consul"]["leader_addr"])
 

@@ -5,7 +5,10 @@ import asyncio
 import pytest
 
 from pyconsul_agent.app.compose import REMOVED
+from pyconsul_agent.app.leader_polls import POLL_S
+from pyconsul_agent.runtime.enrollment.leader_record import RECORD_FILE
 from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.sim.env import make_env
 from tests.sim.backup_support import findings
 from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
 from tests.sim.takeover_support import QUIET, attempt, authority, cut_off, leading, recover, restore
@@ -236,6 +239,21 @@ def test_servers_that_were_removed_after_a_recovery_do_not_return_together():
         left.kill()
         for node in lost:
             assert "was removed from the cluster" in await site.refusal(node)
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_a_new_server_records_its_first_leader_within_one_poll():
+    async def scenario(site):
+        site.flags = QUIET
+        await site.found()
+        node = site.add(await site.token("server"))
+        node.start()
+        await site.cluster.until("it has a leader", lambda: node.running and node.raft.leader_address, 20)
+        await asyncio.sleep(POLL_S + 0.05)
+        node.kill(power_loss=True)
+        assert make_env(site.world, node.host).files.exists(f"{DATA_DIR}/{RECORD_FILE}")
 
     simulate(scenario)
 
