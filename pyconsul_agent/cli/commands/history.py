@@ -167,7 +167,7 @@ def _gaps(found: Changes, options: ChangeOptions) -> list[str]:
     if found.more:
         lines.append(f"Only the last {len(found)} changes are shown; see -limit\n")
     elif found and found.since_index and (since is None or since < found.since_time):
-        lines.append(f"The journal only goes back to {_when(found.since_time)}\n")
+        lines.append(f"The journal may be incomplete before {_when(found.since_time)}\n")
     return lines
 
 
