@@ -255,8 +255,8 @@ ENROLLED_ACTIONS: Mapping[str, str] = {
     "gossip-key-wrong": (
         "An enrolled agent fetches the key automatically once it reaches a server's port 8300. If the agent was "
         "removed, stop it. If it is new, enroll it with a join token. Give a Consul agent new files from `cluster "
-        "credentials -renew`. If this server was reinstalled with -init, stop it instead, and enroll it in the "
-        "existing cluster."
+        "credentials -renew`. If this server was reinstalled with -init and without -restore, stop it instead, and "
+        "enroll it in the existing cluster."
     ),
     "server-silent": f"{KINDS['server-silent'].action} {_OR_REMOVE} A server that has lost its disk must enroll again.",
     "server-missing": (

@@ -37,8 +37,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         context.say(
             "Start them, or read their logs. A client that followed a CA rotation, restore or recovery after the "
             "backup cannot return: stop it, run `cluster retire` for it, and enroll it again with an empty data "
-            "directory."
+            "directory. Alternatively, start over with `-init -restore` and a later backup."
         )
+    else:
+        context.say("All known clients have returned.")
     if servers := _absent(progress, "server"):
         context.say(
             f"Servers that have not returned: {', '.join(servers)}. "
