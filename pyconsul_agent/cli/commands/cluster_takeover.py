@@ -40,7 +40,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             "directory. Alternatively, start over with `-init -restore` and a later backup."
         )
     else:
-        context.say("All known clients have returned.")
+        context.say("No client is known to be missing. Run `troubleshoot` to confirm.")
     if servers := _absent(progress, "server"):
         context.say(
             f"Servers that have not returned: {', '.join(servers)}. "

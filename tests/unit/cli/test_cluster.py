@@ -81,7 +81,7 @@ def test_a_takeover_waits_for_the_clients_and_names_the_lost_servers(run, monkey
     code, out, _, asked = run("takeover", [], machines(), machines("s4", "c1"))
     assert (code, [method for _, method, _ in asked]) == (0, ["POST", "GET"])
     assert "Servers that have not returned: s1. " in out and "Clients" not in out
-    assert "All known clients have returned." in out
+    assert "No client is known to be missing. Run `troubleshoot` to confirm." in out
 
 
 def test_a_takeover_names_a_running_client_that_has_not_followed_and_says_what_to_do(run, monkeypatch):
@@ -89,7 +89,7 @@ def test_a_takeover_names_a_running_client_that_has_not_followed_and_says_what_t
     listed = {"Machines": [{"Name": "c1", "Role": "client", "Alive": True, "Current": False}]}
     out = run("takeover", ["-wait=0s"], listed, listed)[1]
     assert "Clients that have not returned yet: c1\n" in out and "enroll it again" in out
-    assert "All known clients" not in out
+    assert "No client is known" not in out
 
 
 def test_machines_are_listed_as_a_table_and_as_json(run):
