@@ -55,8 +55,8 @@ def make_port(
         from pyconsul_agent.wire.xds import PATH
 
         # Do not derive this from a token's permissions: during an outage they follow acl.down_policy, which must not
-        # open up the mesh.
-        policy = options.default_intention_policy or (options.acl.default_policy if options.acl.enabled else "allow")
+        # open up the mesh. As in Consul, acl.default_policy applies to proxies even if ACLs are disabled.
+        policy = options.default_intention_policy or options.acl.default_policy
         sources = ProxySources(
             cache=cache,
             leaves=leaves,

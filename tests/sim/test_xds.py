@@ -63,6 +63,17 @@ def test_a_stream_waits_for_its_registration_and_follows_the_rights_of_its_token
     simulate(scenario)
 
 
+@pytest.mark.parametrize("policy", ["allow", "deny"])
+def test_default_acl_policy_applies_to_proxies_when_acls_are_disabled(policy):
+    async def scenario(site):
+        api = await site.server(**ON, acl={"enabled": False, "default_policy": policy})
+        await api.ok(REGISTER, web())
+        async with subscribed(site, api) as stream:
+            assert (SOMEBODY_MAY in stream.held[PUBLIC]) == (policy == "allow")
+
+    simulate(scenario)
+
+
 def test_a_proxy_whose_token_was_logged_out_first_is_named_once():
     async def scenario(site):
         api = await site.server(**ON)
