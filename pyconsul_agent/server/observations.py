@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterator, Mapping
 from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.leader.server_health import ServerState, failure_tolerance, unproven_links
+from pyconsul_agent.server.metadata import metadata_version
 from pyconsul_agent.server.peering.findings import unknown_peers
 from pyconsul_agent.server.peering.switch import PeeringSwitch
 from pyconsul_agent.server.protocols import ServerEnrollment
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
 from pyconsul_agent.state.store import Store, check_key
-from pyconsul_agent.state.system import SYSTEM_METADATA
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.observations import BrokenLink, JudgedServer, Lifetime, ServerObservations
@@ -86,8 +86,7 @@ class ServerObserver:
 
     def _enrolled_servers(self) -> tuple[str, ...]:
         """Return the enrolled servers' names. They are cached, because reading them decodes every machine's row."""
-        store = self._core.store
-        version = store.generation, store.index(SYSTEM_METADATA)
+        version = metadata_version(self._core.store)
         if self._enrolling is not None and version != self._enrolled_version:
             self._enrolled, self._enrolled_version = tuple(self._enrolling.server_names()), version
         return self._enrolled

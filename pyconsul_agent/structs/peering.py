@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 from pyconsul_agent.structs.catalog import Locality, ServiceName
 from pyconsul_agent.structs.requests import QueryMeta, WriteRequest
@@ -176,3 +176,18 @@ class IndexedMessages(QueryMeta):
     """A reply that contains trust bundles, each encoded as its stored protobuf message."""
 
     messages: tuple[bytes, ...] = wire("Messages", default=())
+
+
+class Farewell(Record, kw_only=True):
+    """A record of a locally deleted peering, kept until the peer has been notified."""
+
+    peering: Peering = Peering()
+    secret: str = field(default="", repr=False)
+    until_s: int = 0
+
+
+class TokenExpiry(Record):
+    """When the peering token expires whose secret has this SHA-256 digest."""
+
+    secret_digest: str
+    expires_at_s: int

@@ -11,6 +11,7 @@ from pyconsul_agent.structs.catalog import Locality
 from pyconsul_agent.structs.peering import (
     ExchangeOutcome,
     ExchangeRequest,
+    Farewell,
     Peering,
     PeeringRequest,
     PeeringToken,
@@ -205,3 +206,6 @@ def decode_token(text: str) -> PeeringToken:
         return decode(PeeringToken, parse(data), lenient=True)
     except ValueError:
         raise ValueError("the token is truncated, or is not the output of `peering generate-token`") from None
+
+
+FAREWELL = Message(Farewell, Sub(1, "peering", PEERING), Text(2, "secret"), Unsigned(3, "until_s"))

@@ -12,10 +12,9 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import certificates, renewal
 from pyconsul_agent.runtime.enrollment.exchange import Exchange
 from pyconsul_agent.server.enrollment.granting import GrantService
-from pyconsul_agent.server.enrollment.rows import TRUST
+from pyconsul_agent.server.metadata_tables import TRUST
 from pyconsul_agent.sim.cluster import DATA_DIR
-from pyconsul_agent.structs.enrollment import GrantRequest
-from pyconsul_agent.structs.system import SystemMetadataEntry
+from pyconsul_agent.structs.enrollment import GrantRequest, Trust
 from pyconsul_agent.wire.go.gojson_reader import parse
 from tests.sim.enrollment_support import ROUTES, rotate, secrets, simulate
 from tests.sim.takeover_support import QUIET, leading, restore
@@ -113,7 +112,7 @@ def test_a_restored_server_stores_nothing_that_0_3_0_refuses_to_read():
             for row in new.server._core.store.tables.system_metadata.scan()
             if row.key.startswith("pyconsul-enrollment/")
         }
-        assert set(rows[TRUST]) == TRUST_OF_0_3_0
+        assert set(rows[TRUST.prefix]) == TRUST_OF_0_3_0
         assert set(rows["pyconsul-enrollment/machine/n2"]) == {"Name", "Role", "Fingerprint", "JoinToken"}
 
     simulate(scenario)
@@ -122,7 +121,7 @@ def test_a_restored_server_stores_nothing_that_0_3_0_refuses_to_read():
 def test_a_newer_format_is_refused_by_name_in_the_file_in_the_state_and_in_an_archive():
     async def scenario(site):
         server = await site.found(**QUIET)
-        await server.server._enrolling._rows._write("upsert", SystemMetadataEntry(key=TRUST, value='{"Format": 2}'))
+        await server.server._enrolling._rows.put(Trust(format=2))
         assert "trust record has format 2" in (await site.said(f"POST {ROUTES}rotation", {"Subject": "ca"}))[1]
         archive = await site.snapshot()
         server.kill()

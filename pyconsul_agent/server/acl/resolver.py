@@ -28,11 +28,10 @@ from pyconsul_agent.errors import NoLeader, RPCError, TokenNotFound
 from pyconsul_agent.runtime.token_source import TokenSource
 from pyconsul_agent.runtime.token_watch import TokenWatch
 from pyconsul_agent.runtime.tokens import RemoteTokens
+from pyconsul_agent.server.metadata_tables import SERVER_TOKEN
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.rights import NO_BASIS, RightsBasis, basis_of
 from pyconsul_agent.state.store import Store, raw, row_id
-from pyconsul_agent.state.system import SERVER_TOKEN
-from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
 
@@ -193,8 +192,8 @@ class ServerTokens:
         return token.local if token is not None else self._is_server_token(secret)
 
     def _is_server_token(self, secret: str) -> bool:
-        row = self._store.tables.system_metadata.get(fold(SERVER_TOKEN))
-        return bool(secret) and row is not None and compare_digest(raw(secret), raw(row.value))
+        stored = SERVER_TOKEN.get(self._store.tables)
+        return bool(secret) and stored is not None and compare_digest(raw(secret), raw(stored))
 
     def _stored(self, secret: str) -> ACLToken | None:
         return self._store.tables.acl_tokens.get(raw(effective_secret(secret)))
@@ -203,7 +202,7 @@ class ServerTokens:
         if self._own.is_recovery(secret):
             return self._recovery
         if self._is_server_token(secret):
-            return ResolvedToken(MANAGE, alias=SERVER_TOKEN)
+            return ResolvedToken(MANAGE, alias=SERVER_TOKEN.prefix)
         token = self._stored(secret)
         if token is None:
             if self._has_tokens and self._store.tables.acl_tokens.get(raw(ANONYMOUS)) is not None:

@@ -10,20 +10,17 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.raft.proposals import current_actor
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.config import HistoryConfig
-from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.history import setting
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.setting import Setting
+from pyconsul_agent.server.metadata_tables import KEPT_PREFIX_BYTES_MAX, KEPT_PREFIXES_MAX, KEPT_VALUES
 from pyconsul_agent.server.protocols import Endpoint, Proposer, ServerEnrollment
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import SYSTEM_METADATA
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.history import FROM_COMMAND, UNKNOWN, KeepRequest, KeptPrefixes
 from pyconsul_agent.structs.requests import DCSpecificRequest
 
-PREFIXES_MAX = 256
-PREFIX_BYTES_MAX = 1024
 NO_JOURNAL = HistoryConfig(max_age_s=0, max_bytes=0)
 
 
@@ -55,8 +52,7 @@ class KeptValuesSetting:
         return [Endpoint(methods.HISTORY_KEPT, self.kept), Endpoint(methods.HISTORY_KEEP, self.keep)]
 
     def _current(self) -> Setting:
-        row = setting.stored(self._store.tables)
-        return (Setting() if row is None else setting.decode(row.value)).effective(self._config)
+        return (KEPT_VALUES.get(self._store.tables) or Setting()).effective(self._config)
 
     async def kept(self, request: DCSpecificRequest) -> KeptPrefixes:
         """Return the key prefixes whose values this server's journal records, and the source of that setting."""
@@ -66,8 +62,8 @@ class KeptValuesSetting:
     async def keep(self, request: KeepRequest) -> KeptPrefixes:
         """Set the key prefixes whose values are recorded. Erasing stored values must be explicitly allowed."""
         prefixes = tuple(sorted(set(request.prefixes or ())))
-        if len(prefixes) > PREFIXES_MAX or any(len(prefix) > PREFIX_BYTES_MAX for prefix in prefixes):
-            raise RPCError(f"at most {PREFIXES_MAX} prefixes of up to {PREFIX_BYTES_MAX} bytes can be kept")
+        if len(prefixes) > KEPT_PREFIXES_MAX or any(len(prefix) > KEPT_PREFIX_BYTES_MAX for prefix in prefixes):
+            raise RPCError(f"at most {KEPT_PREFIXES_MAX} prefixes of up to {KEPT_PREFIX_BYTES_MAX} bytes can be kept")
         wanted = Setting() if request.reset else Setting(FROM_COMMAND, prefixes)
         # An earlier change that adds a prefix may be in the log but not applied yet. Compared with the older setting,
         # this request would appear to drop nothing, and would erase that prefix's values without consent.
@@ -78,7 +74,7 @@ class KeptValuesSetting:
             dropped = tuple(prefix for prefix in before.prefixes if not prefix.startswith(after.prefixes))
             if dropped and not request.erase:
                 return KeptPrefixes(prefixes=before.prefixes, source=before.source, would_erase=dropped)
-            await propose(self._proposer, CommandType.SYSTEM_METADATA, wanted.command())
+            await KEPT_VALUES.put(self._proposer, wanted)
         shown = [prefix.decode(errors="replace") for prefix in after.prefixes]
         self._log.info(
             "updated the key prefixes whose values are kept in the journal",
@@ -96,9 +92,9 @@ async def establish_setting(
 
     After a restore, the previous setting is reused. A new cluster gets the default.
     """
-    if setting.stored(store.tables) is not None:
+    if KEPT_VALUES.entry(store.tables) is not None:
         return
     if journal is not None and journal.setting is not None:
-        await propose(proposer, CommandType.SYSTEM_METADATA, journal.setting.command())
+        await KEPT_VALUES.put(proposer, journal.setting)
     elif enrollment is not None and enrollment.is_founding():
-        await propose(proposer, CommandType.SYSTEM_METADATA, setting.FOUNDING_DEFAULT.command())
+        await KEPT_VALUES.put(proposer, setting.FOUNDING_DEFAULT)

@@ -14,21 +14,18 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError, NoLeader, RPCError, reason_of
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
+from pyconsul_agent.server import metadata_tables
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.family import Family, serves
-from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.rows import Rows
-from pyconsul_agent.state.table import fold
+from pyconsul_agent.server.metadata import CachedReader
 from pyconsul_agent.structs.backups import BACKUP_KEY, SET_BACKUP_KEY, BackupKey
-from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.enrollment import OperatorRequest
-from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
 from pyconsul_agent.wire import backup
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
-ROW = "pyconsul-enrollment/backup-key"
 RECORD_FILE = "backup.json"
 REPLACED_KEY_FILE = f"{backup.KEY_FILE}.old"
 POLL_S = 1.0
@@ -46,7 +43,7 @@ class BackupKeys:
         self._cluster = identity_store.trust.cluster
         self._rows = Rows(core.store, core.raft, lambda: identity_store.trust)
         self._newest = self._read_record()
-        self._parsed_row: tuple[SystemMetadataEntry | None, BackupKey] = None, BackupKey()
+        self._stored_key = CachedReader(metadata_tables.BACKUP_KEY, core.store)
         self._derived: tuple[str, BackupKey] = "", BackupKey()
 
     def current(self) -> BackupKey | None:
@@ -115,19 +112,14 @@ class BackupKeys:
         return self._derived[1]
 
     def _in_state(self) -> BackupKey:
-        entry = self._core.store.tables.system_metadata.get(fold(ROW))
-        if entry is not self._parsed_row[0]:
-            self._parsed_row = entry, BackupKey() if entry is None else self._decode(entry.value.encode())
-        return self._parsed_row[1]
+        return self._of_this_cluster(self._stored_key.get())
 
-    def _decode(self, data: bytes) -> BackupKey:
-        """Parse a key record. The record of another cluster is returned as version 0."""
-        key = decode(BackupKey, parse(data))
-        return key if key.cluster == self._cluster else BackupKey()
+    def _of_this_cluster(self, key: BackupKey | None) -> BackupKey:
+        """Return the key, or version 0 if there is none or it belongs to another cluster."""
+        return key if key is not None and key.cluster == self._cluster else BackupKey()
 
     async def _publish(self, key: BackupKey) -> None:
-        entry = SystemMetadataEntry(key=ROW, value=gojson.encode(key).decode())
-        await propose(self._core.raft, CommandType.SYSTEM_METADATA, SystemMetadataRequest(op="upsert", entry=entry))
+        await metadata_tables.BACKUP_KEY.put(self._core.raft, key)
         self._newest = key
 
     def _path(self, name: str) -> str:
@@ -136,7 +128,8 @@ class BackupKeys:
     def _read_record(self) -> BackupKey:
         path = self._path(RECORD_FILE)
         try:
-            return self._decode(self._files.read(path)) if self._files.exists(path) else BackupKey()
+            stored = decode(BackupKey, parse(self._files.read(path))) if self._files.exists(path) else None
+            return self._of_this_cluster(stored)
         except (OSError, ValueError, DecodeError):  # the error is not logged, because it might contain a key
             self._log.warn("cannot read the stored backup key, using the one in the cluster's state", path=path)
             return BackupKey()

@@ -12,6 +12,7 @@ from pyconsul_agent.server.endpoints.family import Family, serves
 from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.presence import Presence
 from pyconsul_agent.server.enrollment.rows import Rows
+from pyconsul_agent.server.metadata_tables import JOIN_TOKENS_MAX
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import (
     CLIENT,
@@ -27,7 +28,6 @@ from pyconsul_agent.structs.enrollment import (
 )
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToken, digest_of
 
-JOIN_TOKENS_MAX = 1024
 ENDED_KEPT_S = 7 * 86400
 """How long an expired token is kept, so that it is reported as expired and not as unknown."""
 

@@ -14,14 +14,13 @@ from pyconsul_agent.runtime.enrollment import takeover
 from pyconsul_agent.runtime.enrollment.certificates import authorities_in
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.server.enrollment.backup_folder import pieces_of
-from pyconsul_agent.server.enrollment.rows import MACHINES, TRUST
 from pyconsul_agent.server.history.lifecycle import INDEXES_PER_MS
+from pyconsul_agent.server.metadata_tables import MACHINES, TRUST
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.connect_ca import SEALED_ID
-from pyconsul_agent.structs.enrollment import Machine, Trust
+from pyconsul_agent.structs.enrollment import Trust
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire import backup
-from pyconsul_agent.wire.enrollment import decode_row
 from pyconsul_agent.wire.snapshot import GZIP_MAGIC, ArchiveReader
 
 FEED_BYTES = 16 * 1024
@@ -36,13 +35,12 @@ class SavedCluster:
         self._keys = keys
         self.meta = SnapshotMeta()
         tables = stream.read(self._state())[0].tables
-        if (entry := tables.system_metadata.get(fold(TRUST))) is None:
+        if (trust := TRUST.get(tables)) is None:
             raise DecodeError(
                 "the snapshot's cluster was not founded with -init: run `agent -init`, then `snapshot restore`"
             )
-        self.trust = decode_row(Trust, entry.value)
-        rows = (decode_row(Machine, each.value) for each in tables.system_metadata.scan(fold(MACHINES)))
-        self.machines = {each.name.lower(): each for each in rows}
+        self.trust = trust
+        self.machines = {machine.name.lower(): machine for machine in MACHINES.values(tables)}
         self.nodes = {name: node for name in self.machines if (node := tables.nodes.get(fold(name))) is not None}
         """The catalog nodes of the machines. Like `machines`, it is keyed by lowercase name."""
         self.lacks_connect_ca = any(row.id == SEALED_ID for row in tables.ca_provider.scan())

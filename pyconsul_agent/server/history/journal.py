@@ -42,6 +42,7 @@ from pyconsul_agent.server.history.rows import (
     size_of,
     without_values,
 )
+from pyconsul_agent.server.metadata_tables import KEPT_VALUES
 from pyconsul_agent.state.recorder import Cleared, Replaced
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
@@ -315,7 +316,7 @@ class Journal:
 
     def committed(self, index: int, replaced: Sequence[Replaced], cleared: Sequence[Cleared]) -> None:
         """Record any commit that `key_committed` does not cover."""
-        row = setting.stored(self._store.tables)
+        row = KEPT_VALUES.entry(self._store.tables)
         if row is not None and row.modify_index == index > self.values.changed_at:
             self._follow_setting(index, row.value)
         if index > self._known:
@@ -347,7 +348,7 @@ class Journal:
             self._leave_gap(index, missed_entries)
         elif index > self._known:
             self._begin_anew(index, NOT_SEEN)
-        row = setting.stored(self._store.tables)
+        row = KEPT_VALUES.entry(self._store.tables)
         if row is not None and (not at_start or row.modify_index > self.values.changed_at):
             self._follow_setting(index, row.value)
         elif not at_start:

@@ -6,13 +6,7 @@ import json
 
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.config import HistoryConfig
-from pyconsul_agent.state.store import Tables
-from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.history import FROM_CONFIGURATION, FROM_DEFAULT
-from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
-
-KEY = "pyconsul-history/kept-values"
-_ROW = fold(KEY)
 
 
 class Setting(Record):
@@ -34,10 +28,6 @@ class Setting(Record):
         """Encode the setting as a system metadata value."""
         return json.dumps({"Source": self.source, "Prefixes": [prefix.hex() for prefix in self.prefixes]})
 
-    def command(self) -> SystemMetadataRequest:
-        """Return the raft command that stores this setting."""
-        return SystemMetadataRequest(op="upsert", entry=SystemMetadataEntry(key=KEY, value=self.encode()))
-
 
 FOUNDING_DEFAULT = Setting(FROM_DEFAULT, (b"",))
 
@@ -49,8 +39,3 @@ def decode(text: str) -> Setting:
         return Setting(str(fields["Source"]), tuple(map(bytes.fromhex, fields["Prefixes"])))
     except (ValueError, KeyError, TypeError):
         return Setting()
-
-
-def stored(tables: Tables) -> SystemMetadataEntry | None:
-    """Return the system metadata row that holds the setting, or None if there is none."""
-    return tables.system_metadata.get(_ROW)

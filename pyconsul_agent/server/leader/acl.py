@@ -11,12 +11,12 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import replace
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.endpoints.acl.tokens import INITIAL_NAMES, deletion_mark, management_token
+from pyconsul_agent.server.endpoints.acl.tokens import INITIAL_NAMES, management_token, secret_digest
 from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.metadata_tables import DELETED_INITIAL_TOKENS, SERVER_TOKEN
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store, raw
-from pyconsul_agent.state.system import SERVER_TOKEN, enabled_at
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import ACLPolicy, ACLToken
 from pyconsul_agent.structs.acl_builtin import (
@@ -34,7 +34,6 @@ from pyconsul_agent.structs.acl_commands import (
 )
 from pyconsul_agent.structs.base import instant
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
 from pyconsul_agent.version import Presented, of_release
 
 INTERVAL_S = 1.0
@@ -101,7 +100,7 @@ class ACLDuties:
         secret = self._initial_management
         if not secret or self._store.tables.acl_tokens.get(raw(secret)) is not None:
             return
-        if enabled_at(self._store.tables, deletion_mark(secret)):  # compat: Consul creates it again
+        if DELETED_INITIAL_TOKENS.get(self._store.tables, secret_digest(secret)):  # compat: Consul creates it again
             self._log.warn("acl.tokens.initial_management refers to a deleted token, which will not be recreated")
             return
         token = self._fresh(management_token(INITIAL_NAMES[self._presented.initial_management_name], secret))
@@ -144,11 +143,10 @@ class ACLDuties:
 
     async def _store_server_token(self) -> None:
         """Store the server token once a Consul server needs one (pyconsul never does). An existing one is kept."""
-        if enabled_at(self._store.tables, SERVER_TOKEN):
+        if SERVER_TOKEN.get(self._store.tables):
             return
         if any(not server.is_ours and of_release(server.build).server_token for server in self._servers()):
-            body = SystemMetadataRequest(op="upsert", entry=SystemMetadataEntry(key=SERVER_TOKEN, value=self._uuid()))
-            await propose(self._proposer, CommandType.SYSTEM_METADATA, body)
+            await SERVER_TOKEN.put(self._proposer, self._uuid())
 
     async def _reap(self) -> None:
         """Delete expired tokens. A secondary datacenter deletes only its local ones."""

@@ -7,15 +7,13 @@ from collections.abc import Callable, Iterable
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.serf.consul import ServerInfo
+from pyconsul_agent.server import metadata_tables
 from pyconsul_agent.server.config import ServerConfig
-from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, NODE_INDEXES, VIRTUAL_IPS, enabled_at
-from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.member import ON_DEMAND_VIRTUAL_IPS
 from pyconsul_agent.structs.raft import Configuration
-from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
 from pyconsul_agent.version import Presented, of_release
 
 LOOK_INTERVAL_S = 5.0
@@ -77,12 +75,12 @@ class Features:
                 await self._enable(feature)
 
     async def _enable(self, feature: str) -> None:
-        if feature == NODE_INDEXES:  # use a command that a Consul server ignores if it later replays the log
-            kind, request = CommandType.SYSTEM_METADATA | IGNORE_UNKNOWN, SystemMetadataRequest(op=feature)
+        if feature == NODE_INDEXES:
+            await metadata_tables.NODE_INDEXES.apply(self._proposer)
+        elif feature == VIRTUAL_IPS:
+            await metadata_tables.VIRTUAL_IPS.put(self._proposer, "true")
         else:
-            entry = SystemMetadataEntry(key=feature, value="true")
-            kind, request = CommandType.SYSTEM_METADATA, SystemMetadataRequest(op="upsert", entry=entry)
-        await propose(self._proposer, kind, request)
+            await metadata_tables.GATEWAY_VIRTUAL_IPS.put(self._proposer, "true")
 
     def _missing(self) -> list[str]:
         return [each for each in self._of(self._config.presented) if not enabled_at(self._store.tables, each)]

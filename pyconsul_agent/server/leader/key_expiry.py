@@ -9,16 +9,14 @@ from typing import Protocol
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.runtime.raft.proposals import current_actor
-from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.metadata_tables import KEY_AGES
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import duration
-from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
-from pyconsul_agent.structs.key_expiry import KEYS_AGED
+from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import KVSRequest, TxnRequest
-from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
 from pyconsul_agent.structs.txn import TxnKVOp, TxnOp
 from pyconsul_agent.wire.msgpack import decode, encode
 from pyconsul_agent.wire.raft import decode_chunk_info, one_piece
@@ -78,9 +76,7 @@ class KeyReaper:
             if store.generation != generation or self._raft.unapplied(UNAPPLIED_BYTES_MAX) is None:
                 continue  # a restore has replaced the keys for which the time was measured, or is about to
             if any(expiry.index <= through for expiry in store.expiries.rows.values()):
-                entry = SystemMetadataEntry(value=str(duration(self._now() - began)), modify_index=through)
-                request = SystemMetadataRequest(op=KEYS_AGED, entry=entry)
-                await propose(self._raft, CommandType.SYSTEM_METADATA | IGNORE_UNKNOWN, request)
+                await KEY_AGES.apply(self._raft, value=str(duration(self._now() - began)), index=through)
 
     async def _delete_batch(self) -> bool:
         """Delete some expired keys, and return whether that succeeded.

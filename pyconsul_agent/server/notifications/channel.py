@@ -16,6 +16,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.metadata_tables import INCIDENTS_MAX
 from pyconsul_agent.server.notifications.episodes import Episodes
 from pyconsul_agent.server.notifications.incidents import IncidentRows
 from pyconsul_agent.server.notifications.messages import Message, render
@@ -30,7 +31,6 @@ Post = Callable[[str, Message], Awaitable[str]]
 
 POLL_S = 1.0
 RETRY_S, RETRY_S_MAX = 1.0, 60.0
-INCIDENTS_MAX = 1000
 STANDSTILL_S_MIN = 15.0
 """The minimum duration of a write outage before it is reported. This is longer than an ordinary election."""
 

@@ -11,10 +11,10 @@ from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.family import Family, serves
+from pyconsul_agent.server.metadata_tables import INCIDENTS
 from pyconsul_agent.server.notifications.channel import Channel, Post
-from pyconsul_agent.server.notifications.incidents import PREFIX, delete_row, receiver_id
+from pyconsul_agent.server.notifications.incidents import receiver_id
 from pyconsul_agent.server.notifications.problems import current_problems, missing_leader, stalled_commits
-from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.member import MemberStatus, release_of
@@ -128,11 +128,10 @@ class Notifier(Family):
 
     async def _delete_orphans(self) -> None:
         core, now = self._core, self._core.env.clock.monotonic()
-        known = tuple(channel.rows.prefix for channel in self._channels)
-        rows = core.store.tables.system_metadata.scan(fold(PREFIX))
-        orphans = [row.key for row in rows if not row.key.startswith(known)]
+        known = tuple(channel.rows.id_prefix for channel in self._channels)
+        orphans = [row_id for row_id in INCIDENTS.ids(core.store.tables) if not row_id.startswith(known)]
         if not orphans:
             self._orphans_since = now
         elif now - self._orphans_since >= ORPHANS_KEPT_S:
-            for key in orphans:
-                await delete_row(core.raft, key)
+            for row_id in orphans:
+                await INCIDENTS.delete(core.raft, row_id)

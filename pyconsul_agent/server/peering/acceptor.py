@@ -10,7 +10,7 @@ from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.fsm.opaque.peering import PROMOTE
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.peering.leader import TERMINATED, Streams, until_closed
-from pyconsul_agent.server.peering.rows import FAREWELLS, PeeringRows, is_same_secret, secret_step
+from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret, secret_step
 from pyconsul_agent.server.peering.session import Receive, Send
 from pyconsul_agent.server.peering.status import one_line
 from pyconsul_agent.structs.peering import ExchangeOutcome, ExchangeRequest, Peering, RemoteInfo
@@ -81,7 +81,7 @@ class Acceptor:
                 await send(TERMINATED)
                 with suppress(TimeoutError):
                     await until_closed(receive)
-                    await self._rows.delete_metadata(FAREWELLS + opened.peer_id)
+                    await self._rows.delete_farewell(opened.peer_id)
                 return
         if peering is not None:
             raise GRPCError(Status.ABORTED, "peering is marked as deleted")

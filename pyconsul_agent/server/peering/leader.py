@@ -17,13 +17,13 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.peering.dialer import DialFailed, open_peer_stream
 from pyconsul_agent.server.peering.identity import dial_addresses
 from pyconsul_agent.server.peering.importer import Importer
-from pyconsul_agent.server.peering.rows import EXPIRIES, FAREWELLS, SIGNING_KEY, Farewell, PeeringRows
+from pyconsul_agent.server.peering.rows import PeeringRows
 from pyconsul_agent.server.peering.session import STOPPED, Receive, Send, Session
 from pyconsul_agent.server.peering.status import Link
 from pyconsul_agent.server.peering.stream import StreamError
 from pyconsul_agent.state.peer_catalog import has_imports
 from pyconsul_agent.state.store import peer_key
-from pyconsul_agent.structs.peering import Peering, PeeringState
+from pyconsul_agent.structs.peering import Farewell, Peering, PeeringState
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.peering import STREAM_MESSAGE, Signal, StreamMessage
 
@@ -130,9 +130,9 @@ class Streams:
         rows, now_s = self._rows, self._core.agreed_time.certain_s()
         for farewell in rows.farewells():
             if farewell.until_s < now_s:
-                await rows.delete_metadata(FAREWELLS + farewell.peering.id)
-        if rows.all() and not rows.metadata(SIGNING_KEY):  # the peerings were created by a Consul leader
-            await rows.put_metadata(SIGNING_KEY, self._core.env.uuid())
+                await rows.delete_farewell(farewell.peering.id)
+        if rows.all() and not rows.signing_key():  # the peerings were created by a Consul leader
+            await rows.put_signing_key(self._core.env.uuid())
 
     async def _keep_connected(self, peering_id: str, secret: str) -> None:
         clock, failures = self._core.env.clock, 0
@@ -188,7 +188,7 @@ class Streams:
         session.stop()
         await session.closed.wait()
         if session.has_said_farewell:
-            await self._rows.delete_metadata(FAREWELLS + peering.id)
+            await self._rows.delete_farewell(peering.id)
 
     async def _delete_rows(self, peering: Peering) -> None:
         await self._core.raft.barrier()  # a cancelled session's proposals may still be in flight
@@ -197,7 +197,7 @@ class Streams:
         if self._rows.bundle(peering.name) is not None:
             await self._rows.delete_bundle(peering.name)
         if peering.state == PeeringState.DELETING:
-            await self._rows.delete_metadata(EXPIRIES + peering.id)
+            await self._rows.delete_token_expiry(peering.id)
             await self._rows.delete(peering.name)
 
     async def _say_farewell(self, farewell: Farewell) -> None:
@@ -206,7 +206,7 @@ class Streams:
         while not await self._has_told(farewell):
             await sleep(backoff_s(failures, FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX))
             failures += 1
-        await self._rows.delete_metadata(FAREWELLS + peering.id)
+        await self._rows.delete_farewell(peering.id)
 
     async def _has_told(self, farewell: Farewell) -> bool:
         for address in farewell.peering.dial_addresses:

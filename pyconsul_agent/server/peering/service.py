@@ -20,11 +20,10 @@ from pyconsul_agent.server.peering import identity
 from pyconsul_agent.server.peering.acceptor import Acceptor, exchange_secret
 from pyconsul_agent.server.peering.leader import Streams, new_link
 from pyconsul_agent.server.peering.port import PeeringPort
-from pyconsul_agent.server.peering.rows import SIGNING_KEY, PeeringRows, is_same_secret
+from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret
 from pyconsul_agent.server.peering.status import STORING_S_MAX
 from pyconsul_agent.server.peering.tokens import Tokens
 from pyconsul_agent.server.protocols import Remote
-from pyconsul_agent.state.system import SERVER_TOKEN
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.connect_ca import CASignRequest, IssuedCert
 from pyconsul_agent.structs.peering import Peering, PeeringRequest, PeeringSignRequest, PeeringState, StreamStatus
@@ -133,7 +132,7 @@ class PeeringService:
     async def sign(self, request: PeeringSignRequest) -> IssuedCert:
         """Sign a server's peering certificate on the leader. Raises RPCError for any other kind of certificate."""
         core, ca, bundle = self._core, self._connect.ca(), identity.own_bundle(self._core.store)
-        if not is_same_secret(self.rows.metadata(SIGNING_KEY), request.key):
+        if not is_same_secret(self.rows.signing_key(), request.key):
             raise PermissionDenied
         if ca is None or bundle is None:
             raise RPCError("Connect is not enabled")
@@ -148,12 +147,10 @@ class PeeringService:
 
     async def _sign_own(self, csr: str) -> IssuedCert:
         try:
-            request = PeeringSignRequest(csr=csr, key=self.rows.metadata(SIGNING_KEY))
+            request = PeeringSignRequest(csr=csr, key=self.rows.signing_key())
             return await self._remote(methods.PEERING_SIGN, request)
         except UnknownMethod:  # the leader is Consul, which stores a token for this purpose
-            return await self._remote(
-                methods.CONNECT_CA_SIGN, CASignRequest(csr=csr, token=self.rows.metadata(SERVER_TOKEN))
-            )
+            return await self._remote(methods.CONNECT_CA_SIGN, CASignRequest(csr=csr, token=self.rows.server_token()))
 
     # --- state ----------------------------------------------------------------------------------------------------
 

@@ -14,15 +14,17 @@ from pyconsul_agent.fsm.opaque.peering import ESTABLISH, EXCHANGE, GENERATE
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.shared import node_id_problem
+from pyconsul_agent.server.metadata_tables import PEERINGS_MAX
 from pyconsul_agent.server.peering import identity
 from pyconsul_agent.server.peering.dialer import DialFailed, exchange_secret
 from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX, gateway_addresses, peers_through_gateways
-from pyconsul_agent.server.peering.rows import SIGNING_KEY, Farewell, PeeringRows, is_same_secret, secret_step
+from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret, secret_step
 from pyconsul_agent.structs.base import instant
 from pyconsul_agent.structs.peering import (
     TOKEN_REFUSED,
     ExchangeOutcome,
     ExchangeRequest,
+    Farewell,
     Peering,
     PeeringRequest,
     PeeringState,
@@ -36,7 +38,6 @@ from pyconsul_agent.wire.peering import decode_token, encode_token, server_name
 
 TOKEN_LIFE_S = 24 * 3600
 FAREWELL_LIFE_S = 30 * 24 * 3600
-PEERINGS_MAX = 256
 ESTABLISH_S = 25.0
 """The time limit for establishing a peering, after which no more addresses are tried."""
 ROUTE_WAIT_S, ROUTE_RETRY_S = 5.0, 0.5
@@ -73,7 +74,7 @@ class Tokens:
         peering = self._check(request, dials=False) or Peering(id=core.env.uuid(), name=request.peer_name)
         peering, secret = replace(peering, meta=request.meta or peering.meta), core.env.uuid()
         # Replace the signing secret, which invalidates any copy on a stolen server.
-        await self._rows.put_metadata(SIGNING_KEY, core.env.uuid())
+        await self._rows.put_signing_key(core.env.uuid())
         # Store the expiry first, so that a token is never valid without one.
         await self._rows.put_token_expiry(peering.id, secret, core.agreed_time.estimate_s() + TOKEN_LIFE_S)
         await self._rows.put(peering, secret_step(peering.id, GENERATE, secret))

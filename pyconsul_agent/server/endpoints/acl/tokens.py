@@ -21,6 +21,7 @@ from pyconsul_agent.server.endpoints.acl.expanded import expanded
 from pyconsul_agent.server.endpoints.acl.shared import ACLFamily, ACLParts, linked
 from pyconsul_agent.server.endpoints.family import queries, serves
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
+from pyconsul_agent.server.metadata_tables import DELETED_INITIAL_TOKENS
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.store import Store, raw, row_id
 from pyconsul_agent.state.watch import WatchSet
@@ -46,7 +47,6 @@ from pyconsul_agent.structs.acl_requests import (
 )
 from pyconsul_agent.structs.base import Duration, GoTime, converted, duration, instant, unix_ns
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
 from pyconsul_agent.wire.go.gotypes import format_duration
 
 LIFETIME_MIN = duration(60.0)
@@ -55,9 +55,9 @@ INITIAL_NAMES = ("Master Token", "Initial Management Token")
 """The descriptions that Consul 1.10 and later versions, respectively, give the initial management token."""
 
 
-def deletion_mark(secret: str) -> str:
-    """Return the system metadata key that records the deletion of an initial management token."""
-    return f"pyconsul-deleted-token-{hashlib.sha256(raw(secret)).hexdigest()}"
+def secret_digest(secret: str) -> str:
+    """Return the row ID under which the deletion of an initial management token is recorded."""
+    return hashlib.sha256(raw(secret)).hexdigest()
 
 
 class Tokens(ACLFamily):
@@ -316,8 +316,7 @@ class Tokens(ACLFamily):
     async def remove(self, token: ACLToken) -> None:
         """Delete a token. The deletion of a configured token is recorded first, so that it is not recreated."""
         if token.description in INITIAL_NAMES or token.secret_id == self._initial_management:
-            mark = SystemMetadataEntry(key=deletion_mark(token.secret_id), value="true")
-            await propose(self._proposer, CommandType.SYSTEM_METADATA, SystemMetadataRequest(op="upsert", entry=mark))
+            await DELETED_INITIAL_TOKENS.put(self._proposer, "true", secret_digest(token.secret_id))
         body = ACLTokenBatchDeleteRequest(token_ids=(token.accessor_id,))
         await propose(self._proposer, CommandType.ACL_TOKEN_DELETE, body)
 

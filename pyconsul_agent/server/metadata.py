@@ -1,0 +1,140 @@
+"""Typed access to system metadata, where pyconsul keeps its own replicated state.
+
+Consul servers apply, snapshot and restore system metadata without interpreting it, and no endpoint exposes it. The
+tables are declared in `metadata_tables.py`. This is the only module that proposes a system metadata command.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from pyconsul_agent.record import Record
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.state.store import Store, Tables
+from pyconsul_agent.state.system import SYSTEM_METADATA
+from pyconsul_agent.state.table import fold
+from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
+from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
+
+ValueT = TypeVar("ValueT")
+
+
+class Codec(Record, Generic[ValueT]):
+    """Converts between a table's values and the stored text. `name` describes the encoding in the manual."""
+
+    name: str
+    encode: Callable[[ValueT], str]
+    decode: Callable[[str], ValueT]
+
+
+class MetadataTable(Generic[ValueT]):
+    """The rows of system metadata whose keys are `prefix` followed by a row ID.
+
+    A table with a single row uses the empty ID, and has no `id_name`. `content`, `bound` and `on_restore` are the
+    table's description in the manual.
+    """
+
+    def __init__(
+        self, prefix: str, codec: Codec[ValueT], *, id_name: str = "", content: str, bound: str, on_restore: str
+    ) -> None:
+        self.prefix = prefix
+        self.codec = codec
+        self.id_name = id_name
+        self.content = content
+        self.bound = bound
+        self.on_restore = on_restore
+        self._folded_prefix = fold(prefix)
+
+    def entry(self, tables: Tables, row_id: str = "") -> SystemMetadataEntry | None:
+        """Return a row without decoding it, or None. IDs are case-insensitive."""
+        return tables.system_metadata.get(fold(self.prefix + row_id) if row_id else self._folded_prefix)
+
+    def entries(self, tables: Tables, id_prefix: str = "") -> list[SystemMetadataEntry]:
+        """Return the rows whose IDs start with `id_prefix` without decoding them, sorted by ID."""
+        return tables.system_metadata.scan(fold(self.prefix + id_prefix))
+
+    def ids(self, tables: Tables) -> list[str]:
+        """Return the IDs of all rows, sorted."""
+        return [entry.key[len(self.prefix) :] for entry in self.entries(tables)]
+
+    def get(self, tables: Tables, row_id: str = "") -> ValueT | None:
+        """Return a row's value, or None if there is no such row."""
+        entry = self.entry(tables, row_id)
+        return None if entry is None else self.codec.decode(entry.value)
+
+    def values(self, tables: Tables) -> list[ValueT]:
+        """Return all values, sorted by ID. Use a `CachedReader` to do this often."""
+        return [self.codec.decode(entry.value) for entry in self.entries(tables)]
+
+    async def put(self, proposer: Proposer, value: ValueT, row_id: str = "") -> None:
+        """Create or replace a row. Must run on the leader. Raises RPCError."""
+        entry = SystemMetadataEntry(key=self.prefix + row_id, value=self.codec.encode(value))
+        await propose(proposer, CommandType.SYSTEM_METADATA, SystemMetadataRequest(op="upsert", entry=entry))
+
+    async def delete(self, proposer: Proposer, row_id: str = "") -> None:
+        """Delete a row, whether or not it exists. Must run on the leader. Raises RPCError."""
+        entry = SystemMetadataEntry(key=self.prefix + row_id)
+        await propose(proposer, CommandType.SYSTEM_METADATA, SystemMetadataRequest(op="delete", entry=entry))
+
+
+class CachedReader(Generic[ValueT]):
+    """Reads a table repeatedly, and decodes only the rows that have changed since the previous read.
+
+    Decoding every row after each write would take quadratic time when many rows change, as in a large outage.
+    """
+
+    def __init__(self, table: MetadataTable[ValueT], store: Store) -> None:
+        self._table = table
+        self._store = store
+        self._decoded: dict[str, ValueT] = {}
+        """The values of the previous read, keyed by their stored text."""
+        self._entries: list[SystemMetadataEntry] = []
+        self._values: list[ValueT] = []
+
+    def get(self) -> ValueT | None:
+        """Return the value of a table with a single row, or None."""
+        entry = self._table.entry(self._store.tables)
+        return None if entry is None else self._decode([entry])[0]
+
+    def values(self) -> list[ValueT]:
+        """Return all values, sorted by ID."""
+        return self._decode(self._table.entries(self._store.tables))
+
+    def oldest_first(self, id_prefix: str = "") -> list[ValueT]:
+        """Return the values whose IDs start with `id_prefix`, in the order of their creation."""
+        entries = self._table.entries(self._store.tables, id_prefix)
+        return self._decode(sorted(entries, key=lambda entry: entry.create_index))
+
+    def _decode(self, entries: list[SystemMetadataEntry]) -> list[ValueT]:
+        if entries != self._entries:
+            known, decode = self._decoded, self._table.codec.decode
+            texts = [entry.value for entry in entries]
+            self._decoded = {text: known[text] if text in known else decode(text) for text in texts}
+            self._entries, self._values = entries, [self._decoded[text] for text in texts]
+        return list(self._values)
+
+
+class MetadataOperation(Record, kw_only=True):
+    """State that is written by a system metadata operation of pyconsul's own, and stored outside the metadata rows.
+
+    The command is marked as optional, so a Consul server that does not know the operation skips it.
+    """
+
+    name: str
+    encoding: str
+    content: str
+    bound: str
+    on_restore: str
+
+    async def apply(self, proposer: Proposer, *, value: str = "", index: int = 0) -> None:
+        """Commit the operation with its arguments. Must run on the leader. Raises RPCError."""
+        entry = SystemMetadataEntry(value=value, modify_index=index) if value or index else None
+        request = SystemMetadataRequest(op=self.name, entry=entry)
+        await propose(proposer, CommandType.SYSTEM_METADATA | IGNORE_UNKNOWN, request)
+
+
+def metadata_version(store: Store) -> tuple[int, int]:
+    """Return a value that changes whenever any table does, including by a restore."""
+    return store.generation, store.index(SYSTEM_METADATA)

@@ -1,0 +1,221 @@
+"""Declares the replicated state that pyconsul stores in addition to Consul's tables.
+
+`scripts/reference` generates docs/reference/stored-state.md from these declarations. A key or an encoding is part of
+the data format: once released, it changes only with a migration.
+"""
+
+from __future__ import annotations
+
+import base64
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from pyconsul_agent.server.history import setting
+from pyconsul_agent.server.metadata import Codec, MetadataOperation, MetadataTable
+from pyconsul_agent.state import system
+from pyconsul_agent.structs.base import GoStruct
+from pyconsul_agent.structs.key_expiry import KEYS_AGED
+from pyconsul_agent.structs.notifications import Incident
+from pyconsul_agent.structs.peering import Farewell, TokenExpiry
+from pyconsul_agent.wire.go import gojson, gojson_reader
+
+if TYPE_CHECKING:  # the codecs import these modules at their first use, because many servers never need them
+    from pyconsul_agent.structs.backups import BackupKey
+    from pyconsul_agent.structs.enrollment import Departures, Machine, StoredJoinToken, Trust
+
+StructT = TypeVar("StructT", bound=GoStruct)
+
+INCIDENTS_MAX = 1000
+JOIN_TOKENS_MAX = 1024
+KEPT_PREFIXES_MAX = 256
+KEPT_PREFIX_BYTES_MAX = 1024
+PEERINGS_MAX = 256
+
+FROM_SNAPSHOT = "replaced by the snapshot's"
+
+
+def go_json(form: type[StructT]) -> Codec[StructT]:
+    """Return the codec for new tables: a struct as one JSON object."""
+    return Codec("JSON", _encode_json, lambda text: _decode_json(form, text))
+
+
+def _encode_json(value: GoStruct) -> str:
+    return gojson.encode(value).decode()
+
+
+def _decode_json(form: type[StructT], text: str) -> StructT:
+    return gojson_reader.decode(form, gojson_reader.parse(text.encode()))
+
+
+def _decode_backup_key(text: str) -> BackupKey:
+    from pyconsul_agent.structs.backups import BackupKey
+
+    return _decode_json(BackupKey, text)
+
+
+def _enrollment_json(struct_name: str) -> Codec[Any]:
+    def encode(row: GoStruct) -> str:
+        from pyconsul_agent.wire.enrollment import encode_row
+
+        return encode_row(row)
+
+    def decode(text: str) -> Any:
+        from pyconsul_agent.structs import enrollment
+        from pyconsul_agent.wire.enrollment import decode_row
+
+        return decode_row(getattr(enrollment, struct_name), text)
+
+    return Codec("JSON, with newer fields in a second object", encode, decode)
+
+
+def _encode_farewell(farewell: Farewell) -> str:
+    from pyconsul_agent.wire.peering import FAREWELL
+
+    return base64.b64encode(FAREWELL.encode(farewell)).decode()
+
+
+def _decode_farewell(text: str) -> Farewell:
+    from pyconsul_agent.wire.peering import FAREWELL
+
+    return FAREWELL.decode(base64.b64decode(text))
+
+
+def _encode_token_expiry(expiry: TokenExpiry) -> str:
+    return f"{expiry.secret_digest} {expiry.expires_at_s}"
+
+
+def _decode_token_expiry(text: str) -> TokenExpiry:
+    digest, _, seconds = text.partition(" ")
+    return TokenExpiry(digest, int(seconds))
+
+
+TEXT: Codec[str] = Codec("text", str, str)
+
+# --- enrollment -------------------------------------------------------------------------------------------------------
+
+TRUST: MetadataTable[Trust] = MetadataTable(
+    "pyconsul-enrollment/trust",
+    _enrollment_json("Trust"),
+    content="The trust record: CAs, gossip keys, token seeds, and the keys of servers and removed machines",
+    bound="one row",
+    on_restore="the leader writes its own copy back if the snapshot's is older or belongs to another cluster",
+)
+MACHINES: MetadataTable[Machine] = MetadataTable(
+    "pyconsul-enrollment/machine/",
+    _enrollment_json("Machine"),
+    id_name="NAME",
+    content="An enrolled machine",
+    bound="one row for each machine, until it is retired or removed",
+    on_restore="the leader resets the rows to the servers' own copy of the machine list",
+)
+JOIN_TOKENS: MetadataTable[StoredJoinToken] = MetadataTable(
+    "pyconsul-enrollment/join/",
+    _enrollment_json("StoredJoinToken"),
+    id_name="ID",
+    content="A join token, with a digest of its secret",
+    bound=f"{JOIN_TOKENS_MAX:,} rows",
+    on_restore="revoked if the snapshot has an older trust record, except for current ephemeral tokens",
+)
+DEPARTURES: MetadataTable[Departures] = MetadataTable(
+    "pyconsul-enrollment/departures",
+    _enrollment_json("Departures"),
+    content="The record of retired machines",
+    bound="one row",
+    on_restore="the leader writes the servers' own copy back if that is newer",
+)
+BACKUP_KEY = MetadataTable(
+    "pyconsul-enrollment/backup-key",
+    Codec("JSON", _encode_json, _decode_backup_key),
+    content="The key that encrypts backups",
+    bound="one row",
+    on_restore="the leader writes its own copy back if the snapshot's is older or belongs to another cluster",
+)
+
+# --- history and notifications ----------------------------------------------------------------------------------------
+
+KEPT_VALUES = MetadataTable(
+    "pyconsul-history/kept-values",
+    Codec("JSON, with hexadecimal prefixes", setting.Setting.encode, setting.decode),
+    content="The key prefixes whose values the history keeps",
+    bound=f"one row with {KEPT_PREFIXES_MAX} prefixes of {KEPT_PREFIX_BYTES_MAX:,} bytes",
+    on_restore=f"{FROM_SNAPSHOT}; if it has none, the leader writes the current setting back",
+)
+INCIDENTS = MetadataTable(
+    "pyconsul-notifications/",
+    go_json(Incident),
+    id_name="RECEIVER/ID",
+    content="An incident, and what its receiver has been sent",
+    bound=f"{INCIDENTS_MAX:,} rows for each receiver",
+    on_restore="the leader writes back the incidents whose resolution a receiver still expects",
+)
+
+# --- peering ----------------------------------------------------------------------------------------------------------
+
+PEERING_SIGNING_KEY = MetadataTable(
+    "pyconsul-peering/signing-key",
+    TEXT,
+    content="The key for `Peering.Sign`. Each new peering token replaces it",
+    bound="one row",
+    on_restore=FROM_SNAPSHOT,
+)
+PEERING_TOKEN_EXPIRIES = MetadataTable(
+    "pyconsul-peering/token/",
+    Codec("two words", _encode_token_expiry, _decode_token_expiry),
+    id_name="ID",
+    content="The digest of a peering token's secret, and when the token expires",
+    bound=f"one row for each of at most {PEERINGS_MAX} peerings",
+    on_restore=FROM_SNAPSHOT,
+)
+DELETED_PEERINGS = MetadataTable(
+    "pyconsul-peering/deleted/",
+    Codec("protobuf in base64", _encode_farewell, _decode_farewell),
+    id_name="ID",
+    content="A deleted peering with its secret",
+    bound="one row for each deletion, until the peer is notified or 30 days have passed",
+    on_restore=FROM_SNAPSHOT,
+)
+
+# --- ACLs and features ------------------------------------------------------------------------------------------------
+
+DELETED_INITIAL_TOKENS = MetadataTable(
+    "pyconsul-deleted-token-",
+    TEXT,
+    id_name="DIGEST",
+    content="Marks a deleted initial management token, so that no leader creates it again",
+    bound="one row for each such deletion",
+    on_restore=FROM_SNAPSHOT,
+)
+SERVER_TOKEN = MetadataTable(
+    system.SERVER_TOKEN,
+    TEXT,
+    content="The token with which Consul servers request their certificates. Consul defines this row",
+    bound="one row",
+    on_restore=FROM_SNAPSHOT,
+)
+VIRTUAL_IPS = MetadataTable(
+    system.VIRTUAL_IPS,
+    TEXT,
+    content="Enables virtual IPs. Consul defines this row",
+    bound="one row",
+    on_restore=FROM_SNAPSHOT,
+)
+GATEWAY_VIRTUAL_IPS = MetadataTable(
+    system.GATEWAY_VIRTUAL_IPS,
+    TEXT,
+    content="Enables virtual IPs for the services of terminating gateways. Consul defines this row",
+    bound="one row",
+    on_restore=FROM_SNAPSHOT,
+)
+NODE_INDEXES = MetadataOperation(
+    name=system.NODE_INDEXES,
+    encoding="a row in the index table",
+    content="Gives the services of each node their own query index",
+    bound="one row",
+    on_restore=FROM_SNAPSHOT,
+)
+KEY_AGES = MetadataOperation(
+    name=KEYS_AGED,
+    encoding="extra fields in the key's snapshot record",
+    content="How much of an expiring key's lifetime has passed",
+    bound="one timer for each expiring key",
+    on_restore="timers resume from the snapshot's last checkpoint",
+)
