@@ -15,6 +15,7 @@ from collections.abc import Callable, Hashable, Mapping
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import MutableRecord, Record, field, fields, is_record
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.requests import QueryOptions
@@ -67,8 +68,7 @@ class Entry(MutableRecord, eq=False):
 
     key: bytes
     refreshed: bool
-    tokens: float
-    tokens_at: float
+    fetch_limit: TokenBucket
     used_at: float
     value: object = None
     rendering: LastRendering = field(default_factory=LastRendering)
@@ -145,7 +145,8 @@ class Table:
 
     def add(self, key: bytes, now: float, *, refreshed: bool) -> tuple[Entry, list[Entry]]:
         """Add an entry without a value. Return it, and the entries that were evicted to make room."""
-        entry = Entry(key, refreshed, float(self._limits.entry_fetch_max_burst), now, now)
+        fetch_limit = TokenBucket(self._limits.entry_fetch_rate, self._limits.entry_fetch_max_burst, now)
+        entry = Entry(key, refreshed, fetch_limit, now)
         entry.highest_index = self._highest_indexes.pop(key, 0)
         self._entries[key] = entry
         self.bytes_kept += entry.weight
@@ -202,15 +203,11 @@ class Table:
 
     def pause_s(self, entry: Entry, now: float) -> float:
         """Return how long `entry_fetch_rate` delays a fetch. 0.0 means that it may start and has been counted."""
-        rate, burst = self._limits.entry_fetch_rate, float(self._limits.entry_fetch_max_burst)
-        if rate == float("inf"):
+        rate = self._limits.entry_fetch_rate
+        entry.fetch_limit.limit(rate, self._limits.entry_fetch_max_burst, now)  # a reload may have changed them
+        if entry.fetch_limit.take(now):
             return 0.0
-        entry.tokens = min(burst, entry.tokens + max(0.0, now - entry.tokens_at) * rate)
-        entry.tokens_at = now
-        if entry.tokens >= 1.0 - 1e-9:
-            entry.tokens -= 1.0
-            return 0.0
-        return (1.0 - entry.tokens) / rate if rate > 0 else BACKOFF_MAX_S
+        return entry.fetch_limit.wait_s(1.0) if rate > 0 else BACKOFF_MAX_S
 
 
 def encoded_bytes(value: object) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.client.server_list import ServerList
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
@@ -55,14 +56,14 @@ class LeaderHint:
 
     async def run(self) -> None:
         """Look up the leader on demand, until cancelled."""
-        pause_s = PAUSE_MIN_S
+        failures = 0
         while True:
             await self._wanted.wait()
-            await sleep(pause_s)
+            await sleep(backoff_s(failures, PAUSE_MIN_S, PAUSE_MAX_S))
             self.leader = await self._look_up()
             self.last_known = self.leader or self.last_known
             self._wanted.clear()
-            pause_s = PAUSE_MIN_S if self.leader is not None else min(2 * pause_s, PAUSE_MAX_S)
+            failures = 0 if self.leader is not None else failures + 1
 
     async def _look_up(self) -> ServerAddress | None:
         # Followers keep reporting a frozen leader until their election timeout, and may report a leader that a firewall

@@ -16,10 +16,10 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import NoServers, RPCError, RPCRateExceeded, UnknownMember, UnknownMethod
+from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER, USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.runtime.gossip.member import LanMember, MemberConfig, lan_pool
 from pyconsul_agent.runtime.gossip.pool import PoolEvent
-from pyconsul_agent.runtime.rate import TokenBucket
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import IDLE_ON_CLIENT_S, IDLE_STREAMS_ON_CLIENT, RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.shared_waits import SharedWaits

@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.runtime.rate import TokenBucket
+from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.runtime.rpc.pool import RPCPool
 from pyconsul_agent.runtime.rpc.relay import Relay
 from pyconsul_agent.structs.methods import KVS_APPLY, Method

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RETRY_ELSEWHERE, RETRY_LATER, RPCError
+from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import Record
-from pyconsul_agent.runtime.rate import TokenBucket
 from pyconsul_agent.telemetry.log_limits import LimitLog
 from pyconsul_agent.telemetry.meters import RPCMeter
 

@@ -28,6 +28,7 @@ from h2.settings import SettingCodes, Settings
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError
+from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.runtime.rpc.mux import close_writer
 
 READ_BYTES = 4096
@@ -75,8 +76,7 @@ class HTTP2Connection:
         }
         self.h2.local_settings = Settings(client=is_client, initial_values=limits)
         self.h2.decoder.max_header_list_size = HEADER_BYTES_MAX
-        self._budget = FRAMES_BURST
-        self._budget_at = clock.monotonic()
+        self._frame_limit = TokenBucket(FRAMES_PER_S, FRAMES_BURST, clock.monotonic())
         self._lengths = _Lengths(0 if is_client else PREFACE_BYTES)
         self._waiting: dict[int, asyncio.Future[None]] = {}
         self._flushing = asyncio.Lock()
@@ -126,8 +126,8 @@ class HTTP2Connection:
         except ProtocolError as error:
             await self._farewell()
             raise DecodeError(f"HTTP/2: {type(error).__name__}: {error}") from error
-        self._pay(events)
-        if self._budget < 0:
+        self._count_frames(events)
+        if self._frame_limit.is_overdrawn:
             self.h2.close_connection(ErrorCodes.ENHANCE_YOUR_CALM)
             await self._farewell()
             raise DecodeError("HTTP/2: too many frames that carry no useful data")
@@ -150,11 +150,9 @@ class HTTP2Connection:
                     self._wake(event.stream_id)
                 self._on_event(event)
 
-    def _pay(self, events: Sequence[Event]) -> None:
-        now = self._clock.monotonic()
-        self._budget = min(FRAMES_BURST, self._budget + (now - self._budget_at) * FRAMES_PER_S)
-        self._budget_at = now
-        self._budget -= sum(1 for event in events if not (isinstance(event, DataReceived) and event.data))
+    def _count_frames(self, events: Sequence[Event]) -> None:
+        frames = sum(1 for event in events if not (isinstance(event, DataReceived) and event.data))
+        self._frame_limit.spend(frames, self._clock.monotonic())
 
     async def _farewell(self) -> None:
         """Try to send the GOAWAY frame with the reason. The peer may not be reading."""
@@ -199,7 +197,7 @@ class HTTP2Connection:
             raise ConnectionLost(f"stream closed: {error}") from error
         except TimeoutError:
             raise ConnectionLost("the peer is not reading from the connection") from None
-        self._budget = min(FRAMES_BURST, self._budget + FRAMES_PER_MESSAGE)
+        self._frame_limit.refund(FRAMES_PER_MESSAGE)
         self._pass_on()
 
     async def _room(self, stream: int) -> None:

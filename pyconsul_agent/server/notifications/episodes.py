@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.server.notifications.problems import is_worse
 from pyconsul_agent.structs.notifications import Problem
@@ -82,7 +83,7 @@ class Episodes:
         if episode is None or episode.good_since is None:
             return False
         first_s = min(max(self._after_s, CALM_S_MIN), CALM_S_MAX)
-        return now - episode.good_since >= min(first_s * 2.0 ** min(episode.incidents - 1, 10), CALM_S_MAX)
+        return now - episode.good_since >= backoff_s(episode.incidents - 1, first_s, CALM_S_MAX)
 
     def _age(self, key: Key, episode: Episode, now: float) -> None:
         if episode.good_since is None:

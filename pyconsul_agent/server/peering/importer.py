@@ -9,6 +9,7 @@ from pyconsul_agent.env.pacing import paced
 from pyconsul_agent.env.tasks import all_of
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.shared import propose
@@ -50,7 +51,7 @@ class Importer:
         self._gate = VersionGate(core.config.presented, lambda: core.datacenters.servers_in(core.config.datacenter))
         self._sizes: dict[str, tuple[int, int]] | None = None
         """The instance count and total size in bytes of each imported service."""
-        self._budget, self._budget_at = WRITES_BURST, core.env.clock.monotonic()
+        self._write_limit = TokenBucket(WRITES_PER_S, WRITES_BURST, core.env.clock.monotonic())
 
     async def apply(self, resources: Sequence[Resource]) -> None:
         """Apply a batch of resources from `PeerStream.take_resources`."""
@@ -149,12 +150,12 @@ class Importer:
             # compat: Consul stores it. Proxies would then accept the peer's certificates as those of local services.
             await self._set_roots(roots)
         elif peering is not None and (bundle != self._rows.bundle(self._peer) or roots != peering.peer_ca_pems):
-            await self._pay(WRITES_PER_BATCH)
+            await self._throttle(WRITES_PER_BATCH)
             await self._rows.put_bundle(bundle)
 
     async def _set_roots(self, roots: tuple[str, ...]) -> None:
         """Replace only the roots by which a dialer verifies the peer's servers."""
-        await self._pay(WRITES_PER_BATCH)
+        await self._throttle(WRITES_PER_BATCH)
         peering = self._rows.with_id(self._id)
         if peering is not None and peering.dial_addresses and not peering.has_ended and roots != peering.peer_ca_pems:
             await self._rows.put(replace(peering, peer_ca_pems=roots))
@@ -162,7 +163,7 @@ class Importer:
     async def _addresses(self, addresses: tuple[str, ...]) -> None:
         if len(addresses) > ADDRESSES_MAX or any(map(address_problem, addresses)):
             raise StreamError(f"the peer sent an invalid server address, or more than {ADDRESSES_MAX} addresses")
-        await self._pay(WRITES_PER_BATCH)
+        await self._throttle(WRITES_PER_BATCH)
         peering = self._rows.with_id(self._id)
         if peering is not None and addresses and set(addresses) != set(peering.peer_server_addresses or ()):
             await self._rows.put(replace(peering, peer_server_addresses=addresses))
@@ -187,7 +188,7 @@ class Importer:
         """Propose commands in order, one batch at a time, so that local writes never wait behind a long queue."""
         remaining = iter(commands)
         while batch := list(islice(remaining, WRITES_PER_BATCH)):
-            await self._pay(len(batch))
+            await self._throttle(len(batch))
             await all_of([self._propose(command) for command in batch])
 
     async def _propose(self, command: Command) -> None:
@@ -196,9 +197,7 @@ class Importer:
         else:
             await propose(self._core.raft, CommandType.DEREGISTER, command)
 
-    async def _pay(self, writes: int) -> None:
-        now = self._core.env.clock.monotonic()
-        self._budget = min(WRITES_BURST, self._budget + (now - self._budget_at) * WRITES_PER_S) - writes
-        self._budget_at = now
-        if self._budget < 0:
-            await sleep(-self._budget / WRITES_PER_S)
+    async def _throttle(self, writes: int) -> None:
+        self._write_limit.spend(writes, self._core.env.clock.monotonic())
+        if self._write_limit.is_overdrawn:
+            await sleep(self._write_limit.wait_s())

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 
 from pyconsul_agent.errors import ConsulError, DecodeError
+from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import Record
 from pyconsul_agent.wire.grpc import Status
 from pyconsul_agent.wire.peering import (
@@ -81,8 +82,8 @@ class PeerStream:
         self._inbox_bytes = 0
         self._outgoing: list[bytes] = []
         self._is_ending = False
-        self._heard_at = self._budget_at = self._heartbeat_at = now
-        self._budget = MESSAGES_BURST
+        self._heard_at = self._heartbeat_at = now
+        self._message_limit = TokenBucket(MESSAGES_PER_S, MESSAGES_BURST, now)
         for type_url in self._wanted_types:
             self._send(StreamMessage(request=Request(peer_id=remote_id, type_url=type_url)))
 
@@ -90,9 +91,8 @@ class PeerStream:
 
     def receive(self, data: bytes, now: float) -> StreamMessage:
         """Process a message from the peer, and return it decoded. Raises StreamError."""
-        self._budget = min(MESSAGES_BURST, self._budget + (now - self._budget_at) * MESSAGES_PER_S) - 1
-        self._heard_at = self._budget_at = now
-        if self._budget < 0:
+        self._heard_at = now
+        if not self._message_limit.take(now):
             raise StreamError(f"the peer is sending more than {MESSAGES_PER_S:.0f} messages a second")
         try:
             message = STREAM_MESSAGE.decode(data)

@@ -17,6 +17,7 @@ ALLOWED: dict[str, set[str]] = {
     "bounded": set(),
     "hostport": set(),
     "patterns": set(),
+    "rate": set(),
     "record": set(),
     "structs": {"errors", "version"},
     "wire": {"structs", "errors", "version"},
@@ -162,7 +163,7 @@ FOLDERS: dict[str, set[str]] = {
     "sim.raft": {"sim"},
     "wire.go": set(),
 }
-FOR_EVERYBODY = {"backoff", "bounded", "hostport", "patterns", "record"}
+FOR_EVERYBODY = {"backoff", "bounded", "hostport", "patterns", "rate", "record"}
 SEES_EVERYTHING = {"sim", "simulate", "__main__", "__init__"}
 PURE = {"structs", "wire", "swim", "serf", "raft", "state", "fsm", "acl", "query", "watch", "xds"}
 PURE_MODULES = {

@@ -1,0 +1,73 @@
+"""The token bucket behind every rate limit. The caller supplies the time."""
+
+from __future__ import annotations
+
+from math import inf
+
+ROUNDING = 1e-9
+"""A caller that has waited exactly `wait_s` may find this much less than a whole token."""
+
+
+class TokenBucket:
+    """A token bucket that starts full.
+
+    A negative or infinite rate means no limit, and a rate of 0 allows only the initial burst.
+    """
+
+    __slots__ = ("_burst", "_filled", "_rate", "_tokens")
+
+    def __init__(self, rate: float, burst: float, now: float) -> None:
+        self._rate = rate
+        self._burst = max(burst, 0)
+        self._tokens = float(self._burst)
+        self._filled = now
+
+    @property
+    def unlimited(self) -> bool:
+        """Whether rate limiting is disabled."""
+        return not 0 <= self._rate < inf
+
+    @property
+    def is_overdrawn(self) -> bool:
+        """Whether `spend` has consumed more tokens than the bucket had."""
+        return self._tokens < 0
+
+    def take(self, now: float) -> bool:
+        """Consume one token. Return False if none is available."""
+        if not 0 <= self._rate < inf:
+            return True
+        self._fill(now)
+        if self._tokens < 1.0 - ROUNDING:
+            return False
+        self._tokens = max(0.0, self._tokens - 1.0)
+        return True
+
+    def spend(self, tokens: float, now: float) -> None:
+        """Consume tokens for work that is already done, even if that overdraws the bucket."""
+        if not self.unlimited:
+            self._fill(now)
+            self._tokens -= tokens
+
+    def refund(self, tokens: float) -> None:
+        """Add tokens, up to the burst size."""
+        self._tokens = min(float(self._burst), self._tokens + tokens)
+
+    def wait_s(self, tokens: float = 0.0) -> float:
+        """Return how long after the last `take` or `spend` the bucket holds `tokens`, which may be infinite."""
+        if self.unlimited or self._tokens >= tokens:
+            return 0.0
+        return (tokens - self._tokens) / self._rate if self._rate > 0 else inf
+
+    def limit(self, rate: float, burst: float, now: float) -> None:
+        """Apply new limits from `now` on. Existing tokens are kept, up to the new burst size."""
+        if self.unlimited:
+            self._tokens = float(max(burst, 0))
+        else:
+            self._fill(now)
+            self._tokens = min(self._tokens, float(max(burst, 0)))
+        self._rate, self._burst, self._filled = rate, max(burst, 0), now
+
+    def _fill(self, now: float) -> None:
+        elapsed = max(0.0, now - self._filled)
+        self._tokens = min(float(self._burst), self._tokens + elapsed * self._rate)
+        self._filled = max(self._filled, now)
