@@ -9,6 +9,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from itertools import count
 
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
@@ -139,19 +140,18 @@ async def join_until_done(join: Join, addresses: Sequence[str], rules: RetryRule
     The pause grows until it reaches the interval. Attempts before that point do not count against either limit.
     """
     attempt = 0
-    pause_s = min(FIRST_PAUSE_S, rules.interval_s)
-    while True:
+    for failures in count():
         try:
             await join_once(join, addresses, log, pool=pool)
             return
         except JoinFailed as error:
+            pause_s = backoff_s(failures, FIRST_PAUSE_S, rules.interval_s, growth=PAUSE_GROWTH)
             if pause_s >= rules.interval_s:
                 attempt += 1
             if rules.attempts_max and attempt > rules.attempts_max:
                 raise JoinFailed(f"agent: max join {pool.upper()} retry exhausted, exiting") from error
             log.warn("Join cluster failed, will retry", cluster=pool.upper(), retry_interval=f"{pause_s:.3g}s")
             await sleep(pause_s)
-            pause_s = min(pause_s * PAUSE_GROWTH, rules.interval_s)
 
 
 async def join_when_stranded(
