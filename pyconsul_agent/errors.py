@@ -16,6 +16,8 @@
     │   ├── Refused             by any agent: Forbidden, UnknownToken
     │   │   ├── PermissionDenied  "Permission denied", by this agent
     │   │   └── TokenNotFound     "ACL not found", by this agent
+    │   ├── Unsupported         an agent or server is Consul or an older release, and lacks the feature
+    │   ├── LivenessUnknown     a machine may still be running
     │   ├── ACLsDisabled, UnknownMethod, NotRegistered, LeaderBusy
     │   ├── UnknownMember, UnknownQuery, UnknownEntryKind, LegacyIDRefused, BootstrapOver
     │   └── TooManyCalls        by any agent; SigningRateLimited
@@ -39,6 +41,8 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Self
+
+from pyconsul_agent.error_codes import ErrorCode, find_code, sent_code
 
 
 @contextmanager
@@ -86,9 +90,11 @@ class ConfigError(ConsulError):
 class RPCError(ConsulError):
     """An error returned to an RPC caller. `str(error)` is sent on the wire, and clients match on it.
 
-    Only the message is transmitted. `RPCError(text)` uses `_class_of` to restore the appropriate subclass, so that
-    callers do not need to inspect the message.
+    Consul transmits only the message, so `RPCError(text)` returns the subclass that the message indicates. A subclass
+    that pyconsul defines has an `error_code`, which is sent with the message (see `error_codes.py`).
     """
+
+    error_code = ""
 
     def __new__(cls, *arguments: object, **named: object) -> Self:
         kind: Any = _class_of(str(arguments[0])) if cls is RPCError and arguments else cls
@@ -126,6 +132,18 @@ class Forbidden(Refused):
 
 class UnknownToken(Refused):
     """There is no such token."""
+
+
+class Unsupported(RPCError):
+    """The call needs a feature that an agent or a server lacks, because it is Consul or an older release."""
+
+    error_code = ErrorCode.UNSUPPORTED.value
+
+
+class LivenessUnknown(RPCError):
+    """The call is allowed only for a machine that is gone, and it is not certain yet that this one is."""
+
+    error_code = ErrorCode.LIVENESS_UNKNOWN.value
 
 
 class ACLsDisabled(RPCError):
@@ -234,34 +252,45 @@ UNSENT_PREFIX = "rpc error getting client: "
 If it appears later in a message, the failure happened on a later hop, after the call had left this agent.
 """
 
-_BY_PHRASE = (
-    ("ACL not found", UnknownToken),
-    ("Permission denied", Forbidden),
-    ("ACL support disabled", ACLsDisabled),
-    ("rpc: can't find", UnknownMethod),
-    ("Missing service registration", NotRegistered),
-    ("Unknown service", NotRegistered),
-    ("Unknown check", NotRegistered),
-    ("Rate limit reached, try again later", SigningRateLimited),
-    ("RPC rate limit exceeded", TooManyCalls),
-    (RETRY_ELSEWHERE, TooManyCalls),
-    (RETRY_LATER, LeaderBusy),
-    (str(NoLeader()), NoLeader),
-    ("please resubmit call for rechunking", Retryable),
-    (str(NoPathToDatacenter()), NoPathToDatacenter),
-    ("Query not found", UnknownQuery),
-    ("invalid config entry kind", UnknownEntryKind),
-    (".LegacyID: cannot set this field", LegacyIDRefused),
-    ("ACL bootstrap no longer allowed", BootstrapOver),
-)
+_CLASSES: dict[ErrorCode, type[RPCError]] = {
+    ErrorCode.UNKNOWN_TOKEN: UnknownToken,
+    ErrorCode.PERMISSION_DENIED: Forbidden,
+    ErrorCode.ACLS_DISABLED: ACLsDisabled,
+    ErrorCode.UNKNOWN_METHOD: UnknownMethod,
+    ErrorCode.NOT_REGISTERED: NotRegistered,
+    ErrorCode.SIGNING_RATE_LIMITED: SigningRateLimited,
+    ErrorCode.RPC_RATE_LIMITED: TooManyCalls,
+    ErrorCode.LEADER_BUSY: LeaderBusy,
+    ErrorCode.NO_LEADER: NoLeader,
+    ErrorCode.RECHUNKING: Retryable,
+    ErrorCode.NO_PATH_TO_DATACENTER: NoPathToDatacenter,
+    ErrorCode.UNKNOWN_QUERY: UnknownQuery,
+    ErrorCode.UNKNOWN_ENTRY_KIND: UnknownEntryKind,
+    ErrorCode.LEGACY_ID_REFUSED: LegacyIDRefused,
+    ErrorCode.BOOTSTRAP_OVER: BootstrapOver,
+    ErrorCode.UNSUPPORTED: Unsupported,
+    ErrorCode.LIVENESS_UNKNOWN: LivenessUnknown,
+    ErrorCode.STREAM_CLOSED: Disconnected,
+}
+"""The class for each cause. If a message indicates several causes, the first one here decides."""
+_BY_SENT_CODE = {kind.error_code: kind for kind in _CLASSES.values() if kind.error_code}
 
 
 def _class_of(text: str) -> type[RPCError]:
-    """Return the exception class for an RPC error message, based on the first phrase that matches."""
-    is_eof = text == "EOF" or text.endswith(": EOF") or "stream closed" in text or "session shutdown" in text
-    if text.startswith(UNSENT_PREFIX):
-        return _DisconnectedAtOnce if is_eof else Unsent
-    return next((kind for phrase, kind in _BY_PHRASE if phrase in text), Disconnected if is_eof else RPCError)
+    """Return the exception class for an RPC error message."""
+    if find_code(text, ErrorCode.CALL_NOT_SENT):
+        return _DisconnectedAtOnce if find_code(text, ErrorCode.STREAM_CLOSED) else Unsent
+    return next((kind for code, kind in _CLASSES.items() if find_code(text, code)), RPCError)
+
+
+def received_error(text: str, code: str) -> RPCError:
+    """Return the error for a message and the code that was sent with it. A code that is unknown here is ignored."""
+    return _BY_SENT_CODE.get(code, RPCError)(text)
+
+
+def as_rpc_error(error: ConsulError, prefix: str = "") -> RPCError:
+    """Return a new error as a remote caller would receive it."""
+    return received_error(f"{prefix}{error}", sent_code(error))
 
 
 class RaftError(ConsulError):

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from pyconsul_agent.agent.cache import HEALTH_NODES, Kind
 from pyconsul_agent.agent.proxy_reads import Answer, ProxyReads
 from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import RPCError, UnknownMethod
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs import methods
@@ -16,7 +17,7 @@ from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, Disco
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.intention import Intention, understood
 from pyconsul_agent.structs.methods import Method
-from pyconsul_agent.structs.peering import DISABLED, MESH_GATEWAY_KIND, IndexedPeerings
+from pyconsul_agent.structs.peering import MESH_GATEWAY_KIND, IndexedPeerings
 from pyconsul_agent.structs.requests import (
     DCSpecificRequest,
     QueryMeta,
@@ -107,7 +108,7 @@ class SiteReads:
             try:
                 reply: ReplyT = await self._call(method, replace(asked, min_query_index=index))
             except RPCError as error:
-                if not isinstance(error, UnknownMethod) and DISABLED not in str(error):
+                if not isinstance(error, UnknownMethod) and not has_code(error, ErrorCode.PEERING_DISABLED):
                     raise
                 if last is None or last.index:
                     return method.reply()

@@ -12,6 +12,7 @@ from urllib.parse import quote, unquote
 from pyconsul_agent import patterns
 from pyconsul_agent.api.durations import Duration, seconds_of
 from pyconsul_agent.api.errors import APIError
+from pyconsul_agent.error_codes import CODE_HEADER
 
 NOT_FOUND = 404
 ENDLESS = ("/v1/agent/monitor", "/v1/agent/metrics/stream")
@@ -40,6 +41,8 @@ class Reply:
     """
     default_policy: str = field(default="", compare=False, repr=False)
     """The agent's default ACL policy, if the response includes it."""
+    error_code: str = field(default="", compare=False, repr=False)
+    """The code of an error that pyconsul defines. Consul's errors have only a message."""
 
     def json(self) -> Any:
         """Decode the body as JSON. Raises APIError if it is not valid JSON."""
@@ -78,7 +81,7 @@ def reply_of(status: int, header: Callable[[str], str | None], body: bytes) -> R
     is_filtered = header("X-Consul-Results-Filtered-By-ACLs") == "true"
     policy = header("X-Consul-Default-ACL-Policy") or ""
     hides = is_filtered or (None if policy == "deny" else False)
-    return Reply(status, index_of(header("X-Consul-Index")), body, hides, policy)
+    return Reply(status, index_of(header("X-Consul-Index")), body, hides, policy, header(CODE_HEADER) or "")
 
 
 def sendable(target: str, body: bytes) -> str:

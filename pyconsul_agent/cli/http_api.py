@@ -29,6 +29,7 @@ from pyconsul_agent.api.transports.blocking import FAILURES, PIECE_BYTES, HTTPTr
 from pyconsul_agent.cli.failures import failing
 from pyconsul_agent.cli.flags import SetupError, Value
 from pyconsul_agent.env.net_errors import tls_reason
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import ConfigError, ConsulError
 from pyconsul_agent.wire.go.gotypes import parse_bool
 
@@ -47,9 +48,10 @@ _SENT_EMPTY = {"separator", "segment", "loglevel", "reason", "source", "destinat
 class APIError(Exception):
     """A failed request, with the same message as Consul's Go client. `status` is 0 for transport errors."""
 
-    def __init__(self, text: str, status: int = 0) -> None:
+    def __init__(self, text: str, status: int = 0, error_code: str = "") -> None:
         super().__init__(text)
         self.status = status
+        self.error_code = error_code
 
 
 def call(make: Callable[P, Call[Any] | Coroutine[Any, Any, Any]], /, *values: P.args, **named: P.kwargs) -> Call[Any]:
@@ -215,7 +217,7 @@ class API:
     def _reason(self, error: Exception) -> str:
         if isinstance(error, http.client.RemoteDisconnected):
             return "EOF"
-        if "WRONG_VERSION_NUMBER" in str(error) or "record layer failure" in str(error):
+        if has_code(error, ErrorCode.TLS_NOT_SPOKEN):
             return "http: server gave HTTP response to HTTPS client"
         if isinstance(error, ssl.SSLError):
             doubted = isinstance(error, ssl.SSLCertVerificationError)
@@ -246,7 +248,7 @@ def _unexpected(status: int, body: bytes) -> str:
 def expect_ok(reply: Reply) -> Reply:
     """Return the reply, or raise APIError if its status is not 200."""
     if reply.status != 200:
-        raise APIError(_unexpected(reply.status, reply.body), reply.status)
+        raise APIError(_unexpected(reply.status, reply.body), reply.status, reply.error_code)
     return reply
 
 

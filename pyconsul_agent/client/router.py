@@ -16,6 +16,7 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import (
     ConsulError,
     Disconnected,
@@ -28,6 +29,7 @@ from pyconsul_agent.errors import (
     TooManyCalls,
     UnknownMethod,
     Unsent,
+    as_rpc_error,
 )
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
@@ -35,7 +37,6 @@ from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PING, Empty, Me
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryOptions, SnapshotRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 from pyconsul_agent.telemetry.log_limits import LimitLog
-from pyconsul_agent.wire import netrpc
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
@@ -230,7 +231,7 @@ class Router:
         except ConsulError as error:
             self._list.failed(server)
             if isinstance(error, NetError):
-                raise RPCError(str(error)) from error
+                raise as_rpc_error(error) from error
             raise
 
     # --- rebalance ------------------------------------------------------------------------------------------------
@@ -259,14 +260,14 @@ class Router:
 
 def _is_about_the_server(error: RPCError) -> bool:
     """Return whether the error may be specific to this server, so that another server might succeed."""
-    return isinstance(error, Unsent | Disconnected | Retryable | TooManyCalls) or str(error).endswith("i/o timeout")
+    return isinstance(error, Unsent | Disconnected | Retryable | TooManyCalls) or has_code(error, ErrorCode.IO_TIMEOUT)
 
 
 def _is_own_connection_lost(error: RPCError) -> bool:
     """Return whether this agent's own connection broke, rather than a connection used to forward the call."""
     if not isinstance(error, Disconnected):
         return False
-    return isinstance(error, Unsent) or str(error) == netrpc.call_failed(netrpc.EOF)
+    return isinstance(error, Unsent) or has_code(error, ErrorCode.OWN_CONNECTION_CLOSED)
 
 
 def _goes_to_leader(method: Method[RequestT, ReplyT], request: RequestT) -> bool:

@@ -27,6 +27,10 @@ PRIVATE = "PRIVATE KEY"
 LINE_CHARS = 64
 
 
+class UnreadableFile(ValueError):
+    """A file or directory cannot be opened. The message has its path."""
+
+
 def read_file(path: str) -> bytes:
     """Return a file's content. This is the `Read` for programs other than the agent."""
     with open(path, "rb") as file:
@@ -46,7 +50,7 @@ def read_pem(path: str, read: Read) -> str:
     try:
         data = read(path)
     except OSError as error:
-        raise ValueError(f"open {path}: {(error.strerror or str(error)).lower()}") from None
+        raise UnreadableFile(f"open {path}: {(error.strerror or str(error)).lower()}") from None
     text = plain_text(data)
     if text.count(BEGIN) > len(BLOCK.findall(text)):
         raise ValueError(f"{path} is damaged: a PEM block has no END line")
@@ -144,7 +148,7 @@ def _has_certificate(text: str) -> bool:
 
 def _files_below(folder: str) -> Iterator[str]:
     def fail(error: OSError) -> None:
-        raise ValueError(f"open {error.filename}: {(error.strerror or '').lower()}")
+        raise UnreadableFile(f"open {error.filename}: {(error.strerror or '').lower()}")
 
     for inside, _, names in os.walk(folder, onerror=fail):
         yield from (os.path.join(inside, name) for name in names)

@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.env.pem import Read, authorities, certificates, load_pair, pair
+from pyconsul_agent.env.pem import Read, UnreadableFile, authorities, certificates, load_pair, pair
 from pyconsul_agent.env.tls_client import outside_context, speak, verify_as_go
 from pyconsul_agent.env.tls_names import ClientContext
 from pyconsul_agent.errors import ConfigError
@@ -365,7 +365,7 @@ def _authorities_of(files: Files, path: str) -> list[bytes]:
     try:
         return authorities(path, bounded_reader(files))
     except ValueError as error:
-        about = f"Error loading from {path}" if str(error).startswith("open ") else "failed to parse PEM"
+        about = f"Error loading from {path}" if isinstance(error, UnreadableFile) else "failed to parse PEM"
         raise ConfigError(f"{about}: {error}") from None
 
 

@@ -15,6 +15,7 @@ from pyconsul_agent.api.connect.sockets import Address, shown
 from pyconsul_agent.api.errors import APIError, NoAnswer, is_passing
 from pyconsul_agent.api.transport import NOT_FOUND
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError
 from pyconsul_agent.proxy.config import Listener, ProxyConfig, from_registration
 
@@ -56,7 +57,7 @@ class Proxy:
                 return await self.apply(config)
             except (APIError, NoAnswer) as error:
                 may_pass = is_passing(error) if isinstance(error, APIError) else bool(logged)
-                if not may_pass or "Connect must be enabled" in str(error):
+                if not may_pass or has_code(error, ErrorCode.CONNECT_DISABLED):
                     raise
                 if str(error) != logged:
                     self._log.warn("Waiting for the CA", error=str(error))

@@ -28,6 +28,7 @@ from pyconsul_agent.errors import (
     Retryable,
     RPCError,
     Unsent,
+    as_rpc_error,
 )
 from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.runtime.rpc.decoded_replies import EqualReplies
@@ -131,7 +132,7 @@ class Dispatcher:
         try:
             outcome = await self._answer(endpoint, request, None)
         except RaftError as error:
-            raise RPCError(str(error)) from error
+            raise as_rpc_error(error) from error
         if not isinstance(outcome, _Remote):
             return outcome  # type: ignore[no-any-return]
         try:

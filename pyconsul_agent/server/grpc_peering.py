@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.opaque.peering import NAME
 from pyconsul_agent.record import replace
@@ -18,7 +19,7 @@ from pyconsul_agent.server.protocols import Remote
 from pyconsul_agent.state.store import raw
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.methods import Method
-from pyconsul_agent.structs.peering import TOKEN_REFUSED, IndexedMessages, PeeringRequest
+from pyconsul_agent.structs.peering import IndexedMessages, PeeringRequest
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.wire import peering
 from pyconsul_agent.wire.go.gotypes import parse_duration, parse_uint
@@ -54,7 +55,7 @@ async def _call(call: Remote, method: Method[Any, ReplyT], request: Any) -> Repl
     except GRPCError:
         raise
     except RPCError as error:
-        status = Status.PERMISSION_DENIED if TOKEN_REFUSED in str(error) else Status.UNKNOWN
+        status = Status.PERMISSION_DENIED if has_code(error, ErrorCode.PEERING_TOKEN_REFUSED) else Status.UNKNOWN
         raise GRPCError(status, str(error)) from error
 
 

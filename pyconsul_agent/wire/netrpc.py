@@ -22,7 +22,7 @@ import msgpack
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import UNSENT_PREFIX, DecodeError, RPCError, bounded
 from pyconsul_agent.record import Record
-from pyconsul_agent.structs.base import wire
+from pyconsul_agent.structs.base import later, wire
 from pyconsul_agent.wire.msgpack import decode, encode
 
 HeaderT = TypeVar("HeaderT")
@@ -70,6 +70,8 @@ class ResponseHeader(Record):
     error: str = wire("Error", "")
     seq: int = wire("Seq", 0)
     method: str = wire("ServiceMethod", "")
+    code: str = later("Code", "")
+    """The code of an error that pyconsul defines."""
 
 
 def encode_request(seq: int, method: str, body: bytes) -> bytes:
@@ -82,9 +84,9 @@ def encode_response(header: RequestHeader, body: bytes) -> bytes:
     return b"\x83\xa5Error\xa0\xa3Seq%b%b%b" % (_number(header.seq), _named(header.method), body)
 
 
-def encode_error(header: RequestHeader, text: str) -> bytes:
+def encode_error(header: RequestHeader, text: str, code: str = "") -> bytes:
     """Encode an error response. Empty text would mean success, so it is replaced with a default."""
-    return encode(ResponseHeader(bounded(text) or "unknown error", header.seq, header.method)) + EMPTY_BODY
+    return encode(ResponseHeader(bounded(text) or "unknown error", header.seq, header.method, code)) + EMPTY_BODY
 
 
 def split_request(data: bytes) -> tuple[bytes, str, bytes] | None:
@@ -101,7 +103,10 @@ def echo_response(echoed: bytes, outcome: bytes | RPCError) -> bytes:
     """Encode a response like `encode_response` or `encode_error`, given the request header without its first byte."""
     if isinstance(outcome, bytes):
         return b"\x83\xa5Error\xa0%b%b" % (echoed, outcome)
-    return b"\x83\xa5Error%b%b%b" % (encode(bounded(str(outcome)) or "unknown error"), echoed, EMPTY_BODY)
+    text = encode(bounded(str(outcome)) or "unknown error")
+    if outcome.error_code:
+        return b"\x84\xa5Error%b%b\xa4Code%b%b" % (text, echoed, encode(outcome.error_code), EMPTY_BODY)
+    return b"\x83\xa5Error%b%b%b" % (text, echoed, EMPTY_BODY)
 
 
 def _number(seq: int) -> bytes:

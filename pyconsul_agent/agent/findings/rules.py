@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pyconsul_agent.agent.findings import progress_rules
 from pyconsul_agent.agent.findings.fault import Fault
 from pyconsul_agent.agent.findings.peering_rules import peerings
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS, UNKNOWN, WARNING
 from pyconsul_agent.structs.member import MemberStatus
@@ -32,7 +33,6 @@ SECOND_CLUSTER = (
     "erase its data and enroll it with a join token from the original cluster."
 )
 UNKNOWN_CA = "certificate signed by unknown authority"
-TLS_ERRORS = ("x509: ", "tls: ")
 
 
 def _lifetimes(seen: Observations) -> Iterator[Fault]:
@@ -64,9 +64,12 @@ def _certificates(seen: Observations) -> Iterator[Fault]:
 
 def _calls(seen: Observations) -> Iterator[Fault]:
     for server, error in seen.call_errors.items():
-        if starts := [error.index(mark) for mark in TLS_ERRORS if mark in error]:
-            who = f"{server} refuses this agent's" if "remote error" in error else f"This agent refuses {server}'s"
-            yield Fault("certificate-refused", CRITICAL, seen.node, f"{who} certificate ({error[min(starts) :]}).")
+        if tls_error := find_code(error, ErrorCode.TLS_FAILED):
+            is_remote = find_code(error, ErrorCode.TLS_ALERT_RECEIVED)
+            who = f"{server} refuses this agent's" if is_remote else f"This agent refuses {server}'s"
+            yield Fault(
+                "certificate-refused", CRITICAL, seen.node, f"{who} certificate ({error[tls_error.start() :]})."
+            )
             return
     if seen.call_errors and not (seen.is_server and seen.leaderless):
         server, error = next(iter(seen.call_errors.items()))

@@ -16,7 +16,8 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, decoded
 from pyconsul_agent.cli.recovery_token import DEFAULT_FOLDERS, clients
 from pyconsul_agent.cli.tables import columnize
-from pyconsul_agent.errors import DecodeError, LeadershipLost, NoLeader
+from pyconsul_agent.error_codes import ErrorCode, find_code, has_code
+from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, digest_of, parse_join_token
@@ -27,10 +28,7 @@ FAILED_POLLS_MAX = 120
 """The maximum number of consecutive failed polls. Some fail during an election or while admin.token is replaced."""
 QUIET_POLLS = 20
 """The number of polls in a stage before the command lists the machines it is waiting for."""
-NO_LEADER = str(NoLeader())
-LEADERSHIP_LOST = str(LeadershipLost())
 SLOW_S = 15.0
-UNKNOWN_TOKEN = "ACL not found"  # noqa: S105  (an error message)
 REMOVAL_REPEATS_MAX = 6
 ADMIN_POLLS_MAX = 40
 OLDER_RELEASE = "this agent or a server runs release 0.3.0, which does not support this command: upgrade it"
@@ -73,11 +71,11 @@ def ask(context: Context, method: str, name: str, body: Mapping[str, object] | N
         cause = f"either {OLDER_RELEASE}, or the cluster was not created with `agent -init`"
     elif answer.status == 404:
         cause = "this agent is not enrolled: its cluster was not created with `agent -init`"
-    elif NO_LEADER in cause:
+    elif find_code(cause, ErrorCode.NO_LEADER):
         cause += "; run `troubleshoot` to see why, and try again when there is a leader"
-    elif LEADERSHIP_LOST in cause:
+    elif find_code(cause, ErrorCode.LEADERSHIP_LOST):
         cause += "; the change may still take effect. Run the command again to be sure"
-    raise APIError(cause, answer.status)
+    raise APIError(cause, answer.status, answer.error_code)
 
 
 @contextmanager
@@ -171,11 +169,11 @@ def _new_token(context: Context, wanted: Mapping[str, object]) -> Any:
         try:
             return ask(context, "POST", "tokens", wanted)
         except APIError as error:
-            if 'unknown field "RetireAfter"' in str(error):
+            if has_code(error, ErrorCode.UNKNOWN_TO_0_3_0):
                 raise Failure(f"Error: {OLDER_RELEASE}") from None
             if error.status == 403 and not context.api().connection.token:
                 refusals += 1
-            elif error.status and NO_LEADER not in str(error):
+            elif error.status and not has_code(error, ErrorCode.NO_LEADER):
                 raise
             if refusals > REFUSED_POLLS_MAX or time.monotonic() > deadline:
                 raise
@@ -295,7 +293,7 @@ def _is_confirmed(context: Context, name: str) -> bool:
     try:
         plan = _removal_plan(context, name)
     except APIError as error:
-        if error.status != 404 and "older release" not in str(error):
+        if error.status != 404 and not has_code(error, ErrorCode.UNSUPPORTED):
             raise
         plan = f"Removing {name} revokes its join token and replaces the secrets that it had access to."
     context.err.write(f"{plan}\nRemove {name}? [y/N] ")
@@ -309,7 +307,8 @@ def _begin_removal(context: Context, name: str) -> Any:
         try:
             return ask(context, "DELETE", "machines", {"Subject": name})
         except APIError as error:
-            if error.status not in (403, 500) or NO_LEADER in str(error):  # 403: the removal is replacing admin.token
+            # 403: the removal is replacing admin.token
+            if error.status not in (403, 500) or has_code(error, ErrorCode.NO_LEADER):
                 raise
         time.sleep(POLL_S)
     return ask(context, "DELETE", "machines", {"Subject": name})
@@ -332,7 +331,7 @@ def run_rotate_admin(context: Context, arguments: Sequence[str]) -> int:
         try:
             progress = ask(context, "POST", "rotation", {"Subject": "admin"})
         except APIError as error:
-            if "only gossip and ca" in str(error):
+            if has_code(error, ErrorCode.UNKNOWN_TO_0_3_0):
                 raise Failure(f"Error: {OLDER_RELEASE}") from None
             raise
     generation = progress["Generation"]
@@ -390,10 +389,10 @@ def _next_progress(context: Context, generation: int) -> Any:
         try:
             progress = ask(context, "GET", "machines")
         except APIError as error:
-            if NO_LEADER in str(error) and NO_LEADER not in cause:
+            if has_code(error, ErrorCode.NO_LEADER) and not find_code(cause, ErrorCode.NO_LEADER):
                 context.say("    (waiting for a leader)")
             cause = str(error)
-            refusals += error.status == 403 and UNKNOWN_TOKEN in cause
+            refusals += error.status == 403 and has_code(error, ErrorCode.UNKNOWN_TOKEN)
             if refusals > REFUSED_POLLS_MAX:
                 raise TokenReplaced(f"The operation continues, but its progress cannot be read: {cause}") from None
             continue

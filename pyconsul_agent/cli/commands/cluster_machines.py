@@ -11,7 +11,8 @@ from pyconsul_agent.cli.commands.cluster import DATA_DIR, ask, span, utc
 from pyconsul_agent.cli.failures import at_most, failing
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.tables import columnize
-from pyconsul_agent.structs.enrollment import HTTPS, UNDECIDED
+from pyconsul_agent.error_codes import ErrorCode, has_code
+from pyconsul_agent.structs.enrollment import HTTPS
 
 RETRY_S = 0.5
 UNDECIDED_S_MAX = 60.0
@@ -78,7 +79,7 @@ def _retire(context: Context, name: str) -> Any:
         try:
             return ask(context, "POST", "retirement", {"Subject": name})
         except APIError as error:
-            if UNDECIDED not in str(error) or time.monotonic() > deadline:
+            if not has_code(error, ErrorCode.LIVENESS_UNKNOWN) or time.monotonic() > deadline:
                 raise
         if not has_said:
             context.err.write(f"{name} is not responding. Waiting until gossip reports it as failed.\n")

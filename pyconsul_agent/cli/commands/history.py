@@ -28,6 +28,7 @@ from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.diffs import difference, preview, printable
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
@@ -123,7 +124,7 @@ def _newest_changes(context: Context, consul: BlockingClient, options: ChangeOpt
         try:
             return consul.changes(limit=limit, newest=True, **(options | {"kind": kinds}))
         except RequestFailed as error:
-            if "unknown kind" not in str(error):  # a 0.3.0 agent responds with this error
+            if not has_code(error, ErrorCode.UNKNOWN_CHANGE_KIND):  # a 0.3.0 agent responds with this error
                 raise
     return consul.changes(limit=limit, newest=True, **options)
 
@@ -268,7 +269,7 @@ def _newest_event(context: Context, consul: BlockingClient, selection: ChangeOpt
     try:
         return consul.changes(newest=True, limit=1, **(selection | {"stale": context.on("stale")})).changes
     except RequestFailed as error:
-        if "unknown kind" not in str(error):  # a 0.3.0 agent responds with this error
+        if not has_code(error, ErrorCode.UNKNOWN_CHANGE_KIND):  # a 0.3.0 agent responds with this error
             raise
         return ()
 

@@ -22,8 +22,9 @@ from pyconsul_agent.api.health import Health
 from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import API, UNVERIFIED, APIError, call
+from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.recovery_token import DATA_DIR, clients
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.hostport import split
 from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.base import seconds
@@ -44,7 +45,6 @@ PASSING_KINDS = ("agent-silent", "not-observed")
 NO_CALLS = ("certificate-refused", "servers-unreachable")
 """The finding kinds which indicate that the agent would block each further request for several seconds."""
 UDP = "udp://"
-CONNECTION_ENDED = ("connection reset by peer", "broken pipe", "EOF")
 ASK_ELSEWHERE = (
     "Applications at this address are refused too. Run `troubleshoot` on another machine to see this agent's findings"
 )
@@ -420,12 +420,12 @@ def _silent(error: APIError) -> str:
         )
     if error.status:
         return f"the agent refused to report its status: {error}"
-    if UNVERIFIED in str(error):
+    if has_code(error, ErrorCode.TLS_UNVERIFIED):
         return (
             f"a server responded, but its certificate is not accepted: {error}. "
             "Check the CA (-ca-file, CONSUL_CACERT) and the expected name (-tls-server-name)"
         )
-    if any(ending in str(error) for ending in CONNECTION_ENDED):
+    if has_code(error, ErrorCode.CONNECTION_CLOSED):
         return (
             f"the port is open, but the server closed the connection: {error}. An agent does that when it has too "
             "many open files, or too many HTTPS connections from this address. "

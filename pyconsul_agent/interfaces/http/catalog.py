@@ -51,7 +51,7 @@ from pyconsul_agent.structs.requests import (
     ServiceSpecificRequest,
 )
 from pyconsul_agent.wire.go.gojson import Ordered
-from pyconsul_agent.wire.go.gojson_reader import decode, parse
+from pyconsul_agent.wire.go.gojson_reader import UnknownField, decode, parse
 
 NODE_READ = by_servers("node:read")
 SERVICE_READ = by_servers("service:read")
@@ -145,7 +145,7 @@ class Catalog(CachingHandlers):
                 value = {name: item for name, item in value.items() if name.lower() != ignored}
             body = decode(form, value)
         except ValueError as error:
-            enterprise = ENTERPRISE if str(error) == 'json: unknown field "Namespace"' else ""
+            enterprise = ENTERPRISE if isinstance(error, UnknownField) and error.name == "Namespace" else ""
             raise HTTPError(400, f"Request decode failed: {error}{enterprise}") from None
         return replace(
             body,

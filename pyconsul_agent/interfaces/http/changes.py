@@ -10,6 +10,7 @@ from typing import Any
 
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.env.pacing import Pacer
+from pyconsul_agent.error_codes import ErrorCode
 from pyconsul_agent.errors import ConsulError, RPCError, UnknownMethod
 from pyconsul_agent.interfaces.http.change_json import Style, change_json, plan_json
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decoded
@@ -209,7 +210,8 @@ class Changes(ServerHandlers):
         fields["min_query_index"] = max(after, 1) if follows else 0
         kinds = tuple(query.all("kind"))
         if unknown := [kind for kind in kinds if kind not in KINDS]:
-            raise bad_request(f"unknown kind {quote(unknown[0])}: the kinds are {', '.join(KINDS)}")
+            problem = f"unknown kind {quote(unknown[0])}: the kinds are {', '.join(KINDS)}"
+            raise bad_request(problem, ErrorCode.UNKNOWN_CHANGE_KIND)
         key, prefix = _raw(query.get("key")), _raw(query.get("prefix"))
         if "key" in query and not key:
             raise bad_request("the key parameter must not be empty")

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from pyconsul_agent.agent.delegate import Delegate
+from pyconsul_agent.error_codes import ErrorCode
 from pyconsul_agent.errors import Disconnected, UnknownMethod
 from pyconsul_agent.interfaces.http.handlers import decoded
 from pyconsul_agent.interfaces.http.params import Defaults, token_of
@@ -107,7 +108,8 @@ class EnrollmentEndpoints:
         try:
             reply = await self._delegate.call(method, replace(asked, token=token_of(request, self._defaults)))
         except UnknownMethod:
-            raise bad_request("a server runs an older release that lacks this operation: upgrade all servers") from None
+            problem = "a server runs an older release that lacks this operation: upgrade all servers"
+            raise bad_request(problem, ErrorCode.UNSUPPORTED) from None
         return json_response(reply, request, pretty=self._defaults.pretty)
 
 

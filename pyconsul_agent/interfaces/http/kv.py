@@ -9,7 +9,8 @@ from typing import TypeVar
 from urllib.parse import unquote_to_bytes
 
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.errors import RPCError, UnknownMethod
+from pyconsul_agent.error_codes import ErrorCode
+from pyconsul_agent.errors import UnknownMethod, Unsupported
 from pyconsul_agent.interfaces.http.handlers import parsed
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
@@ -48,6 +49,7 @@ from pyconsul_agent.structs.methods import (
 from pyconsul_agent.structs.requests import KeyListRequest, KeyRequest, KVSRequest
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration, parse_uint, quote
+from pyconsul_agent.wire.netrpc import without_wrapping
 
 PREFIX = "/v1/kv/"
 EXPIRY_PREFIX = "/v1/kv-expiry/"
@@ -100,7 +102,7 @@ class KV:
         try:
             reply = await read(self._caller, KVS_EXPIRIES, asked, error_headers=False)
         except UnknownMethod:
-            raise HTTPError(501, OLD_LEADER) from None
+            raise HTTPError(501, OLD_LEADER, code=ErrorCode.UNSUPPORTED) from None
         # The response has no X-Consul-Index, because a renewal changes the expiry without changing any index.
         rows = [_expiry_json(each) for each in reply.expiries or ()]
         return json_response(rows, request, pretty=self._defaults.pretty)
@@ -201,11 +203,9 @@ class KV:
         try:
             changed = await self._caller.call(KVS_APPLY_EXPIRING, asked)
         except UnknownMethod:
-            raise HTTPError(501, OLD_LEADER) from None
-        except RPCError as error:
-            if UNSUPPORTED not in str(error):
-                raise
-            raise HTTPError(501, UNSUPPORTED + str(error).partition(UNSUPPORTED)[2]) from None
+            raise HTTPError(501, OLD_LEADER, code=ErrorCode.UNSUPPORTED) from None
+        except Unsupported as error:
+            raise HTTPError(501, without_wrapping(str(error)), code=ErrorCode.UNSUPPORTED) from None
         return json_response(changed or operation == "set", request, pretty=self._defaults.pretty)
 
     async def delete(self, request: Request) -> Response:

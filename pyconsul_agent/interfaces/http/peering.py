@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import RPCError, UnknownMethod
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import Defaults, meta_headers
@@ -18,7 +19,6 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import GoStruct, converted, seconds, wire
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.peering import (
-    TOKEN_REFUSED,
     IndexedPeerings,
     Peering,
     PeeringRequest,
@@ -82,7 +82,7 @@ class PeeringEndpoints(ServerHandlers):
         try:
             await self._write(methods.PEERING_ESTABLISH, replace(asked, await_imports="await-imports" in request.query))
         except RPCError as error:
-            if TOKEN_REFUSED in str(error):
+            if has_code(error, ErrorCode.PEERING_TOKEN_REFUSED):
                 raise HTTPError(403, str(error)) from None
             raise
         return self._json(Ordered(), request)

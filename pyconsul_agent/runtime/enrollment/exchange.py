@@ -13,7 +13,7 @@ from pyconsul_agent.env.base import Clock, Net, open_stream
 from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls_stream import secure
-from pyconsul_agent.errors import ConsulError, DecodeError, NetError, RPCError, UnknownMethod
+from pyconsul_agent.errors import ConsulError, DecodeError, NetError, UnknownMethod, received_error
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.structs.enrollment import FORMAT, GRANT, GREET, GrantReply, GrantRequest, Greeting
@@ -163,6 +163,6 @@ async def _call(
     header, reply = answer
     if not header.error:
         return msgpack.decode(method.reply, reply)
-    if isinstance(error := RPCError(header.error), UnknownMethod):
+    if isinstance(error := received_error(header.error, header.code), UnknownMethod):
         raise Unfit("the server's cluster was not founded with -init: check -retry-join")
     raise error

@@ -15,7 +15,7 @@ from pyconsul_agent.env.inline import Pending
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import ConnectionLost, DecodeError, Disconnected, NetError, RPCError
+from pyconsul_agent.errors import ConnectionLost, DecodeError, Disconnected, NetError, RPCError, as_rpc_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.rpc.decoded_replies import EQUAL_BYTES_MIN, DecodedReplies, EqualReplies
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
@@ -142,7 +142,7 @@ class RPCPool:
             call.leave(pending.set)
             raise
         if isinstance(outcome, RPCError):
-            raise RPCError(str(outcome))  # a new exception gives each caller its own traceback
+            raise as_rpc_error(outcome)  # a new exception gives each caller its own traceback
         return outcome
 
     async def probe(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:

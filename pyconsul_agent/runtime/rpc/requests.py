@@ -9,7 +9,7 @@ from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.errors import DecodeError, RaftError, RPCError
+from pyconsul_agent.errors import DecodeError, RaftError, RPCError, as_rpc_error
 from pyconsul_agent.record import Record
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import MessageReader, RequestHeader
@@ -75,7 +75,7 @@ class Requests:
                 if isinstance(outcome, bytes):
                     await write(netrpc.encode_response(header, outcome))
                 else:
-                    await write(netrpc.encode_error(header, str(outcome)))
+                    await write(netrpc.encode_error(header, str(outcome), outcome.error_code))
             if data:
                 return
 
@@ -101,7 +101,7 @@ class Requests:
         try:
             return await service.serve(method, body, peer)
         except (RPCError, RaftError) as error:
-            return RPCError(str(error))
+            return as_rpc_error(error)
         except Exception as error:
             # A bug in one handler must not fail the caller's other requests.
             cause = f"{type(error).__name__}: {error}"

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Hashable
 
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.errors import ConnectionLost, DecodeError, RPCError
+from pyconsul_agent.errors import ConnectionLost, DecodeError, RPCError, received_error
 from pyconsul_agent.runtime.rpc.mux import MuxConnection, MuxStream
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import MessageReader, ResponseHeader
@@ -126,7 +126,7 @@ class ServerSession:
             self._arm(deadline)
         return True
 
-    def answered(self, call: Call, stream: MuxStream, error: str, body: bytes) -> None:
+    def answered(self, call: Call, stream: MuxStream, error: str, body: bytes, code: str = "") -> None:
         """Complete a call whose whole reply has arrived."""
         stream.tap = None
         # compat: like Consul, close a stream that carried an error, although it is still usable.
@@ -137,7 +137,7 @@ class ServerSession:
         if self._burst_end is None and len(self._idle) > self._idle_streams_max:
             self._burst_end = self.loop.call_later(BURST_S, self._end_burst)
         self._call_over(call)
-        call.tell(RPCError(netrpc.call_failed(error)) if error else body)
+        call.tell(received_error(netrpc.call_failed(error), code) if error else body)
 
     def failed(self, call: Call, failure: Failure | None) -> None:
         """Fail a call that will get no reply. A `failure` of None means that all its callers have left."""
@@ -248,4 +248,4 @@ class Call:
             session.failed(self, error)
             return
         if answer is not None:
-            session.answered(self, stream, answer[0].error, answer[1])
+            session.answered(self, stream, answer[0].error, answer[1], answer[0].code)

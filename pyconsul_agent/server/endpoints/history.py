@@ -9,6 +9,7 @@ from pyconsul_agent.acl.authorizer import MANAGE, Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import ConsulError, PermissionDenied, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.proposals import acting_as, current_actor
@@ -372,7 +373,7 @@ class History:
             async with timeout(CONFIRM_WAIT_S):
                 return (await self._ask(server_id, asked)).has_erased
         except (ConsulError, TimeoutError) as error:
-            if "can't find service" in str(error):  # a Consul server, which has no journal
+            if has_code(error, ErrorCode.UNKNOWN_RPC_SERVICE):  # a Consul server, which has no journal
                 return True
             self._log.warn("a server has not confirmed that it erased the values", id=server_id, error=str(error))
             return False

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.pacing import paced
-from pyconsul_agent.errors import RPCError
+from pyconsul_agent.errors import RPCError, Unsupported
 from pyconsul_agent.server.blocking import Blocking
 from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.state import kv
@@ -60,7 +60,7 @@ class ExpiringKeys:
         if not EXPIRE_AFTER_MIN <= request.expire_after <= EXPIRE_AFTER_MAX:
             raise RPCError(OUT_OF_RANGE)
         if names := self._unable():
-            raise RPCError(f"{UNSUPPORTED}: these servers run Consul or an older pyconsul: {', '.join(names)}")
+            raise Unsupported(f"{UNSUPPORTED}: these servers run Consul or an older pyconsul: {', '.join(names)}")
         return await self._write(request)
 
     async def expiries(self, request: KeyExpiryRequest, *, who: ResolvedToken) -> IndexedKeyExpiries:

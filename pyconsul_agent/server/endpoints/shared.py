@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.errors import ConsulError, RaftError, RPCError
+from pyconsul_agent.errors import ConsulError, RaftError, RPCError, as_rpc_error
 from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.query.near import CoordinateSet, sort_near
 from pyconsul_agent.server.acl.view import view_of
@@ -34,9 +34,9 @@ async def propose(
     try:
         result = await proposer.apply(kind, body)
     except RaftError as error:
-        raise RPCError(f"{prefix}{error}") from error
+        raise as_rpc_error(error, prefix) from error
     if isinstance(result, ConsulError):
-        raise RPCError(f"{prefix}{result}") from result
+        raise as_rpc_error(result, prefix) from result
     return result
 
 

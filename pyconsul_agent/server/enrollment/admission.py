@@ -11,7 +11,7 @@ from hmac import compare_digest
 
 from pyconsul_agent import patterns
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import NoLeader, RPCError
+from pyconsul_agent.errors import LivenessUnknown, NoLeader, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.enrollment import vouchers
 from pyconsul_agent.runtime.enrollment.grants import server_proof, token_secret
@@ -97,7 +97,7 @@ class Admission(Family):
                     return decision
                 displaced = self._displaced(request)
                 if displaced is not None and (displaced != departed or self._is_alive(displaced, request)):
-                    raise RPCError(f"{UNDECIDED}: {displaced.name} has just enrolled or returned")
+                    raise LivenessUnknown(f"{UNDECIDED}: {displaced.name} has just enrolled or returned")
                 await self._write(trust, decision)
         return GrantReply()
 
@@ -124,7 +124,7 @@ class Admission(Family):
         # Two machines may start with the same name. The first has enrolled but not joined gossip yet, so it looks
         # absent when the second asks. Displacing it now would retire a machine that is running.
         if self._presence.may_be_arriving(holder):
-            raise RPCError(f"{UNDECIDED}: another {holder.name} is enrolled, and may be starting")
+            raise LivenessUnknown(f"{UNDECIDED}: another {holder.name} is enrolled, and may be starting")
         return False
 
     async def _write(self, trust: Trust, machine: Machine) -> None:

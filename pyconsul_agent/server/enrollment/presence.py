@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.errors import RPCError
+from pyconsul_agent.errors import LivenessUnknown, RPCError
 from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.runtime.enrollment.renewal import generation_of
 from pyconsul_agent.server.core import Core
@@ -100,7 +100,7 @@ class Presence:
             if await self._lan.reports.responds(member):
                 return True
         if self.is_alive(machine):
-            raise RPCError(f"{UNDECIDED}: {machine.name} is not responding, but gossip still reports it alive")
+            raise LivenessUnknown(f"{UNDECIDED}: {machine.name} is not responding, but gossip still reports it alive")
         return False
 
     def old_servers(self) -> list[str]:

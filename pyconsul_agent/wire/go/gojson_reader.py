@@ -320,13 +320,21 @@ def _struct(form: Any, rules: _Rules, value: Any, path: str) -> Any:
         field = fields.get(name.lower())
         if field is None:
             if not _passed_over(form, name.lower(), rules):
-                raise ValueError(f"json: unknown field {quote(name)}")
+                raise UnknownField(name)
         elif item is not None:
             attribute, go_name, convert, is_snake = field
             (late if is_snake else known)[attribute] = convert(item, f"{path}.{go_name}" if path else go_name)
     if late:
         known.update({attribute: item for attribute, item in late.items() if not known.get(attribute)})
     return form(**known)
+
+
+class UnknownField(ValueError):
+    """A JSON object has a member that its struct lacks."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"json: unknown field {quote(name)}")
+        self.name = name
 
 
 def _passed_over(form: Any, name: str, rules: _Rules) -> bool:

@@ -12,6 +12,7 @@ PACKAGE = ROOT / "pyconsul_agent"
 # package -> packages it may import (besides itself). A module `a.b` belongs to the most specific one named here.
 ALLOWED: dict[str, set[str]] = {
     "version": set(),
+    "error_codes": set(),
     "errors": set(),
     "backoff": set(),
     "bounded": set(),
@@ -163,7 +164,7 @@ FOLDERS: dict[str, set[str]] = {
     "sim.raft": {"sim"},
     "wire.go": set(),
 }
-FOR_EVERYBODY = {"backoff", "bounded", "hostport", "patterns", "rate", "record"}
+FOR_EVERYBODY = {"backoff", "bounded", "error_codes", "hostport", "patterns", "rate", "record"}
 SEES_EVERYTHING = {"sim", "simulate", "__main__", "__init__"}
 PURE = {"structs", "wire", "swim", "serf", "raft", "state", "fsm", "acl", "query", "watch", "xds"}
 PURE_MODULES = {

@@ -11,6 +11,7 @@ from typing import Any
 
 from pyconsul_agent.acl.review import review
 from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import RPCError, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.bodies import body_of
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
@@ -138,7 +139,7 @@ def deleting(what: str) -> Iterator[None]:
     try:
         yield
     except RPCError as error:
-        if str(error).endswith(f"{what} does not exist: {TokenNotFound()}"):
+        if has_code(error, ErrorCode.DELETED_OBJECT_MISSING):
             raise HTTPError(404, f"Cannot find {what} to delete") from None
         raise
 

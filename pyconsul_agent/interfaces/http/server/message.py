@@ -9,6 +9,7 @@ from urllib.parse import unquote_to_bytes
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.error_codes import CODE_HEADER, ErrorCode
 from pyconsul_agent.errors import bounded
 from pyconsul_agent.interfaces.http.server.shared_json import ROWS_MAX, ROWS_MIN, SharedJSON
 from pyconsul_agent.record import MutableRecord, Record, field
@@ -179,16 +180,22 @@ class Response(MutableRecord):
 class HTTPError(Exception):
     """An exception that aborts a handler with an HTTP status and message.
 
-    If `prefixed` is set, Consul 1.10.11 puts `Bad request: ` before the message.
+    If `prefixed` is set, Consul 1.10.11 puts `Bad request: ` before the message. `code` is one of pyconsul's own.
     """
 
     def __init__(
-        self, status: int, text: str, *, headers: dict[str, str] | None = None, prefixed: bool = False
+        self,
+        status: int,
+        text: str,
+        *,
+        headers: dict[str, str] | None = None,
+        prefixed: bool = False,
+        code: ErrorCode | None = None,
     ) -> None:
         super().__init__(text)
         self.status = status
         self.text = text
-        self.headers = headers or {}
+        self.headers = (headers or {}) | ({CODE_HEADER: code.value} if code else {})
         self.prefixed = prefixed
 
     def response(self, *, omit_prefix: bool) -> Response:
@@ -197,9 +204,9 @@ class HTTPError(Exception):
         return text_response(text, status=self.status, headers=self.headers)
 
 
-def bad_request(text: str) -> HTTPError:
+def bad_request(text: str, code: ErrorCode | None = None) -> HTTPError:
     """Return a 400 error whose text starts with `Bad request: ` in Consul 1.10.11."""
-    return HTTPError(400, text, prefixed=True)
+    return HTTPError(400, text, prefixed=True, code=code)
 
 
 def text_response(text: str, *, status: int = 200, headers: dict[str, str] | None = None) -> Response:

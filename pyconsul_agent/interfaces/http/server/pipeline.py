@@ -20,14 +20,15 @@ from pyconsul_agent.acl.refusals import explained
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent.read_shortcuts import Reads
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.error_codes import CODE_HEADER, sent_code
 from pyconsul_agent.errors import (
     ConsulError,
     LeaderBusy,
     PermissionDenied,
     Refused,
-    RPCError,
     TokenNotFound,
     TooManyCalls,
+    as_rpc_error,
 )
 from pyconsul_agent.interfaces.http.server.gate import Gate
 from pyconsul_agent.interfaces.http.server.later_parameters import refused_parameter
@@ -325,7 +326,10 @@ class Pipeline:
         if isinstance(error, HTTPError):
             return error.response(omit_prefix=self.presented.no_bad_request_prefix)
         if isinstance(error, ConsulError):
-            return text_response(str(error), status=status_of(error), headers=dict(getattr(error, "headers", {})))
+            headers = dict(getattr(error, "headers", {}))
+            if code := sent_code(error):
+                headers[CODE_HEADER] = code
+            return text_response(str(error), status=status_of(error), headers=headers)
         self._log.error(
             "Request failed", method=request.method, url=redact(request), from_=request.remote, error=repr(error)
         )
@@ -347,7 +351,7 @@ def _needs_admission(route: Route, request: Request) -> bool:
 
 def status_of(error: ConsulError) -> int:
     """Return the HTTP status that an error would have after crossing an RPC, so that all agents agree on it."""
-    crossed = RPCError(str(error))
+    crossed = as_rpc_error(error)
     if isinstance(crossed, Refused):
         return 403
     if isinstance(crossed, TooManyCalls):

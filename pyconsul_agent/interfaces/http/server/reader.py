@@ -16,6 +16,7 @@ from typing import Any, Protocol
 import httptools
 
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.body import BodyStream
 from pyconsul_agent.interfaces.http.server.head import (
@@ -168,7 +169,7 @@ class RequestReader:
             return self.feed(whole, first=first)
         if OTHER_VERSION.match(data):
             return bad_version().response
-        named = "header token" in error
+        named = find_code(error, ErrorCode.INVALID_HEADER_NAME)
         return bad("400 Bad Request: invalid header name" if named else "400 Bad Request").response
 
     def _as_go_reads(self, data: bytes, first: bool) -> bytes | None:

@@ -1,0 +1,127 @@
+"""Error codes, and the one table that derives them from the messages of Consul, older releases and libraries.
+
+Code never matches on an error's message. It catches a class from `errors.py`, or asks `has_code`. An error that
+pyconsul defines is sent with its code: in the `Code` field of an RPC response header, and in CODE_HEADER over HTTP.
+Consul and older releases ignore both, and drop the code when they forward an error. The table then recovers it from the
+message, so a released message that appears in the table must keep matching its row.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+
+from pyconsul_agent.patterns import pattern
+
+CODE_HEADER = "X-Pyconsul-Error"
+
+
+class ErrorCode(enum.StrEnum):
+    """The cause of an error. The values of pyconsul's own codes are part of the protocol."""
+
+    # pyconsul's own errors
+    UNSUPPORTED = "unsupported"
+    LIVENESS_UNKNOWN = "liveness-unknown"
+    UNKNOWN_CHANGE_KIND = "unknown-change-kind"
+
+    # errors that only older releases return
+    UNKNOWN_TO_0_3_0 = enum.auto()
+    """The response of a 0.3.0 agent to a request for an ephemeral token or a new admin.token."""
+
+    # Consul's errors, which pyconsul words in the same way
+    ACLS_DISABLED = enum.auto()
+    ALREADY_EXISTS = enum.auto()
+    BOOTSTRAP_OVER = enum.auto()
+    CONNECT_DISABLED = enum.auto()
+    DELETED_OBJECT_MISSING = enum.auto()
+    LEADER_BUSY = enum.auto()
+    LEADERSHIP_LOST = enum.auto()
+    LEGACY_ID_REFUSED = enum.auto()
+    NO_LEADER = enum.auto()
+    NO_PATH_TO_DATACENTER = enum.auto()
+    NOT_REGISTERED = enum.auto()
+    PEERING_DISABLED = enum.auto()
+    PEERING_TOKEN_REFUSED = enum.auto()
+    PERMISSION_DENIED = enum.auto()
+    RECHUNKING = enum.auto()
+    RPC_RATE_LIMITED = enum.auto()
+    SIGNING_RATE_LIMITED = enum.auto()
+    UNKNOWN_ACCESS_LEVEL = enum.auto()
+    UNKNOWN_ENTRY_KIND = enum.auto()
+    UNKNOWN_METHOD = enum.auto()
+    UNKNOWN_QUERY = enum.auto()
+    UNKNOWN_RPC_SERVICE = enum.auto()
+    UNKNOWN_TOKEN = enum.auto()
+
+    # connections
+    CALL_NOT_SENT = enum.auto()
+    CONNECTION_CLOSED = enum.auto()
+    IO_TIMEOUT = enum.auto()
+    OWN_CONNECTION_CLOSED = enum.auto()
+    STREAM_CLOSED = enum.auto()
+    TLS_ALERT_RECEIVED = enum.auto()
+    TLS_FAILED = enum.auto()
+    TLS_NOT_SPOKEN = enum.auto()
+    TLS_UNVERIFIED = enum.auto()
+
+    # httptools
+    INVALID_HEADER_NAME = enum.auto()
+
+
+_MESSAGES = {
+    ErrorCode.UNSUPPORTED: "keys cannot expire in this cluster|a server runs an older release",
+    ErrorCode.UNKNOWN_TO_0_3_0: 'unknown field "RetireAfter"|only gossip and ca',
+    ErrorCode.LIVENESS_UNKNOWN: "it is not certain yet that the machine is gone",
+    ErrorCode.UNKNOWN_CHANGE_KIND: "unknown kind",
+    ErrorCode.ACLS_DISABLED: "ACL support disabled",
+    ErrorCode.ALREADY_EXISTS: "already exists",
+    ErrorCode.BOOTSTRAP_OVER: "ACL bootstrap no longer allowed",
+    ErrorCode.CONNECT_DISABLED: "Connect must be enabled",
+    ErrorCode.DELETED_OBJECT_MISSING: r" does not exist: ACL not found\Z",
+    ErrorCode.LEADER_BUSY: "rate limit exceeded for operation that can only be performed by the leader",
+    ErrorCode.LEADERSHIP_LOST: "leadership lost while committing log",
+    ErrorCode.LEGACY_ID_REFUSED: r"\.LegacyID: cannot set this field",
+    ErrorCode.NO_LEADER: "No cluster leader",
+    ErrorCode.NO_PATH_TO_DATACENTER: "No path to datacenter",
+    ErrorCode.NOT_REGISTERED: "Missing service registration|Unknown service|Unknown check",
+    ErrorCode.PEERING_DISABLED: "peering must be enabled to use this endpoint",
+    ErrorCode.PEERING_TOKEN_REFUSED: "a new peering token must be generated",
+    ErrorCode.PERMISSION_DENIED: "Permission denied",
+    ErrorCode.RECHUNKING: "please resubmit call for rechunking",
+    ErrorCode.RPC_RATE_LIMITED: "RPC rate limit exceeded|rate limit exceeded, try again with a different server",
+    ErrorCode.SIGNING_RATE_LIMITED: "Rate limit reached, try again later",
+    ErrorCode.UNKNOWN_ACCESS_LEVEL: "Invalid access level",
+    ErrorCode.UNKNOWN_ENTRY_KIND: "invalid config entry kind",
+    ErrorCode.UNKNOWN_METHOD: "rpc: can't find",
+    ErrorCode.UNKNOWN_QUERY: "Query not found",
+    ErrorCode.UNKNOWN_RPC_SERVICE: "can't find service",
+    ErrorCode.UNKNOWN_TOKEN: "ACL not found",
+    ErrorCode.CALL_NOT_SENT: r"\Arpc error getting client: ",
+    ErrorCode.CONNECTION_CLOSED: "connection reset by peer|broken pipe|EOF",
+    ErrorCode.IO_TIMEOUT: r"i/o timeout\Z",
+    ErrorCode.OWN_CONNECTION_CLOSED: r"\Arpc error making call: EOF\Z",
+    ErrorCode.STREAM_CLOSED: r"(\A|: )EOF\Z|stream closed|session shutdown",
+    ErrorCode.TLS_ALERT_RECEIVED: "remote error",
+    ErrorCode.TLS_FAILED: "x509: |tls: ",
+    ErrorCode.TLS_NOT_SPOKEN: "WRONG_VERSION_NUMBER|record layer failure",
+    ErrorCode.TLS_UNVERIFIED: "tls: failed to verify certificate: ",
+    ErrorCode.INVALID_HEADER_NAME: "header token",
+}
+_PATTERNS = {code: pattern(source) for code, source in _MESSAGES.items()}
+
+
+def find_code(message: str, code: ErrorCode) -> re.Match[str] | None:
+    """Return the part of a message that indicates this cause, or None. Prefer `has_code` if there is an exception."""
+    return _PATTERNS[code].search(message)
+
+
+def has_code(error: BaseException, code: ErrorCode) -> bool:
+    """Return whether an error has this cause: by the code that was sent with it, or else by its message."""
+    if sent := sent_code(error):
+        return sent == code.value
+    return find_code(str(error), code) is not None
+
+
+def sent_code(error: BaseException) -> str:
+    """Return the code that is sent with an error, or an empty string if its message identifies it."""
+    return str(getattr(error, "error_code", ""))
